@@ -36,6 +36,7 @@ from everstep.elastic.agent.agent import AgentStats
 from everstep.elastic.agent.machine import DeviceState, State
 from everstep.elastic.metrics.agent_metrics import agent_families
 from everstep.elastic.metrics.job_metrics import JobMetrics
+from everstep.elastic.protocol.journal.encoding import entry_from_json
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.health.events import DeviceId
 
@@ -129,7 +130,7 @@ def _pages() -> Table:
 def _page_of(entries: Iterator[Entry]) -> tuple[int, int, float]:
     metrics = JobMetrics("1.0")
     for entry in entries:
-        metrics.add(entry["event"], entry)
+        metrics.add(entry if entry["event"] == "step" else entry_from_json(entry))
     return _timed(lambda: metrics.collect(0.0))
 
 
@@ -172,7 +173,9 @@ def _plan(generation: int, at: float, slots: Mapping[str, str | None], degrees: 
         "event": "plan", "at": at, "generation": generation, "action": "REDUCE_TP",
         "reason": "a device failed, and its replica goes on without it", "throughput": 0.99,
         "redone": True, "kept_samples": 60, "redone_samples": 4, "lost_steps": 0,
-        "degrees": degrees, "slots": slots,
+        "degrees": degrees, "slots": slots, "resume_step": int(at), "applies_vote": False,
+        "batch_split": [], "kept_replicas": [], "moves": 0, "moved_elements": 0,
+        "alternatives": [], "digest": "",
     }  # fmt: skip
 
 
@@ -187,11 +190,15 @@ def _failure(
         "device": f"node{node}/{slot}", "member": member, "evidence": "killed by SIGKILL",
         "signals": [], "same_as": [], "fault_at": None, "fault_phase": None, "phase": "running",
         "at_step": int(at), "placed": True, "generation": generation - 1, "detected_at": at,
+        "fault": None,
     }  # fmt: skip
     yield {
         "event": "quiesce",
         "at": at + 0.01,
         "generation": generation,
+        "urgent": True,
+        "lost": [member],
+        "awaited": 8 * replicas * stages - 1,
         "reason": f"{member} died",
     }
     who = None if generation % 2 else member
@@ -262,10 +269,11 @@ def _run(arguments: list[str], log: Path) -> tuple[float, float]:
 def _live(entries: list[Entry]) -> float:
     """Seconds that figures need to take an entry in."""
     figures = JobStats()
-    figures.add("plan", _first_plan(4, 2, 1))
+    figures.add(entry_from_json(_first_plan(4, 2, 1)))
+    decoded = list(map(entry_from_json, entries))
     began = time.perf_counter()
-    for entry in entries:
-        figures.add(entry["event"], entry)
+    for entry in decoded:
+        figures.add(entry)
     return (time.perf_counter() - began) / len(entries)
 
 

@@ -35,9 +35,12 @@ from benchmarks.uneven import SHAPE
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.controller import Controller
-from everstep.elastic.controller.events import Effect, Event, JournalEntry, Send
+from everstep.elastic.controller.events import Effect, Event, Send
 from everstep.elastic.launch.serve import collect_garbage_rarely
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, cluster_devices
+from everstep.elastic.protocol.journal.encoding import encode_entry
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.keys import decode, encode, key_of
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -190,7 +193,7 @@ def _start(grid: Grid) -> Job:
     devices = cluster_devices(grid.nodes, grid.tensor)
     controller = Controller(shape, devices, HealthConfig(), time.monotonic())
     job = Job(shape, devices, controller, dict.fromkeys(devices, 1))
-    controller.begin(frozenset(), time.monotonic())
+    controller.begin(Journaled(), time.monotonic())
     for node in range(grid.nodes):
         job.deliver(_record(job, node))
     _resume(job)
@@ -343,7 +346,7 @@ def _deliver_all(job: Job, messages: Iterable[Event]) -> list[Effect]:
         if isinstance(effect, Send):
             encode(effect.message)
         elif isinstance(effect, JournalEntry):
-            msgspec.json.encode(effect.fields)
+            encode_entry(effect)
     return effects
 
 

@@ -27,6 +27,7 @@ from rich.table import Table
 
 from benchmarks.lib.common import DEMO_CONFIG, command, run_everstep, run_main, scratch_folder
 from everstep.elastic.faults.campaign import InjectedFault
+from everstep.elastic.protocol.journal.encoding import entry_from_json
 from everstep.health.events import DeviceId
 from everstep.health.stragglers import Stragglers
 from everstep.trainer.cli.chaos import FORGIVING
@@ -201,7 +202,7 @@ def _hangs(trials: int, scratch: Path) -> Iterator[Row]:
         strike = strikes[0]
         for entry in run.journal:
             strike = strikes[entry["fault"] - 1] if entry["event"] == "fault_injected" else strike
-            strike.add(entry["event"], entry)
+            strike.add(entry_from_json(entry))
             if entry["event"] == "hang" and entry["cause"] != cause:
                 strike.false_alarms.add(entry["cause"])
         right = [s for s in strikes if s.found_at and not s.wrongly_blamed | s.false_alarms]

@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.lib.common import DEMO_CONFIG, read_lines, run_everstep
-from everstep.elastic.run_files.time_breakdown import Entry, State, time_breakdown_of
+from everstep.elastic.run_files.lines import read_journal
+from everstep.elastic.run_files.time_breakdown import State, time_breakdown_of
 from everstep.elastic.simulation.engine import simulate
 from everstep.elastic.simulation.failures import DAY, Failure
 from everstep.elastic.simulation.scenario import Policy, Scenario
@@ -65,7 +66,8 @@ def replay(run_dir: Path) -> tuple[Course, Course]:
     """
     config = load(DEMO_CONFIG, SETTINGS)
     journal, steps = read_lines(run_dir / "journal.jsonl"), read_lines(run_dir / "steps.jsonl")
-    seconds, costs = time_breakdown_of(journal, steps).seconds(), calibrate(run_dir)
+    seconds = time_breakdown_of(list(read_journal(run_dir)), steps).seconds()
+    costs = calibrate(run_dir)
     wall, startup, node = sum(seconds.values()), costs["restart"], config.cluster.devices_per_node
     scenario = Scenario(
         job_shape(config),
@@ -86,7 +88,7 @@ def replay(run_dir: Path) -> tuple[Course, Course]:
     )
 
 
-def _failures(journal: Sequence[Entry], began: float, node: int) -> list[Failure]:
+def _failures(journal: Sequence[dict[str, Any]], began: float, node: int) -> list[Failure]:
     """A GPU is out from its fault until it has a new worker and no quarantine. Faults that one plan
     answers, such as those of a node's workers, count as simultaneous."""
     failures, first = [], 0.0
@@ -101,7 +103,7 @@ def _failures(journal: Sequence[Entry], began: float, node: int) -> list[Failure
     return sorted(failures)
 
 
-def _return_of(failure: Entry, later: Iterable[Entry]) -> float:
+def _return_of(failure: dict[str, Any], later: Iterable[dict[str, Any]]) -> float:
     device, released = failure["device"], 0.0
     for entry in later:
         if entry["event"] == "quarantined" and entry["device"] == device:

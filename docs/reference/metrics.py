@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, cast
+from typing import cast
 
 from prometheus_client import Metric
 
@@ -13,6 +13,16 @@ from everstep.elastic.agent.machine import DeviceState, State
 from everstep.elastic.metrics.agent_metrics import StoreProbe
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.metrics.page import JobFeed, ProcessPage
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import (
+    DeviceSpeedsEntry,
+    FailureEntry,
+    HangEntry,
+    StragglerEntry,
+)
+from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.events import DeviceId
 
@@ -31,27 +41,27 @@ controller serves a few hundred series, whatever the size of the job.
 `everstep:goodput:ratio_rate5m`, `1h` and `1d` are the rate of its state `productive`. A counter
 cannot decrease, so after a rollback `productive` stays constant until the job has caught up.
 """
-RUN: tuple[dict[str, Any], ...] = (
+RUN: tuple[JournalEntry | StepLine, ...] = (
+    PlanEntry(
+        at=1.0, generation=1, action="CONTINUE", reason="start", resume_step=0, applies_vote=False,
+        redone=False, kept_samples=0, redone_samples=0, lost_steps=0, degrees=[[4]], batch_split=[],
+        kept_replicas=[], moves=0, moved_elements=0, slots={"replica 0 slot 0": "node0/0#1"},
+        throughput=1.0, alternatives=[], digest="", ep_groups=[4], ep_group_slots=4,
+        snapshot_copies=2, guests=[],
+    ),
     {
-        "event": "plan", "at": 1.0, "generation": 1, "action": "CONTINUE", "reason": "start",
-        "throughput": 1.0, "redone": False, "redone_samples": 0, "lost_steps": 0,
-        "teams": [4], "team_slots": 4, "snapshot_copies": 2, "guests": [],
-        "degrees": [[4]], "slots": {"replica 0 slot 0": "node0/0#1"},
+        "at": 2.0, "step": 0, "seconds": 1.0, "tokens": 1, "loss": 1.0, "grad_norm": 1.0,
+        "generation": 1, "flops": 1.0, "gpus": 4, "peak_flops": 1.0, "peak_memory_bytes": 1,
     },
-    {
-        "event": "step", "at": 2.0, "step": 0, "seconds": 1.0, "tokens": 1, "loss": 1.0,
-        "grad_norm": 1.0, "generation": 1, "flops": 1.0, "gpus": 4, "peak_flops": 1.0,
-        "peak_memory_bytes": 1,
-    },
-    {"event": "checkpoint", "at": 3.0, "step": 0, "stall_seconds": 0.0},
-    {"event": "straggler", "at": 3.0, "device": "node0/0", "slowness": 2.0},
-    {"event": "device_speeds", "at": 3.0, "slowest": {"node0/0": 2.0}},
-    {"event": "hang", "at": 3.0, "reason": "node0/0 did not arrive"},
-    {
-        "event": "failure", "at": 3.0, "id": "1", "kind": "hang", "severity": "transient",
-        "device": "node0/0", "member": None, "evidence": "", "fault_at": None, "fault_phase": None,
-        "phase": "running", "at_step": 1, "placed": False, "generation": 1, "detected_at": 3.0,
-    },
+    CheckpointEntry(at=3.0, step=0, generation=1, bytes=1),
+    StragglerEntry(at=3.0, device="node0/0", step=0, slowness=2.0, reason=""),
+    DeviceSpeedsEntry(at=3.0, step=0, slowest={"node0/0": 2.0}),
+    HangEntry(at=3.0, cause="stuck", devices=[], step=1, reason="", workers={}),
+    FailureEntry(
+        at=3.0, id="1", kind="hang", severity="transient", device="node0/0", member=None,
+        evidence="", detected_at=3.0, fault=None, fault_at=None, fault_phase=None, phase="running",
+        at_step=1, placed=False, generation=1,
+    ),
 )  # fmt: skip
 """The journal of a run that gives every metric a value."""
 
@@ -65,7 +75,7 @@ def families() -> list[Metric]:
     """All series that any process of a job has."""
     job = JobMetrics("1.0")
     for entry in RUN:
-        job.add(entry["event"], entry)
+        job.add(entry)
     agent, store = cast(Agent, _Agent()), StoreProbe(MemoryStore(), "job")
     feed = JobFeed(DOCS, job)
     feed.has_read = True

@@ -3,12 +3,22 @@
 from collections.abc import Callable
 from typing import Final
 
-from docs.reference import api, commands, fault_kinds, megatron_names, metrics, protocol, settings
+from docs.reference import (
+    api,
+    commands,
+    fault_kinds,
+    journal,
+    megatron_names,
+    metrics,
+    protocol,
+    settings,
+)
 
 PAGES: Final[dict[str, Callable[[], str]]] = {
     "api.md": api.page,
     "commands.md": commands.page,
     "fault-kinds.md": fault_kinds.page,
+    "journal.md": journal.page,
     "megatron-names.md": megatron_names.page,
     "metrics.md": metrics.page,
     "protocol.md": protocol.page,

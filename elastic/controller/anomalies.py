@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections import defaultdict
 
 from everstep.elastic.config.numerics import RerunConfig
-from everstep.elastic.controller.events import Effect, JournalEntry, Send
+from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.training import AnomalyEntry, RunsComparedEntry
 from everstep.elastic.protocol.messages import Anomaly, Fence, StepDone
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId, FaultKind
@@ -64,8 +66,7 @@ class Anomalies:
         if done.difference is None or done.step <= self._newest_difference:
             return []
         self._newest_difference = done.step
-        fields = {"step": done.step, "difference": done.difference}
-        return [JournalEntry("runs_compared", fields)]
+        return [RunsComparedEntry(step=done.step, difference=done.difference)]
 
     def may_roll_back(self, step: int) -> bool:
         """Whether the job may go back because of `step`; counts that it does."""
@@ -93,18 +94,15 @@ def describe(anomaly: Anomaly) -> str:
 def anomaly_entry(anomaly: Anomaly) -> JournalEntry:
     """The journal's entry of an anomaly."""
     suspects = anomaly.suspects
-    return JournalEntry(
-        "anomaly",
-        {
-            "id": anomaly.id,
-            "step": anomaly.step,
-            "generation": anomaly.generation,
-            "kind": anomaly.kind,
-            "diagnosis": anomaly.diagnosis,
-            "action": anomaly.remedy,
-            "device": str(suspects[0].device) if len(suspects) == 1 else None,
-            "began_at": anomaly.began_at,
-            "diagnosed_at": anomaly.at,
-            "reason": anomaly.reason,
-        },
+    return AnomalyEntry(
+        id=anomaly.id,
+        step=anomaly.step,
+        generation=anomaly.generation,
+        kind=anomaly.kind,
+        diagnosis=anomaly.diagnosis,
+        action=anomaly.remedy,
+        device=str(suspects[0].device) if len(suspects) == 1 else None,
+        began_at=anomaly.began_at,
+        diagnosed_at=anomaly.at,
+        reason=anomaly.reason,
     )

@@ -7,15 +7,15 @@ command, which may give the job another shape. They delay the commit that ends i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.generations import Job
-from everstep.elastic.controller.journal_entries import EntryId
 from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.command_shape import command_shape, with_command
 from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.updates import Update, UpdateRequested
 
@@ -50,9 +50,7 @@ class CommandUpdates(Updates):
         """The plan with its command, and the end of a trial that `cause` has interrupted."""
         return self._with_trial(plan, self._next_trial, cause)
 
-    def recall(
-        self, requests: Iterable[UpdateRequested], journaled: Collection[EntryId]
-    ) -> list[Effect]:
+    def recall(self, requests: Iterable[UpdateRequested], journaled: Journaled) -> list[Effect]:
         """Also give the job the shape of the newest plan's command."""
         if (plan := self._job.plan) is not None and plan.snapshots is not None:
             self._use(plan.snapshots.command)

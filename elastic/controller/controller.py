@@ -11,7 +11,7 @@ is stored, in whatever phase the former one was lost (`begin`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, get_args
 
 from everstep.elastic.checkpoint.manifest import Tier
@@ -27,7 +27,6 @@ from everstep.elastic.controller.events import (
     Effect,
     Event,
     ForgetNode,
-    JournalEntry,
     LocationFailed,
     NodeLost,
     Outage,
@@ -45,6 +44,18 @@ from everstep.elastic.controller.stage_updates import NO_STAGING, Staging
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
 from everstep.elastic.controller.tuning import Tuning
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import (
+    ConnectionLostEntry,
+    FaultHealedEntry,
+    ForkServerReadyEntry,
+    PodTroubleEntry,
+    SignsDroppedEntry,
+)
+from everstep.elastic.protocol.journal.job import StoreOutageEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.requests import DrainRequestedEntry
+from everstep.elastic.protocol.journal.training import CallbackOutputEntry
 from everstep.elastic.protocol.messages import (
     AgentRecord,
     Anomaly,
@@ -146,7 +157,7 @@ class Controller:
         """The newest plan."""
         return self._job.plan
 
-    def begin(self, journaled: Collection[journal_entries.EntryId], now: float) -> list[Effect]:
+    def begin(self, journaled: Journaled, now: float) -> list[Effect]:
         """Go on from what is stored, before the first event.
 
         `journaled` identifies the entries that the journal has; they are not written again.
@@ -154,9 +165,7 @@ class Controller:
         return [
             effect
             for effect in self.handle(TakeOver(self._recorded, journaled), now)
-            if not isinstance(effect, JournalEntry)
-            or (identity := journal_entries.entry_id(effect.event, effect.fields)) is None
-            or identity not in journaled
+            if not (isinstance(effect, JournalEntry) and effect in journaled)
         ]
 
     def handle(self, event: Event | TakeOver, now: float) -> list[Effect]:
@@ -299,8 +308,7 @@ class Controller:
                         saves.record_step(note, now)
                     result += job.slow_user_code.record_commit(note)
                     if note.printed:
-                        printed = {"step": note.step, "text": note.printed}
-                        result.append(JournalEntry("callback_output", printed))
+                        result.append(CallbackOutputEntry(step=note.step, text=note.printed))
                 case UserCodeSlow():
                     result += job.slow_user_code.record(note)
                     # It cannot stop before it is done, nor can the ranks that wait for it.
@@ -329,8 +337,7 @@ class Controller:
                 case PhaseDone() if note.generation == job.generation:
                     result += job.record_phase(note)
                 case ConnectionLost() if note.generation == job.generation:
-                    detail = {"member": str(note.member), "detail": note.detail}
-                    result.append(JournalEntry("connection_lost", detail))
+                    result.append(ConnectionLostEntry(member=str(note.member), detail=note.detail))
                     is_building = job.phases.at_event is Phase.REBUILDING
                     job.suspect(note.member, now, note.detail if is_building else "")
                 case FaultFired() | ForkServerLost() | DeviceNotice() if not job.record_incident(
@@ -344,14 +351,13 @@ class Controller:
                 case ProbeChanged():
                     result.append(journal_entries.probe_entry(note))
                 case SignsDropped():
-                    fields = {"node": note.node, "count": note.count}
-                    result.append(JournalEntry("signs_dropped", fields))
+                    result.append(SignsDroppedEntry(node=note.node, count=note.count))
                 case FaultFired():
                     result.append(journal_entries.fault_entry(note))
                 case ForkServerLost():
                     result.append(journal_entries.fork_server_entry(note))
                 case ForkServerReady():
-                    result.append(JournalEntry("fork_server_ready", {"node": note.node}))
+                    result.append(ForkServerReadyEntry(node=note.node))
                 case _:
                     # A late report of an earlier generation.
                     continue
@@ -466,18 +472,17 @@ class Controller:
         self._job.stalls.postpone(event.seconds)
         for saves in self._job.tiers.values():
             saves.postpone(event.seconds)
-        return [JournalEntry("store_outage", {"seconds": event.seconds})]
+        return [StoreOutageEntry(seconds=event.seconds)]
 
     def _pod_trouble(self, event: PodTrouble, now: float) -> list[Effect]:
         """Record why a node has no agent."""
-        return [JournalEntry("pod_trouble", {"node": event.node, "reason": event.reason})]
+        return [PodTroubleEntry(node=event.node, reason=event.reason)]
 
     def _drain_requested(self, event: DrainRequested, now: float) -> list[Effect]:
         """Record which node is to hand its work over, or not any more."""
         if not self._job.members.ask_to_leave(event.node, event.reason):
             return []
-        fields = {"node": event.node, "reason": event.reason}
-        return [JournalEntry("drain_requested", fields)]
+        return [DrainRequestedEntry(node=event.node, reason=event.reason)]
 
     def _update_requested(self, event: UpdateRequested, now: float) -> list[Effect]:
         """Record the new settings, arguments or code that the job is to run."""
@@ -489,7 +494,7 @@ class Controller:
 
     def _heal_requested(self, event: HealRequested, now: float) -> list[Effect]:
         """Record that an injected fault is over."""
-        return [JournalEntry("fault_healed", {"fault": event.fault})]
+        return [FaultHealedEntry(fault=event.fault)]
 
     def _stop_requested(self, event: StopRequested, now: float) -> list[Effect]:
         """End the job, if asked for it with a checkpoint of the step in flight."""

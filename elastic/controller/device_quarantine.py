@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.protocol.journal.failures import QuarantinedEntry, QuarantineOverEntry
 from everstep.elastic.protocol.messages import Failed
 from everstep.health.events import DeviceId, FailureEvent
 from everstep.health.policy import QuarantineSettings
@@ -36,12 +37,15 @@ class DeviceQuarantine:
         if quarantine.allowed(device, now):
             return []
         self._journaled |= {device}
-        fields = {
-            "device": str(device),
-            "release_at": quarantine.release_at(device),
-            "reason": quarantine.reason(device, now),
-        }
-        return [JournalEntry("quarantined", fields)]
+        release_at = quarantine.release_at(device)
+        assert release_at is not None
+        return [
+            QuarantinedEntry(
+                device=str(device),
+                release_at=release_at,
+                reason=quarantine.reason(device, now),
+            )
+        ]
 
     def record_return(self, device: DeviceId, now: float) -> None:
         """A process on the device is ready."""
@@ -70,4 +74,4 @@ class DeviceQuarantine:
         """Report the devices whose quarantine is over."""
         held = self.held(now)
         over, self._journaled = self._journaled - held, held
-        return [JournalEntry("quarantine_over", {"device": str(device)}) for device in sorted(over)]
+        return [QuarantineOverEntry(device=str(device)) for device in sorted(over)]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from everstep.elastic.controller.events import Effect, JournalEntry, Send
+from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.journal_entries import (
     drained_entry,
@@ -19,6 +19,7 @@ from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.planner import can_replace, newcomers, still_needed
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.straggler_mitigation import best_left_out, gain_of_new_shares
+from everstep.elastic.protocol.journal.requests import DrainWaitsEntry
 from everstep.elastic.protocol.messages import (
     Leave,
 )
@@ -124,7 +125,7 @@ class Draining:
             if needed is None:
                 names = ", ".join(f"node{node} drains" for node in nodes)
                 return [*waits, *self._job.announce(names, False, now)]
-            waits.append(JournalEntry("drain_waits", {"nodes": nodes, "reason": needed}))
+            waits.append(DrainWaitsEntry(nodes=nodes, reason=needed))
             if not situation.asked:
                 # Half of the time is for others to come, and half for a checkpoint.
                 life = self._job.members.life

@@ -11,9 +11,10 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from everstep.elastic.controller.events import Effect, Finish, JournalEntry, Send
+from everstep.elastic.controller.events import Effect, Finish, Send
 from everstep.elastic.controller.phases import Phases, Transition
 from everstep.elastic.controller.saves import Saves
+from everstep.elastic.protocol.journal.job import LastCheckpointAwaitedEntry
 from everstep.elastic.protocol.messages import Stop
 
 SAYS_MORE = ("halted", "resume_to_disambiguate", "failed_on_result_validation")
@@ -70,7 +71,7 @@ class Ending:
             return [saves.ask_again(self.reason, now)]
         if waited > AWAITED_SECONDS and not self.is_noted:
             self.is_noted = True
-            return [JournalEntry("last_checkpoint_awaited", {"reason": self.reason})]
+            return [LastCheckpointAwaitedEntry(reason=self.reason)]
         if is_asked or running is None:
             return []
         self.asked_in, self.asked_at = running, now

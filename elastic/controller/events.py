@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import Order, Reported, Requested
 
 
@@ -84,14 +84,6 @@ Event = (
 
 
 @dataclass(frozen=True, slots=True)
-class JournalEntry:
-    """Effect: append an entry to the journal."""
-
-    event: str
-    fields: Mapping[str, Any]
-
-
-@dataclass(frozen=True, slots=True)
 class Send:
     """Effect: write a message to the store, under its key."""
 
@@ -133,3 +125,4 @@ class Finish:
 
 
 Effect = JournalEntry | Send | ForgetNode | ForgetPlan | CleanCheckpoints | Finish
+"""An effect of the controller. An entry as an effect is appended to the journal."""

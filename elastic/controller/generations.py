@@ -28,9 +28,8 @@ from everstep.elastic.controller.anomalies import Anomalies, describe
 from everstep.elastic.controller.commits import Commits
 from everstep.elastic.controller.device_quarantine import DeviceQuarantine
 from everstep.elastic.controller.ending import Ending, end
-from everstep.elastic.controller.events import Effect, ForgetPlan, JournalEntry, Send
+from everstep.elastic.controller.events import Effect, ForgetPlan, Send
 from everstep.elastic.controller.journal_entries import (
-    EntryId,
     describe_first,
     failure_entry,
     hang_entry,
@@ -58,6 +57,15 @@ from everstep.elastic.planning.replica_speed import ReplicaSpeed, ReplicaSpeeds
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import StalledEntry
+from everstep.elastic.protocol.journal.job import HaltEntry, LateStartEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import (
+    DisksAwaitedEntry,
+    PhaseDoneEntry,
+    RunningEntry,
+)
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -166,7 +174,7 @@ class Job:
         """Set up what a subclass adds or replaces."""
 
     def recall(
-        self, statuses: Collection[WorkerStatus], journaled: Collection[EntryId], now: float
+        self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
     ) -> list[Effect]:
         """Learn what a subclass needs to know beyond `elastic.controller.takeover`."""
         return []
@@ -229,7 +237,7 @@ class Job:
             hang = self.stalls.hang
             return [hang_entry(hang, self.step_in_flight())] if hang and not known else []
         self.stalls.watch(0)
-        entry = JournalEntry("stalled", {"generation": max(self.plans), "reason": cause})
+        entry = StalledEntry(generation=max(self.plans), reason=cause)
         return [entry, *self.announce(cause, True, now, ask_agents=True, abort_all=True)]
 
     def _reported(self, plan: Plan) -> int:
@@ -385,7 +393,7 @@ class Job:
                     "cluster.start_timeout_seconds to begin with fewer"
                 )
             return self.halt(f"{late}, {there} were; {remedy}", now)
-        return [JournalEntry("late_start", {"reason": f"{late}; {remedy}"}), *self._plan_now(now)]
+        return [LateStartEntry(reason=f"{late}; {remedy}"), *self._plan_now(now)]
 
     def await_first_agent(self, now: float) -> None:
         """Workers are not late before there is an agent that could start one."""
@@ -502,8 +510,7 @@ class Job:
         seconds = min(seconds, self.limits.spawn_timeout_seconds)
         if self._short_since is None:
             self._short_since = now
-            fields = {"step": newest.step, "resume_step": resume_step, "seconds": seconds}
-            return [JournalEntry("disks_awaited", fields)]
+            return [DisksAwaitedEntry(step=newest.step, resume_step=resume_step, seconds=seconds)]
         return [] if now < self._short_since + seconds else None
 
     def begin_after(self, generation: int) -> None:
@@ -540,9 +547,8 @@ class Job:
             self.commits.record_commit(done.member, plan.resume_step - 1)
         result: list[Effect] = []
         for part, done_at in self.adoption.record_phase(done):
-            fields = {"generation": done.generation, "phase": part, "done_at": done_at}
             self.phases.move(Transition(part))
-            result.append(JournalEntry("phase_done", fields))
+            result.append(PhaseDoneEntry(generation=done.generation, phase=part, done_at=done_at))
             if part is RecoveryPhase.REBUILD:
                 self.watch_stalls()
             if part is RecoveryPhase.RESUME:
@@ -552,7 +558,7 @@ class Job:
                 self._first_failure = None
                 # The answers are not needed any more, and to free so many takes its time.
                 self.quiescence = Quiescence((), 0.0, 0.0)
-                result.append(JournalEntry("running", {"generation": done.generation}))
+                result.append(RunningEntry(generation=done.generation))
                 if self.plan and self.plan.rolls_back:
                     result.append(restored_entry(self.plan))
                 for saves in self.tiers.values():
@@ -725,7 +731,7 @@ class Job:
         if self.ending is not None:
             return self.ending.end(self.saves, reason)
         reason = self.with_first_failure(reason)
-        return [JournalEntry("halt", {"reason": reason}), *end(self.phases, "halted", reason)]
+        return [HaltEntry(reason=reason), *end(self.phases, "halted", reason)]
 
     def halt_for_crashes(self, reason: str, now: float) -> list[Effect]:
         """End the job, because a step crashes whichever workers take it."""

@@ -17,13 +17,15 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.tuning import MEASURED_SECONDS, MEASURED_STEPS
 from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.megatron_choice import choose_replicas
 from everstep.elastic.planning.megatron_step import running_step
 from everstep.elastic.planning.pace import NOISE
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.recovery import CalibratedEntry
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.plan import NoPlan, Plan
 
@@ -178,14 +180,13 @@ class GuestCalibration:
         return job.announce(f"{finding}; another plan gains {gain:.1%}", False, now)
 
     def _entry(self, plan: Plan, seconds: float, expected: float, finding: str) -> JournalEntry:
-        fields = {
-            "generation": plan.generation,
-            "paces": {"guests": round(self._slowdown, 3)},
-            "step_seconds": round(seconds, 4),
-            "expected_seconds": round(expected, 4),
-            "reason": finding,
-        }
-        return JournalEntry("calibrated", fields)
+        return CalibratedEntry(
+            generation=plan.generation,
+            paces={"guests": round(self._slowdown, 3)},
+            step_seconds=round(seconds, 4),
+            expected_seconds=round(expected, 4),
+            reason=finding,
+        )
 
     @property
     def _slowdown(self) -> float:

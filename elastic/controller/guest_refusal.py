@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from everstep.elastic.controller.events import Effect, JournalEntry
-from everstep.elastic.controller.journal_entries import EntryId
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry
 from everstep.elastic.protocol.messages import GuestsRefused, WorkerStatus
 from everstep.elastic.protocol.plan import Plan
 
@@ -37,22 +38,20 @@ class GuestRefusal:
         if self.reason:
             return []
         self.reason = reason
-        fields = {"generation": generation, "member": member, "reason": reason}
-        return [JournalEntry("guests_refused", fields)]
+        return [GuestsRefusedEntry(generation=generation, member=member, reason=reason)]
 
     def recall(
         self,
         plans: Mapping[int, Plan],
         statuses: Collection[WorkerStatus],
-        journaled: Collection[EntryId],
+        journaled: Journaled,
     ) -> list[Effect]:
         """Learn what an earlier leader knew; returns the entry that it may have failed to write."""
-        entries = [fields for event, *fields in journaled if event == "guests_refused"]
         newest = plans[max(plans)]
         planned = newest.snapshots.why_no_guests if newest.snapshots else ""
-        for generation, reason in entries:
-            if generation in plans or reason == planned:
-                self.reason = self.reason or reason
+        for entry in journaled.of(GuestsRefusedEntry):
+            if entry.generation in plans or entry.reason == planned:
+                self.reason = self.reason or entry.reason
         result = self.refuse(newest.generation, planned) if planned else []
         for status in statuses:
             if status.guests_refused is not None:

@@ -1,26 +1,43 @@
 """Entries of the journal with many fields: failures, injected faults, announcements and plans.
 
-Pure. Other programs read these fields, so they are built in one place.
-
-A leader writes to the store first and to the journal next, and may be lost between the two. So its
-successor repeats the entries that may be missing; `entry_id` identifies those that the journal has.
+Pure. The entries themselves are defined in `elastic.protocol.journal`.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypeAlias
+from collections.abc import Iterator, Sequence
 
-from msgspec.structs import asdict
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import Tier
-from everstep.elastic.controller.events import JournalEntry
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.recut_traffic import recut_elements
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.expert_moves import moved_atoms
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import (
+    FailureEntry,
+    FaultInjectedEntry,
+    FaultRefusedEntry,
+    ForkServerLostEntry,
+    HangEntry,
+    ProbeEntry,
+    WorkerStack,
+)
+from everstep.elastic.protocol.journal.job import ProfileEntry
+from everstep.elastic.protocol.journal.recovery import (
+    AlternativeAction,
+    GroupsNotKeptEntry,
+    PhaseDoneEntry,
+    PlanEntry,
+    PlannedGuest,
+    QuiesceEntry,
+    RestoredEntry,
+)
+from everstep.elastic.protocol.journal.requests import DrainedEntry
 from everstep.elastic.protocol.messages import (
     ComponentFault,
     DeviceNotice,
@@ -39,56 +56,6 @@ from everstep.health.events import FailureEvent, FaultKind
 from everstep.health.hangs import Hang
 from everstep.ntp.layout.atoms import AtomSizes
 
-EntryId: TypeAlias = tuple[Any, ...]
-"""The name of an event, and those of its fields that distinguish it from others of that name."""
-
-_IDENTIFYING_FIELDS: Mapping[str, tuple[str, ...]] = {
-    "failure": ("id",),
-    # A fault of a node has an entry for each of its workers.
-    "fault_injected": ("fault", "member", "component"),
-    "profile": ("id", "rank", "state"),
-    "fork_server_lost": ("node", "life", "number"),
-    "quiesce": ("generation",),
-    "plan": ("generation",),
-    "groups_not_kept": ("generation",),
-    "phase_done": ("generation", "phase"),
-    "running": ("generation",),
-    "restored": ("generation",),
-    "taken_back": ("generation", "step"),
-    "resumed": ("generation",),
-    "replicas_differ": ("step",),
-    "non_finite": ("step",),
-    "straggler": ("device", "step"),
-    "anomaly": ("id",),
-    "runs_compared": ("step",),
-    "script_error": ("generation", "step", "error"),
-    "guests_refused": ("generation", "reason"),
-    "update_requested": ("id",),
-    "update_applied": ("id",),
-    "update_reverted": ("id",),
-    "update_refused": ("id",),
-    "update_skipped": ("id",),
-    "no_snapshots": ("generation",),
-    "snapshot_written": ("generation", "step"),
-    "steps_corrupt": ("generation", "step", "last_step"),
-    "drained": ("node", "life"),
-    "scale_requested": ("request",),
-    "scale_refused": ("request",),
-    "scale_reverted": ("generation",),
-    "scaled": ("request", "generation"),
-    "damaged_file": ("problem",),
-    "checkpoint": ("step", "generation", "tier"),
-    "checkpoint_refused": ("step", "generation", "tier"),
-    # The last step of a job is tried again.
-    "checkpoint_given_up": ("step", "generation", "tier", "failures"),
-}
-
-
-def entry_id(event: str, fields: Mapping[str, Any]) -> EntryId | None:
-    """What identifies an entry that a journal has at most once; None: it may have several."""
-    names = _IDENTIFYING_FIELDS.get(event)
-    return None if names is None else (event, *map(fields.get, names))
-
 
 def failure_entry(
     event: Failed | DeviceNotice,
@@ -100,47 +67,49 @@ def failure_entry(
 ) -> JournalEntry:
     """A failure that was reported in `phase`; `generation` is that of the newest plan (0: none)."""
     failure = event.failure
-    return JournalEntry(
-        "failure",
-        {
-            "id": failure.id,
-            "kind": failure.kind,
-            "severity": failure.severity,
-            "scope": failure.scope,
-            "device": failure.subject,
-            "member": str(event.member) if failure.incarnation else None,
-            "evidence": failure.evidence,
-            "signals": failure.signals,
-            "same_as": failure.same_as,
-            "detected_at": failure.at,
-            "fault": event.fault,
-            "fault_at": event.fault_at,
-            "fault_phase": event.fault_phase,
-            "phase": phase,
-            "at_step": step_in_flight if event.fault_step is None else event.fault_step,
-            "placed": placed,
-            "generation": generation,
-        }
-        | ({"log": failure.log} if failure.log else {}),
+    return FailureEntry(
+        id=failure.id,
+        kind=failure.kind,
+        severity=failure.severity,
+        scope=failure.scope,
+        device=failure.subject,
+        member=str(event.member) if failure.incarnation else None,
+        evidence=failure.evidence,
+        signals=failure.signals,
+        same_as=failure.same_as,
+        detected_at=failure.at,
+        fault=event.fault,
+        fault_at=event.fault_at,
+        fault_phase=event.fault_phase,
+        phase=phase,
+        at_step=step_in_flight if event.fault_step is None else event.fault_step,
+        placed=placed,
+        generation=generation,
+        log=failure.log or UNSET,
     )
 
 
 def hang_entry(hang: Hang, step: int) -> JournalEntry:
     """Who holds the job up, and where they and some others stand."""
     workers = {
-        str(each.device): {"waits_in": each.wait and str(each.wait), "stack": each.stack}
+        str(each.device): WorkerStack(
+            waits_in=str(each.wait) if each.wait else None, stack=each.stack
+        )
         for each in (*hang.named, *hang.others)
     }
     steps = (each.step for each in (*hang.named, *hang.others) if each.step is not None)
     step = next(steps, step)
-    fields = {"cause": hang.cause, "devices": [str(each.device) for each in hang.named]}
-    return JournalEntry("hang", fields | {"step": step, "reason": str(hang), "workers": workers})
+    devices = [str(each.device) for each in hang.named]
+    return HangEntry(
+        cause=hang.cause, devices=devices, step=step, reason=str(hang), workers=workers
+    )
 
 
 def probe_entry(change: ProbeChanged) -> JournalEntry:
     """A probe of a node's hardware works, fails, or has nothing to read there."""
-    fields = {"node": change.node, "probe": change.probe, "state": change.state}
-    return JournalEntry("probe", fields | {"reason": change.reason})
+    return ProbeEntry(
+        node=change.node, probe=change.probe, state=change.state, reason=change.reason
+    )
 
 
 def describe_first(failure: FailureEvent) -> str:
@@ -157,47 +126,46 @@ def describe_first(failure: FailureEvent) -> str:
 
 def fault_entry(fired: FaultFired) -> JournalEntry:
     """An injected fault took effect in a worker."""
-    return JournalEntry(
-        "fault_injected",
-        {
-            "fault": fired.fault,
-            "member": str(fired.member),
-            "step": fired.step,
-            "phase": fired.phase,
-            "fired_at": fired.at,
-        },
+    return FaultInjectedEntry(
+        fault=fired.fault,
+        member=str(fired.member),
+        step=fired.step,
+        phase=fired.phase,
+        fired_at=fired.at,
     )
 
 
 def component_fault_entry(fault: ComponentFault) -> JournalEntry:
     """An injected fault took effect in a component of the runtime."""
-    return JournalEntry(
-        "fault_injected",
-        {
-            "fault": fault.fault,
-            "component": fault.component,
-            "step": fault.step,
-            "fired_at": fault.at,
-        },
+    return FaultInjectedEntry(
+        fault=fault.fault, component=fault.component, step=fault.step, fired_at=fault.at
     )
 
 
 def fault_refused_entry(fault: ComponentFault) -> JournalEntry:
     """Somebody injected a fault through the store with which the job was not started."""
-    fields = {"fault": fault.fault, "component": fault.component}
-    return JournalEntry("fault_refused", fields)
+    return FaultRefusedEntry(fault=fault.fault, component=fault.component)
 
 
 def fork_server_entry(lost: ForkServerLost) -> JournalEntry:
     """A node cannot start processes for a while; those that run are not concerned."""
-    fields = {"node": lost.node, "life": lost.life, "number": lost.number, "reason": lost.how}
-    return JournalEntry("fork_server_lost", fields)
+    return ForkServerLostEntry(node=lost.node, life=lost.life, number=lost.number, reason=lost.how)
 
 
 def profile_entry(note: ProfileProgress) -> JournalEntry:
     """How far a rank is with a profile."""
-    fields = {name: value for name, value in asdict(note).items() if value != ""}
-    return JournalEntry("profile", fields | {"member": str(note.member)})
+    return ProfileEntry(
+        id=note.id,
+        generation=note.generation,
+        member=str(note.member),
+        rank=note.rank,
+        state=note.state,
+        first_step=note.first_step,
+        steps=note.steps,
+        host=note.host or UNSET,
+        path=note.path or UNSET,
+        problem=note.problem or UNSET,
+    )
 
 
 def fault_entries(event: object) -> list[JournalEntry]:
@@ -217,21 +185,18 @@ def fault_entries(event: object) -> list[JournalEntry]:
 
 def quiesce_entry(quiesce: Quiesce, awaited: int) -> JournalEntry:
     """An announcement, and the number of workers that are `awaited`."""
-    return JournalEntry(
-        "quiesce",
-        {
-            "generation": quiesce.generation,
-            "urgent": quiesce.urgent,
-            "lost": [str(member) for member in quiesce.lost],
-            "awaited": awaited,
-            "reason": quiesce.reason,
-        },
+    return QuiesceEntry(
+        generation=quiesce.generation,
+        urgent=quiesce.urgent,
+        lost=[str(member) for member in quiesce.lost],
+        awaited=awaited,
+        reason=quiesce.reason,
     )
 
 
 def drained_entry(node: int, life: int) -> JournalEntry:
     """A drained agent may leave."""
-    return JournalEntry("drained", {"node": node, "life": life})
+    return DrainedEntry(node=node, life=life)
 
 
 def plan_entries(
@@ -243,106 +208,96 @@ def plan_entries(
 ) -> list[JournalEntry]:
     """A plan; before it, when the last worker stopped for it, if any had to stop; after it, why
     healthy replicas do not keep their process groups, if some do not."""
-    entries = [plan_entry(plan, before, sizes, lost_steps)]
+    entries: list[JournalEntry] = [plan_entry(plan, before, sizes, lost_steps)]
     if answers.last_at:
-        fields = {"generation": plan.generation, "phase": "quiesce", "done_at": answers.last_at}
-        entries.insert(0, JournalEntry("phase_done", fields))
-    if before is not None and (workers := list(few(_without_groups(plan, before, answers)))):
-        entries.append(
-            JournalEntry("groups_not_kept", {"generation": plan.generation, "workers": workers})
+        entries.insert(
+            0,
+            PhaseDoneEntry(generation=plan.generation, phase="quiesce", done_at=answers.last_at),
         )
+    if before is not None and (workers := list(few(_without_groups(plan, before, answers)))):
+        entries.append(GroupsNotKeptEntry(generation=plan.generation, workers=workers))
     return entries
 
 
 def plan_entry(
     plan: Plan, before: Plan | None, sizes: Sequence[AtomSizes], lost_steps: int
-) -> JournalEntry:
-    """A plan, and how many committed steps are lost; `sizes` are those of each stage.
-
-    `kept_samples` counts the samples of the step in flight whose gradients are kept;
-    `redone_samples` the other samples of a step that had begun. `slots` has the slots that differ
-    from those of the plan `before`; a slot that is vacant now has no member.
-    """
+) -> PlanEntry:
+    """A plan, and how many committed steps are lost; `sizes` are those of each stage."""
     kept = plan.kept_gradients.kept_samples if plan.kept_gradients else 0
     moved = list(zip(plan.moves_of_stages, sizes, strict=True))
-    return JournalEntry(
-        "plan",
-        {
-            "generation": plan.generation,
-            "action": plan.action,
-            "reason": plan.reason,
-            "resume_step": plan.resume_step,
-            "applies_vote": plan.apply_vote is not None,
-            "redone": plan.redone,
-            "kept_samples": kept,
-            "redone_samples": plan.size_of(plan.resume_step) - kept if plan.redone else 0,
-            "lost_steps": lost_steps,
-            "degrees": plan.degrees(),
-            "batch_split": plan.batch_split,
-            "first_sample": plan.first_sample,
-            "kept_replicas": plan.kept_replicas,
-            "moves": sum(
-                len(plan.moves[index].moves) * count
-                for index, count in Counter(index for index, _ in moved).items()
-            ),
-            "moved_elements": sum(
-                count * plan.moves[index].elements(size)
-                for (index, size), count in Counter(moved).items()
+    entry = PlanEntry(
+        generation=plan.generation,
+        action=plan.action,
+        reason=plan.reason,
+        resume_step=plan.resume_step,
+        applies_vote=plan.apply_vote is not None,
+        redone=plan.redone,
+        kept_samples=kept,
+        redone_samples=plan.size_of(plan.resume_step) - kept if plan.redone else 0,
+        lost_steps=lost_steps,
+        degrees=plan.degrees(),
+        batch_split=plan.batch_split,
+        first_sample=plan.first_sample,
+        kept_replicas=plan.kept_replicas,
+        moves=sum(
+            len(plan.moves[index].moves) * count
+            for index, count in Counter(index for index, _ in moved).items()
+        ),
+        moved_elements=sum(
+            count * plan.moves[index].elements(size)
+            for (index, size), count in Counter(moved).items()
+        )
+        + recut_elements(plan, sizes)
+        + _moved_experts(plan, sizes),
+        slots=_changed_slots(plan, before),
+        throughput=round(plan.throughput, 4),
+        alternatives=[
+            AlternativeAction(
+                action=each.action.value, throughput=round(each.throughput, 4), why_not=each.why_not
             )
-            + recut_elements(plan, sizes)
-            + _moved_experts(plan, sizes),
-            "slots": _changed_slots(plan, before),
-            "throughput": round(plan.throughput, 4),
-            "alternatives": [
-                {
-                    "action": each.action.value,
-                    "throughput": round(each.throughput, 4),
-                    "why_not": each.why_not,
-                }
-                for each in plan.alternatives
-            ],
-            "digest": plan.digest,
-            **({"full_replicas": plan.full_replicas} if plan.full_replicas else {}),
-            **({"holders": plan.holders} if plan.holders else {}),
-            **_ep_groups(plan),
-            **_snapshots(plan),
-        },
+            for each in plan.alternatives
+        ],
+        digest=plan.digest,
+        full_replicas=plan.full_replicas or UNSET,
+        holders=plan.holders or UNSET,
+    )
+    return _with_snapshots(_with_ep_groups(entry, plan), plan)
+
+
+def _with_snapshots(entry: PlanEntry, plan: Plan) -> PlanEntry:
+    """Add what the ranks of Megatron's loop load, and on how many nodes they keep snapshots."""
+    if (snapshots := plan.snapshots) is None:
+        return entry
+    return replace(
+        entry,
+        state_source=plan.state_source,
+        snapshot=snapshots.restore.step if snapshots.restore else None,
+        snapshot_folder=snapshots.folder or None,
+        snapshot_copies=2 if snapshots.buddies else 1,
+        saves_first=snapshots.saves_first,
+        guests=guests_of(plan),
+        why_no_guests=snapshots.why_no_guests or None,
     )
 
 
-def _snapshots(plan: Plan) -> dict[str, object]:
-    """What the ranks of Megatron's own loop load, and on how many nodes they keep snapshots."""
-    if (snapshots := plan.snapshots) is None:
-        return {}
-    return {
-        "state_source": plan.state_source,
-        "snapshot": snapshots.restore.step if snapshots.restore else None,
-        "snapshot_folder": snapshots.folder or None,
-        "snapshot_copies": 2 if snapshots.buddies else 1,
-        "saves_first": snapshots.saves_first,
-        "guests": guests_of(plan),
-        "why_no_guests": snapshots.why_no_guests or None,
-    }
-
-
-def guests_of(plan: Plan) -> list[dict[str, Any]]:
+def guests_of(plan: Plan) -> list[PlannedGuest]:
     """The replicas of each guest, their tensor-parallel degree, and their share of the batch."""
     samples = dict(zip(plan.rows, plan.batch_split, strict=True)) if plan.guests else {}
     return [
-        {
-            "replicas": list(guest.replicas),
-            "degree": plan.layout.replica(guest.replicas[0]).degree,
-            "samples": sum(samples[replica] for replica in guest.replicas),
-            "batch": sum(plan.batch_split),
-        }
+        PlannedGuest(
+            replicas=list(guest.replicas),
+            degree=plan.layout.replica(guest.replicas[0]).degree,
+            samples=sum(samples[replica] for replica in guest.replicas),
+            batch=sum(plan.batch_split),
+        )
         for guest in plan.guests
     ]
 
 
-def _ep_groups(plan: Plan) -> dict[str, object]:
-    """The active slots of each team in a stage, and how many a whole one has."""
+def _with_ep_groups(entry: PlanEntry, plan: Plan) -> PlanEntry:
+    """Add the active slots of each EP group in a stage, and how many a full group has."""
     if (ep_groups := plan.ep_groups) is None:
-        return {}
+        return entry
     members = (
         plan.by_ep_group.get(ep_group, ())
         for ep_group in range(ep_groups.replicas // ep_groups.size)
@@ -354,7 +309,7 @@ def _ep_groups(plan: Plan) -> dict[str, object]:
         : len(active) - (plan.full_replicas or ep_groups.replicas) // ep_groups.size
     ]:
         del active[ep_group]
-    return {"teams": active, "team_slots": ep_groups.size * plan.layout.tp_base}
+    return replace(entry, ep_groups=active, ep_group_slots=ep_groups.size * plan.layout.tp_base)
 
 
 def _moved_experts(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
@@ -370,18 +325,15 @@ def _moved_experts(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
 def restored_entry(plan: Plan) -> JournalEntry:
     """All workers go on from the checkpoint of `plan`, or from the start; `step` is the next."""
     checkpoint = plan.checkpoint
-    fields = {
-        "generation": plan.generation,
-        "step": plan.resume_step,
-        "checkpoint": checkpoint.folder if checkpoint is not None else None,
-        "tier": plan.tier if checkpoint is not None else "initial",
-    }
+    name = checkpoint.folder if checkpoint is not None else None
+    tier: str = plan.tier if checkpoint is not None else "initial"
     if (snapshots := plan.snapshots) is not None and snapshots.restore is not None:
-        fields["checkpoint"] = snapshots.restore.folder
-        fields["tier"] = Tier.SHARED if snapshots.folder else "memory"
+        name, tier = snapshots.restore.folder, Tier.SHARED if snapshots.folder else "memory"
     elif snapshots is not None and checkpoint is not None:
-        fields["checkpoint"] = f"iter_{plan.resume_step:07}"
-    return JournalEntry("restored", fields)
+        name = f"iter_{plan.resume_step:07}"
+    return RestoredEntry(
+        generation=plan.generation, step=plan.resume_step, checkpoint=name, tier=tier
+    )
 
 
 def _without_groups(plan: Plan, before: Plan, answers: Answers) -> Iterator[str]:

@@ -14,11 +14,12 @@ from msgspec.structs import replace
 
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.ending import SAYS_MORE, Ending, end
-from everstep.elastic.controller.events import Effect, JournalEntry, Send
+from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.megatron_states import MegatronStates
 from everstep.elastic.controller.script_errors import ScriptErrors
 from everstep.elastic.planning.megatron_planner import State
+from everstep.elastic.protocol.journal.job import HaltEntry
 from everstep.elastic.protocol.messages import SaveRequested, ScriptEnded
 from everstep.health.formatting import duration
 
@@ -189,5 +190,5 @@ class MegatronEnding:
             outcome = outcome if outcome in SAYS_MORE else "saved"
         elif problem:
             reason += f"; its last checkpoint could not be saved: {problem}"
-        entries = [JournalEntry("halt", {"reason": reason})] if outcome == "halted" else []
+        entries = [HaltEntry(reason=reason)] if outcome == "halted" else []
         return [*entries, *end(job.phases, outcome, reason)]

@@ -22,11 +22,10 @@ from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.anomalies import describe
 from everstep.elastic.controller.command_updates import CommandUpdates
-from everstep.elastic.controller.events import Effect, JournalEntry, Send
+from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.guest_calibration import GuestCalibration
 from everstep.elastic.controller.guest_refusal import GuestRefusal
-from everstep.elastic.controller.journal_entries import EntryId
 from everstep.elastic.controller.megatron_ending import MegatronEnding
 from everstep.elastic.controller.megatron_saves import MegatronSaves
 from everstep.elastic.controller.megatron_states import MegatronStates
@@ -43,6 +42,14 @@ from everstep.elastic.planning.megatron_planner import (
 )
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
+from everstep.elastic.protocol.journal.checkpoints import (
+    NoSnapshotsEntry,
+    SnapshotDamagedEntry,
+    SnapshotWrittenEntry,
+)
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import WaitingForDevicesEntry
+from everstep.elastic.protocol.journal.training import StepsCorruptEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
     Fence,
@@ -136,8 +143,7 @@ class MegatronJob(Job):
                 return self._states.record_interval(note)
             case SnapshotDamaged(node, snapshot, rank):
                 self.quiescence.forget_share(node, snapshot, rank)
-                fields = {"node": node, "step": snapshot.step, "rank": rank}
-                return [JournalEntry("snapshot_damaged", fields)]
+                return [SnapshotDamagedEntry(node=node, step=snapshot.step, rank=rank)]
             case SnapshotWritten():
                 self._states.writes.record(note)
         return []
@@ -183,8 +189,11 @@ class MegatronJob(Job):
         elif anomaly.remedy is Remedy.ROLLBACK:
             self._states.rollback, self._restart_for = (anomaly.sound_before, cause), cause
             # Megatron's tracker may name a checkpoint of these steps, which no start may load.
-            steps = {"step": anomaly.sound_before, "last_step": anomaly.step}
-            result.append(JournalEntry("steps_corrupt", {"generation": anomaly.generation} | steps))
+            result.append(
+                StepsCorruptEntry(
+                    generation=anomaly.generation, step=anomaly.sound_before, last_step=anomaly.step
+                )
+            )
             if not self.anomalies.may_roll_back(anomaly.step):
                 settings = self.anomalies.settings
                 self._end.begin(
@@ -202,18 +211,18 @@ class MegatronJob(Job):
         return result
 
     def recall(
-        self, statuses: Collection[WorkerStatus], journaled: Collection[EntryId], now: float
+        self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
     ) -> list[Effect]:
         """Learn what the ranks told an earlier leader, from their statuses and the journal."""
         self.saves.recall(journaled)
         self._errors.recall(journaled, self.plans.keys())
         if not self.plans:
             return []
-        for event, *fields in journaled:
-            if event == "snapshot_written" and fields[1] >= self._rules.first_step:
-                self._states.writes.written.add(SnapshotId(*fields))
-            elif event == "no_snapshots" and fields[0] >= min(self.plans):
-                self._states.takes_snapshots = False
+        for written in journaled.of(SnapshotWrittenEntry):
+            if written.step >= self._rules.first_step:
+                self._states.writes.written.add(SnapshotId(written.generation, written.step))
+        if any(entry.generation >= min(self.plans) for entry in journaled.of(NoSnapshotsEntry)):
+            self._states.takes_snapshots = False
         self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
         result = self._refusal.recall(self.plans, statuses, journaled)
         for status in statuses:
@@ -448,8 +457,7 @@ class MegatronJob(Job):
         result: list[Effect] = []
         if self._short_since is None:
             self._short_since = now
-            fields = {"step": state.step, "reason": reason, "seconds": seconds}
-            result.append(JournalEntry("waiting_for_devices", fields))
+            result.append(WaitingForDevicesEntry(step=state.step, reason=reason, seconds=seconds))
         if self._states.is_unsaved(state):
             result += self._states.writes.begin(state, now)
         if self._states.writes.is_under_way or now < self._short_since + seconds:

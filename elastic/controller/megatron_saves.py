@@ -8,33 +8,36 @@ checkpoints are ordered by their step, whichever generation saved them.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect
-from everstep.elastic.controller.journal_entries import EntryId
 from everstep.elastic.controller.save_interval import LONGEST_SECONDS
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.planning.job_shape import MegatronRules
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.training import StepsCorruptEntry
 from everstep.elastic.protocol.messages import Finalized, StepDone
 
 
-def journaled_checkpoints(journaled: Collection[EntryId]) -> list[CheckpointId]:
+def journaled_checkpoints(journaled: Journaled) -> list[CheckpointId]:
     """The checkpoints that the journal names, by step and then by generation."""
-    saves = (each for each in journaled if each[0] == "checkpoint" and each[-1] == Tier.SHARED)
-    return sorted(CheckpointId(*each[1:3]) for each in saves)
+    saves = (entry for entry in journaled.of(CheckpointEntry) if entry.tier == Tier.SHARED)
+    return sorted(CheckpointId(entry.step, entry.generation) for entry in saves)
 
 
 class CorruptSteps:
     """The steps whose weights were found to be wrong after they had been committed."""
 
-    def __init__(self, journaled: Collection[EntryId]) -> None:
-        self._ranges = [each[1:] for each in journaled if each[0] == "steps_corrupt"]
+    def __init__(self, journaled: Journaled) -> None:
+        self._entries = journaled.of(StepsCorruptEntry)
 
     def include(self, generation: int, step: int) -> bool:
         """Whether what `generation` saved of `step` is among them."""
-        return any(generation <= of and first <= step <= last for of, first, last in self._ranges)
+        return any(
+            generation <= entry.generation and entry.step <= step <= entry.last_step
+            for entry in self._entries
+        )
 
 
 class MegatronSaves(Saves):
@@ -68,7 +71,7 @@ class MegatronSaves(Saves):
         """Whether a later generation took `step` again, which voids what this one kept of it."""
         return any(generation < later and step >= first for later, first in self._discarded_steps)
 
-    def recall(self, journaled: Collection[EntryId]) -> None:
+    def recall(self, journaled: Journaled) -> None:
         """Learn the checkpoints that the journal, the plans and the launcher name.
 
         Those of earlier starts count only if this start continues from --save, and only if they

@@ -10,12 +10,13 @@ import sys
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.megatron_saves import MegatronSaves
 from everstep.elastic.controller.snapshot_writes import SnapshotWrites
 from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.megatron_planner import State, newest_state, states_in_memory
+from everstep.elastic.protocol.journal.checkpoints import NoSnapshotsEntry, SnapshotIntervalEntry
 from everstep.elastic.protocol.messages import SnapshotInterval
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.snapshots import SnapshotId
@@ -46,10 +47,12 @@ class MegatronStates:
     def record_interval(self, report: SnapshotInterval) -> list[Effect]:
         """A rank says how often snapshots are taken, or why none are. Many may say the latter."""
         if not report.why_none:
-            return [JournalEntry("snapshot_interval", {"step": report.step, "steps": report.steps})]
+            return [SnapshotIntervalEntry(step=report.step, steps=report.steps)]
         is_news, self.takes_snapshots = self.takes_snapshots, False
-        fields = {"generation": report.generation, "reason": report.why_none}
-        return [JournalEntry("no_snapshots", fields | {"saves": self._saves.is_on})] * is_news
+        entry = NoSnapshotsEntry(
+            generation=report.generation, reason=report.why_none, saves=self._saves.is_on
+        )
+        return [entry] if is_news else []
 
     def loadable(self) -> list[State]:
         """All that new ranks could load."""

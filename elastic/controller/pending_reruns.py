@@ -14,10 +14,11 @@ from everstep.elastic.checkpoint.manifest import (
     CheckpointId,
     PendingRerunRecord,
 )
-from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.events import Effect
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.data_order import data_step, merged
+from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
 )
@@ -53,8 +54,14 @@ class PendingReruns:
         first, last = (data_step(each, self.left_out) for each in steps)
         self.rollback = checkpoint, f"{cause}, and data steps {first} to {last} are left out"
         self.left_out = merged((*self.left_out, Range(first, last + 1)))
-        fields = {"generation": anomaly.generation, "step": anomaly.step, "data": [first, last]}
-        return [JournalEntry("rollback", {**fields, "resume_step": checkpoint.step + 1})]
+        return [
+            RollbackEntry(
+                generation=anomaly.generation,
+                step=anomaly.step,
+                data=(first, last),
+                resume_step=checkpoint.step + 1,
+            )
+        ]
 
     def hand_to(self, plan: Plan, workers: Mapping[DeviceId, Member]) -> Plan:
         """The `plan` with the open doubt: who is now on the devices of its suspects, and whether

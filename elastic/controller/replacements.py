@@ -9,11 +9,12 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron_planner import Restart, is_better, plan_restart
 from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.journal.recovery import ReplacementAwaitedEntry
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.groups import Coordinate
@@ -49,8 +50,9 @@ class Replacements:
         if waited < job.limits.corroboration_seconds or self._is_noted:
             return []
         self._is_noted = True
-        fields = {"devices": list(few(map(str, sorted(starting)))), "seconds": seconds}
-        return [JournalEntry("replacement_awaited", fields)]
+        return [
+            ReplacementAwaitedEntry(devices=list(few(map(str, sorted(starting)))), seconds=seconds)
+        ]
 
     def _worth_waiting(self, plan: Plan | NoPlan, hoped: Plan | NoPlan) -> float:
         """For how many seconds `hoped` is worth waiting for, if `plan` could be had at once."""

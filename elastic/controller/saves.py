@@ -21,7 +21,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+
+from msgspec import UNSET
 
 from everstep.elastic.checkpoint.manifest import (
     INITIAL,
@@ -38,11 +39,19 @@ from everstep.elastic.controller.events import (
     CheckpointsFound,
     CleanCheckpoints,
     Effect,
-    JournalEntry,
     Send,
 )
-from everstep.elastic.controller.journal_entries import EntryId
 from everstep.elastic.controller.save_interval import SaveInterval
+from everstep.elastic.protocol.journal.checkpoints import (
+    CheckpointAlarmEntry,
+    CheckpointEntry,
+    CheckpointGivenUpEntry,
+    CheckpointIntervalEntry,
+    CheckpointLocationFailsEntry,
+    CheckpointRefusedEntry,
+    CheckpointSkippedEntry,
+)
+from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.messages import (
     Finalize,
     Finalized,
@@ -203,7 +212,12 @@ class Saves:
         for each in (*found.complete, *found.other):
             self.newest_generation = max(self.newest_generation, each.generation)
         refused: list[Effect] = [
-            JournalEntry("checkpoint_refused", {**self._named(checkpoint), "reason": damage})
+            CheckpointRefusedEntry(
+                step=checkpoint.step,
+                generation=checkpoint.generation,
+                tier=self._tier,
+                reason=damage,
+            )
             for checkpoint, damage in sorted(found.damaged.items())
             if self.exclude(checkpoint)
         ]
@@ -220,7 +234,7 @@ class Saves:
     def record_problem(self, problem: str) -> list[Effect]:
         """The leader cannot list the location, or not remove what need not be kept."""
         self.problem = problem
-        return [JournalEntry("checkpoint_location_fails", {"problem": problem})]
+        return [CheckpointLocationFailsEntry(problem=problem)]
 
     def _clean(self, before: CheckpointId | None = None) -> list[Effect]:
         """Have those removed that need not be kept, and what is left of saves older than `before`,
@@ -356,8 +370,7 @@ class Saves:
         effects = self._give_up_late(committed, now)
         if self._settings.every_seconds == "auto" and (explained := self._interval.explain(now)):
             seconds, reason = explained
-            fields = {"seconds": round(seconds, 3), "reason": reason}
-            effects.append(JournalEntry("checkpoint_interval", fields))
+            effects.append(CheckpointIntervalEntry(seconds=round(seconds, 3), reason=reason))
         due = self._due(now)
         if due is None or self._request is not None:
             return effects
@@ -384,7 +397,7 @@ class Saves:
         written: Iterable[ShardWritten],
         requested: SaveRequested | None,
         finalized: Finalize | None,
-        journaled: Collection[EntryId],
+        journaled: Journaled,
         failed_at: Collection[float],
         now: float,
     ) -> list[Effect]:
@@ -394,9 +407,14 @@ class Saves:
         shares = [each for each in written if each.checkpoint.generation == self._generation]
         newest = max((share.checkpoint for share in shares), default=INITIAL)
         effects: list[Effect] = []
-        if ("checkpoint", *newest, self._tier) in journaled:
+        this_save = newest.step, newest.generation, self._tier
+        complete, given_up = (
+            journaled.of(CheckpointEntry),
+            journaled.of(CheckpointGivenUpEntry),
+        )
+        if any((entry.step, entry.generation, entry.tier) == this_save for entry in complete):
             self._newest_over = newest
-        elif any(entry[:4] == ("checkpoint_given_up", *newest, self._tier) for entry in journaled):
+        elif any((entry.step, entry.generation, entry.tier) == this_save for entry in given_up):
             self._newest_over = newest
             self._last_failure = newest, "another controller gave it up"
         else:
@@ -468,11 +486,17 @@ class Saves:
         if (sample := self._next_sample(checkpoint)) is not None:
             self.next_samples[checkpoint] = sample
         self._failures = 0
-        fields: dict[str, Any] = {**self._named(checkpoint), "bytes": size}
         if save is not None:
             self._interval.record_save(checkpoint.step, save.stall_seconds)
-            fields |= {"seconds": save.seconds, "stall_seconds": save.stall_seconds}
-        return [JournalEntry("checkpoint", fields), *self._clean()]
+        entry = CheckpointEntry(
+            step=checkpoint.step,
+            generation=checkpoint.generation,
+            tier=self._tier,
+            bytes=size,
+            seconds=UNSET if save is None else save.seconds,
+            stall_seconds=UNSET if save is None else save.stall_seconds,
+        )
+        return [entry, *self._clean()]
 
     def _end(self, checkpoint: CheckpointId) -> _Save | None:
         self._settle_request(checkpoint)
@@ -483,7 +507,7 @@ class Saves:
     def _give_up(self, checkpoint: CheckpointId, reason: str) -> list[Effect]:
         self._end(checkpoint)
         self._last_failure = checkpoint, reason
-        return self._count_failure(self._named(checkpoint), reason)
+        return self._count_failure(checkpoint.step, checkpoint.generation, reason)
 
     def _give_up_late(self, committed: int, now: float) -> list[Effect]:
         """Give up what takes longer than it may."""
@@ -498,21 +522,25 @@ class Saves:
         if request and committed > request.after + 1 and now - request.at >= timeout:
             self._request = None
             reason = f"no worker has written after {duration(timeout)}"
-            unknown = {"step": None, "generation": self._generation, "tier": self._tier}
-            effects += self._count_failure(unknown, reason)
+            effects += self._count_failure(None, self._generation, reason)
         return effects
 
-    def _count_failure(self, save: dict[str, Any], reason: str) -> list[Effect]:
+    def _count_failure(self, step: int | None, generation: int, reason: str) -> list[Effect]:
         """A save was given up; `failures` counts those in a row."""
         self._failures += 1
-        fields = {**save, "failures": self._failures, "reason": reason}
-        return [JournalEntry("checkpoint_given_up", fields), *self._alarm(reason)]
+        entry = CheckpointGivenUpEntry(
+            step=step,
+            generation=generation,
+            tier=self._tier,
+            failures=self._failures,
+            reason=reason,
+        )
+        return [entry, *self._alarm(reason)]
 
     def _alarm(self, reason: str) -> list[Effect]:
         if self._failures != self._settings.alarm_after:
             return []
-        fields = {"tier": self._tier, "failures": self._failures, "reason": reason}
-        return [JournalEntry("checkpoint_alarm", fields)]
+        return [CheckpointAlarmEntry(tier=self._tier, failures=self._failures, reason=reason)]
 
     def _record_skip(
         self, checkpoint: CheckpointId, writing: int, beside_others: bool
@@ -538,12 +566,10 @@ class Saves:
         return [*skipped, *self._alarm(reason)]
 
     def _skip(self, checkpoint: CheckpointId, reason: str) -> list[Effect]:
-        fields = {**self._named(checkpoint), "reason": reason}
-        return [JournalEntry("checkpoint_skipped", fields)]
-
-    def _named(self, checkpoint: CheckpointId) -> dict[str, Any]:
-        """The fields that name a checkpoint in the journal."""
-        return {**checkpoint._asdict(), "tier": self._tier}
+        step, generation = checkpoint
+        return [
+            CheckpointSkippedEntry(step=step, generation=generation, tier=self._tier, reason=reason)
+        ]
 
     def _due(self, now: float) -> str | None:
         """Why a save is due that does not follow from the step; None: none is."""

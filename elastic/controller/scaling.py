@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from everstep.elastic.controller.events import Effect, JournalEntry, Send
+from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.planning.job_shape import ReplicaRange, home_devices
 from everstep.elastic.planning.sizes import (
     nodes_to_keep,
@@ -33,6 +33,13 @@ from everstep.elastic.planning.sizes import (
     size_for,
     size_problem,
     smallest_as_fast,
+)
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.requests import (
+    ScaledEntry,
+    ScaleRefusedEntry,
+    ScaleRequestedEntry,
+    ScaleRevertedEntry,
 )
 from everstep.elastic.protocol.messages import ScaleRequested, ScaleState
 from everstep.elastic.protocol.plan import Action, Plan
@@ -49,14 +56,22 @@ ATTEMPTS = 2
 def scale_entry(state: ScaleState) -> JournalEntry:
     """What the journal says of the newest change to `state`."""
     if state.refused:
-        return JournalEntry("scale_refused", {"request": state.request, "reason": state.refused})
-    fields = {"request": state.request, "wanted": state.wanted, "reason": state.reason}
+        return ScaleRefusedEntry(request=state.request, reason=state.refused)
+    request, wanted, reason = state.request, state.wanted, state.reason
     if state.returns_in and not state.generation:
-        return JournalEntry("scale_reverted", fields | {"generation": state.returns_in})
+        return ScaleRevertedEntry(
+            request=request, wanted=wanted, reason=reason, generation=state.returns_in
+        )
     if not state.generation:
-        return JournalEntry("scale_requested", fields)
-    reached = {"generation": state.generation, "replicas": state.replicas, "free": state.free}
-    return JournalEntry("scaled", fields | reached)
+        return ScaleRequestedEntry(request=request, wanted=wanted, reason=reason)
+    return ScaledEntry(
+        request=request,
+        wanted=wanted,
+        reason=reason,
+        generation=state.generation,
+        replicas=state.replicas,
+        free=state.free,
+    )
 
 
 class Scaling:

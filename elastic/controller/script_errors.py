@@ -12,8 +12,9 @@ import re
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from everstep.elastic.controller.events import Effect, JournalEntry
-from everstep.elastic.controller.journal_entries import EntryId
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.training import ScriptErrorEntry
 from everstep.elastic.protocol.messages import ScriptRaised
 from everstep.health.events import DeviceId
 
@@ -46,21 +47,25 @@ class ScriptErrors:
         is_new = not error.generations
         error.generations.add(raised.generation)
         error.devices.add(raised.member.device)
-        fields = {
-            "step": raised.step,
-            "generation": raised.generation,
-            "member": str(raised.member),
-            "error": raised.error,
-            "traceback": raised.traceback,
-        }
-        return [JournalEntry("script_error", fields)] if is_new else []
+        return (
+            [
+                ScriptErrorEntry(
+                    step=raised.step,
+                    generation=raised.generation,
+                    member=str(raised.member),
+                    error=raised.error,
+                    traceback=raised.traceback,
+                )
+            ]
+            if is_new
+            else []
+        )
 
-    def recall(self, journaled: Collection[EntryId], generations: Collection[int]) -> None:
+    def recall(self, journaled: Journaled, generations: Collection[int]) -> None:
         """Learn the errors that the journal has of these generations."""
-        for event, *fields in journaled:
-            if event == "script_error" and fields[0] in generations:
-                generation, step, text = fields
-                self._error(step, text).generations.add(generation)
+        for entry in journaled.of(ScriptErrorEntry):
+            if entry.generation in generations:
+                self._error(entry.step, entry.error).generations.add(entry.generation)
 
     def came_in(self, generation: int) -> list[ScriptError]:
         """The errors of a generation, the most frequent one first."""

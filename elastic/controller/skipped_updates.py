@@ -7,9 +7,8 @@ decides what to do about it finds here how many steps in a row it were.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
-from everstep.elastic.controller.journal_entries import EntryId
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.training import NonFiniteEntry
 from everstep.elastic.protocol.messages import StepDone
 
 
@@ -40,14 +39,14 @@ class SkippedUpdates:
         self._newest_update = min(self._newest_update, step - 1)
         self._skipped = {skipped for skipped in self._skipped if skipped < step}
 
-    def take_over(self, journaled: Collection[EntryId], newest: int) -> None:
+    def take_over(self, journaled: Journaled, newest: int) -> None:
         """Go on from a journal with these entries, now that step `newest` was committed last.
 
         Where the journal does not reach up to that step, nothing is known of it, and the row begins
         anew.
         """
         step = newest
-        while step >= 0 and ("non_finite", step) in journaled:
+        while step >= 0 and NonFiniteEntry(step=step) in journaled:
             self._skipped.add(step)
             step -= 1
         self._newest_update = step

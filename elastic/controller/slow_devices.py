@@ -14,9 +14,11 @@ from collections.abc import Collection, Hashable, Mapping
 from heapq import nlargest
 from operator import itemgetter
 
-from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.events import Effect
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
 from everstep.elastic.planning.straggler_mitigation import kinds_of_work
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import DeviceSpeedsEntry, StragglerEntry
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
@@ -84,7 +86,7 @@ class SlowDevices:
             self._ranking_at = now + RANKING_SECONDS
             ranked = nlargest(RANKED, self._found.ranking().items(), key=itemgetter(1))
             slowest = {str(device): round(each, 2) for device, each in ranked}
-            entries.append(JournalEntry("device_speeds", {"step": report.step, "slowest": slowest}))
+            entries.append(DeviceSpeedsEntry(step=report.step, slowest=slowest))
         return entries
 
     def overdue(self, now: float) -> frozenset[DeviceId]:
@@ -123,5 +125,6 @@ class SlowDevices:
             self._since[device] = since
             why = dict(self.throttle_reasons.get(device.node, ())).get(device)
             says = f"takes {slowness:.2f} times as long for its work" + (f": {why}" if why else "")
-        fields = {"device": str(device), "step": step, "slowness": round(slowness, 2)}
-        return JournalEntry("straggler", fields | {"reason": f"{device} {says}"})
+        return StragglerEntry(
+            device=str(device), step=step, slowness=round(slowness, 2), reason=f"{device} {says}"
+        )

@@ -8,7 +8,8 @@ known, and one when it is over.
 from __future__ import annotations
 
 from everstep.elastic.config.health import HealthConfig
-from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.protocol.journal.training import UserCodeReturnedEntry, UserCodeSlowEntry
 from everstep.elastic.protocol.messages import StepDone, UserCodeSlow
 from everstep.health.formatting import duration
 from everstep.health.heartbeat import Activity
@@ -36,14 +37,15 @@ class SlowUserCode:
             return []
         self._journaled.add((slow.activity, slow.step))
         limit = user_code_deadline(self._limits, slow.activity)
-        fields = {
-            "step": slow.step,
-            "activity": slow.activity,
-            "began_at": slow.at - slow.seconds,
-            "limit_seconds": limit.seconds,
-            "reason": f"{described(slow)}; {limit.basis} allows {duration(limit.seconds)}",
-        }
-        return [JournalEntry("user_code_slow", fields)]
+        return [
+            UserCodeSlowEntry(
+                step=slow.step,
+                activity=slow.activity,
+                began_at=slow.at - slow.seconds,
+                limit_seconds=limit.seconds,
+                reason=f"{described(slow)}; {limit.basis} allows {duration(limit.seconds)}",
+            )
+        ]
 
     def record_commit(self, done: StepDone) -> list[Effect]:
         """A step that is committed after the newest report shows that the wait is over."""
@@ -51,7 +53,7 @@ class SlowUserCode:
         if slow is None or done.at < slow.at:
             return []
         self._newest, self._journaled = None, set()
-        return [JournalEntry("user_code_returned", {"step": slow.step, "ended_at": slow.at})]
+        return [UserCodeReturnedEntry(step=slow.step, ended_at=slow.at)]
 
 
 def described(slow: UserCodeSlow) -> str:

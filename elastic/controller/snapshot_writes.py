@@ -10,8 +10,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from everstep.elastic.controller.events import Effect, JournalEntry, Send
+from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.planning.megatron_planner import State
+from everstep.elastic.protocol.journal.checkpoints import (
+    SnapshotNotWrittenEntry,
+    SnapshotWrittenEntry,
+)
 from everstep.elastic.protocol.messages import SnapshotWritten, WriteSnapshot
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.formatting import duration
@@ -77,9 +81,13 @@ class SnapshotWrites:
             waited = duration(self._timeout_seconds)
             self.problem = f"node{min(self._awaited)} has not written its part after {waited}"
         self._order = None
-        fields = {**order.snapshot._asdict(), "folder": order.folder}
+        (generation, step), folder = order.snapshot, order.folder
         if self.problem:
             self._failed.add(order)
-            return [JournalEntry("snapshot_not_written", fields | {"reason": self.problem})]
+            return [
+                SnapshotNotWrittenEntry(
+                    generation=generation, step=step, folder=folder, reason=self.problem
+                )
+            ]
         self.written.add(order.snapshot)
-        return [JournalEntry("snapshot_written", fields)]
+        return [SnapshotWrittenEntry(generation=generation, step=step, folder=folder)]

@@ -8,15 +8,16 @@ run, so a rollback to an earlier step needs nothing undone.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from everstep.elastic.controller.events import Effect
-from everstep.elastic.controller.journal_entries import EntryId
 from everstep.elastic.controller.updates import Updates
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.requests import UpdateRefusedEntry
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 
@@ -61,12 +62,12 @@ class StageUpdates(Updates):
         is_fresh = not (plan.rolls_back or self._job.pending_reruns.open or _keeps(plan))
         if passed is not None and is_fresh:
             if plan.resume_step >= self._job.shape.steps:
-                entries += self._drop("update_refused", TOO_LATE)
+                entries += self._drop(UpdateRefusedEntry, TOO_LATE)
             else:
                 order = self._order(plan.placement[0].member, plan.resume_step)
                 checked = self._restaged(order, passed)
                 if (trial := checked.update) is None:
-                    entries += self._drop("update_refused", checked.problem)
+                    entries += self._drop(UpdateRefusedEntry, checked.problem)
         plan, reverted = self._with_trial(plan, trial, cause)
         made_under = (self._job.plans[generation] for generation in _keeps(plan))
         if any((each.trial or each.update) != plan.update for each in made_under):
@@ -74,9 +75,7 @@ class StageUpdates(Updates):
             plan = replace(plan, kept_gradients=None)
         return plan, entries + reverted
 
-    def recall(
-        self, requests: Iterable[UpdateRequested], journaled: Collection[EntryId]
-    ) -> list[Effect]:
+    def recall(self, requests: Iterable[UpdateRequested], journaled: Journaled) -> list[Effect]:
         """Also apply a trial of which the workers have committed a step."""
         # Before the requests, which a trial that is still open would have refused.
         entries = super().recall((), journaled) + self.record_commit(self._job.commits.newest)

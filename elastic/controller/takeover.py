@@ -6,7 +6,7 @@ new leader needs to go on in whatever phase the former one was lost. They lack o
 and how many recoveries in a row failed.
 
 The former leader may have been lost between a write to the store and the entry in the journal. So
-`take_over` repeats the entries of what is stored; `journal_entries.entry_id` identifies them.
+`take_over` repeats the entries of what is stored; `Journaled` has those that were written.
 
 A standby does not follow events: it would see them in another order than the leader, and its state
 could differ in ways that no test covers. Deadlines begin anew with each leader.
@@ -21,17 +21,21 @@ from typing import Any, TypeVar
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.controller.adoption import Adoption
-from everstep.elastic.controller.events import Effect, ForgetPlan, JournalEntry
+from everstep.elastic.controller.events import Effect, ForgetPlan
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.journal_entries import (
-    EntryId,
     drained_entry,
-    entry_id,
     plan_entries,
     plan_entry,
 )
 from everstep.elastic.controller.phases import Transition
 from everstep.elastic.planning.situation import Answers
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, CheckpointRefusedEntry
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry, StragglerEntry
+from everstep.elastic.protocol.journal.job import TookOverEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import PlanEntry, QuiesceEntry, TakenBackEntry
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
@@ -193,7 +197,7 @@ class TakeOver:
     """The event with which a leader begins. `journaled` identifies the entries in the journal."""
 
     recorded: JobSnapshot
-    journaled: Collection[EntryId]
+    journaled: Journaled
 
 
 def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
@@ -216,10 +220,11 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     result += (job.failure_entry(failed) for failed in recorded.failures)
     result += (drained_entry(node, life) for node, life in sorted(recorded.dismissed))
     gone = job.placed - members.alive()
+    written_failures = {entry.id for entry in event.journaled.of(FailureEntry)}
     unrecorded = {
         member
         for member in gone - {failed.member for failed in recorded.failures}
-        if entry_id("failure", {"id": str(member)}) not in event.journaled
+        if str(member) not in written_failures
     }
     evidence = "its agent was gone when another controller began to lead"
     result += job.record_losses(unrecorded, evidence, now)
@@ -240,8 +245,7 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     job.go_on_ending(recorded.save_requests.get(Tier.SHARED))
     result += job.recall(recorded.statuses.values(), event.journaled, now)
     if recorded.generation:
-        fields = {"generation": job.generation, "step": job.step_in_flight()}
-        result.append(JournalEntry("took_over", fields))
+        result.append(TookOverEntry(generation=job.generation, step=job.step_in_flight()))
     result += job.scaling.take_over(recorded.scale, recorded.scale_requested, now)
     if recorded.announced is not None:
         result += _await_answers(job, recorded, recorded.announced, gone, now)
@@ -254,24 +258,27 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     return result
 
 
-def _learn_history(job: Job, recorded: JobSnapshot, journaled: Collection[EntryId]) -> list[Effect]:
+def _learn_history(job: Job, recorded: JobSnapshot, journaled: Journaled) -> list[Effect]:
     """Find out when the job went back before, which checkpoints it had on the nodes' disks, which
     ones workers refused, and with which generation the job may begin."""
     for plan in recorded.plans.values():
         if plan.rolls_back:
             job.tiers.discard_steps(plan.generation, plan.resume_step)
-    for event, *fields in journaled:
+    if recorded.generation and journaled.of(StragglerEntry):
         # Shares are even again, and who is still slow is found anew.
-        job.slow.sets_shares |= event == "straggler" and recorded.generation > 0
-        if event == "taken_back":
-            job.tiers.discard_steps(*fields)
-        if event == "checkpoint" and fields[-1] == Tier.LOCAL:
-            job.tiers[Tier.LOCAL].record_known(CheckpointId(*fields[:2]))
-        if event == "checkpoint_refused" and recorded.generation:
-            # Another run may find it whole: a disk may be back by then.
-            job.tiers[Tier(fields[-1])].exclude(CheckpointId(*fields[:2]))
-    if not recorded.generation:
-        known = [fields[0] for event, *fields in journaled if event in ("plan", "quiesce")]
+        job.slow.sets_shares = True
+    for taken_back in journaled.of(TakenBackEntry):
+        job.tiers.discard_steps(taken_back.generation, taken_back.step)
+    for saved in journaled.of(CheckpointEntry):
+        if saved.tier == Tier.LOCAL:
+            job.tiers[Tier.LOCAL].record_known(CheckpointId(saved.step, saved.generation))
+    if recorded.generation:
+        # Another run may find it whole: a disk may be back by then.
+        for damaged in journaled.of(CheckpointRefusedEntry):
+            job.tiers[Tier(damaged.tier)].exclude(CheckpointId(damaged.step, damaged.generation))
+    else:
+        known = [entry.generation for entry in journaled.of(PlanEntry)]
+        known += [entry.generation for entry in journaled.of(QuiesceEntry)]
         job.begin_after(max(known, default=0))
     refusals = (s.refused for s in recorded.statuses.values() if s.refused is not None)
     return [entry for refused in refusals for entry in job.tiers.exclude(refused)]
@@ -335,7 +342,7 @@ def _announce_lost(job: Job, lost: Iterable[Member], now: float) -> list[Effect]
 
 
 def _missing_plan_entries(
-    recorded: JobSnapshot, journaled: Collection[EntryId], sizes: Sequence[AtomSizes]
+    recorded: JobSnapshot, journaled: Journaled, sizes: Sequence[AtomSizes]
 ) -> list[JournalEntry]:
     """The entries of plans that former leaders could not write, while the run's files took nothing.
 
@@ -344,10 +351,11 @@ def _missing_plan_entries(
     """
     plans = list(recorded.plans.values())
     known = plans if recorded.announced is not None else plans[:-1]
+    written = {entry.generation for entry in journaled.of(PlanEntry)}
     return [
         plan_entry(plan, before, sizes, lost_steps=0)
         for before, plan in zip([None, *plans], known, strict=False)
-        if ("plan", plan.generation) not in journaled
+        if plan.generation not in written
     ]
 
 

@@ -17,9 +17,10 @@ from everstep.elastic.checkpoint.manifest import (
 )
 from everstep.elastic.checkpoint.node_local import LocalCheckpoint, whole_checkpoints
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.saves import Saves
+from everstep.elastic.protocol.journal.checkpoints import CheckpointRefusedEntry
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
     Finalized,
@@ -72,13 +73,16 @@ class Tiers(dict[Tier, Saves]):
         """Do not go back to a checkpoint that a worker refused."""
         if not self[refused.tier].exclude(refused.checkpoint):
             return []
-        about = {
-            "tier": refused.tier,
-            "member": str(refused.member),
-            "reason": refused.reason,
-        }
-        fields = {**refused.checkpoint._asdict(), **about}
-        return [JournalEntry("checkpoint_refused", fields)]
+        step, generation = refused.checkpoint
+        return [
+            CheckpointRefusedEntry(
+                step=step,
+                generation=generation,
+                tier=refused.tier,
+                member=str(refused.member),
+                reason=refused.reason,
+            )
+        ]
 
     def follow(self, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
         """From now on the workers that the newest of `plans` has `placed` write the shares."""

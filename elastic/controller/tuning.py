@@ -7,13 +7,14 @@ replicas (`elastic.planning.consolidation`), and to measure how fast reduced rep
 
 from __future__ import annotations
 
-from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.planning.batch_split import split_batch
 from everstep.elastic.planning.job_shape import SplitBatchBy
 from everstep.elastic.planning.pace import calibrated
 from everstep.elastic.planning.planner import gain_of_consolidation
 from everstep.elastic.planning.throughput import throughput_model
+from everstep.elastic.protocol.journal.recovery import CalibratedEntry
 
 MEASURED_STEPS, MEASURED_SECONDS = 20, 60.0
 """A generation has run for both before its paces are believed."""
@@ -75,8 +76,15 @@ class Tuning:
         kept = model.planned(plan.layout, plan.batch_split)
         gain = model.planned(plan.layout, split_batch(shape, plan.layout, {})) / kept - 1
         factors = {f"TP{degree}": round(factor, 3) for degree, factor in shape.calibration}
-        fields = {"generation": plan.generation, "paces": factors, "throughput": round(kept, 4)}
-        effects: list[Effect] = [] if shape is before else [JournalEntry("calibrated", fields)]
+        effects: list[Effect] = (
+            []
+            if shape is before
+            else [
+                CalibratedEntry(
+                    generation=plan.generation, paces=factors, throughput=round(kept, 4)
+                )
+            ]
+        )
         if gain * shape.replicas > max(shape.rules.least_gain, 1e-6):
             effects += job.announce(f"as measured, other shares gain {gain:.1%}", False, now)
         return effects

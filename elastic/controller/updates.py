@@ -16,13 +16,22 @@ from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict, replace
 
-from everstep.elastic.controller.events import Effect, JournalEntry, Send
-from everstep.elastic.controller.journal_entries import EntryId
+from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.requests import (
+    UpdateAppliedEntry,
+    UpdateCheckedEntry,
+    UpdateRefusedEntry,
+    UpdateRequestedEntry,
+    UpdateRevertedEntry,
+    UpdateSkippedEntry,
+)
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import SnapshotPlan
 from everstep.elastic.protocol.topology import Member
@@ -30,9 +39,6 @@ from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked
 
 if TYPE_CHECKING:
     from everstep.elastic.controller.generations import Job
-
-OUTCOMES = ("update_applied", "update_reverted", "update_refused", "update_skipped")
-"""The journal has one of these entries for each request that has come to an end."""
 
 
 class Updates(ABC):
@@ -68,10 +74,10 @@ class Updates(ABC):
         if request.id in self._known:
             return []
         self._known.add(request.id)
-        asked = JournalEntry("update_requested", asdict(request))
+        asked = UpdateRequestedEntry(**asdict(request))
         if self._request or self._trial:
             reason = "another update is under way; ask again when that has ended"
-            return [asked, _entry("update_refused", request.id, reason=reason)]
+            return [asked, UpdateRefusedEntry(id=request.id, reason=reason)]
         self._request = request
         return [asked]
 
@@ -81,12 +87,15 @@ class Updates(ABC):
         if request is None or request.id != checked.id or self._checked is not None:
             return []
         if checked.update is None:
-            return self._drop("update_refused", checked.problem)
-        shown = _entry("update_checked", request.id, changes=checked.changes, diff=checked.diff)
+            return self._drop(UpdateRefusedEntry, checked.problem)
+        shown = UpdateCheckedEntry(id=request.id, changes=checked.changes, diff=checked.diff)
         if not checked.changes:
-            return [shown, *self._drop("update_skipped", "nothing differs from the running job")]
+            return [
+                shown,
+                *self._drop(UpdateSkippedEntry, "nothing differs from the running job"),
+            ]
         if request.is_dry_run:
-            return [shown, *self._drop("update_skipped", "it was a dry run")]
+            return [shown, *self._drop(UpdateSkippedEntry, "it was a dry run")]
         self._checked = checked.update
         return [shown]
 
@@ -96,10 +105,10 @@ class Updates(ABC):
         if request is None:
             return []
         if job.ending is not None:
-            return self._drop("update_refused", "the job is ending")
+            return self._drop(UpdateRefusedEntry, "the job is ending")
         if self._checked is not None:
             if problem := self._misfit(self._checked, now):
-                return self._drop("update_refused", problem)
+                return self._drop(UpdateRefusedEntry, problem)
             self._paused_in = job.generation + 1
             return job.announce(f"update {request.id} is to be tried", False, now)
         workers = set(job.members.workers().values())
@@ -115,9 +124,11 @@ class Updates(ABC):
         has_deferred = plan is not None and plan.first_sample is not None
         return CheckUpdate(member, self._request, self._current, step, left_out, has_deferred)
 
-    def _drop(self, outcome: str, reason: str) -> list[Effect]:
+    def _drop(
+        self, outcome: type[UpdateRefusedEntry | UpdateSkippedEntry], reason: str
+    ) -> list[Effect]:
         assert self._request is not None
-        entry = _entry(outcome, self._request.id, reason=reason)
+        entry = outcome(id=self._request.id, reason=reason)
         self._request = self._checker = self._checked = None
         return [entry]
 
@@ -175,12 +186,13 @@ class Updates(ABC):
 
     # A new leader.
 
-    def recall(
-        self, requests: Iterable[UpdateRequested], journaled: Collection[EntryId]
-    ) -> list[Effect]:
+    def recall(self, requests: Iterable[UpdateRequested], journaled: Journaled) -> list[Effect]:
         """Learn what an earlier leader knew; returns the entries that it may not have written."""
         plans = list(self._job.plans.values())
-        self._known = {each[1] for each in journaled if each[0] in OUTCOMES}
+        applied = {entry.id for entry in journaled.of(UpdateAppliedEntry)}
+        self._known = applied | {entry.id for entry in journaled.of(UpdateRevertedEntry)}
+        self._known |= {entry.id for entry in journaled.of(UpdateRefusedEntry)}
+        self._known |= {entry.id for entry in journaled.of(UpdateSkippedEntry)}
         self._known |= {update.id for plan in plans if (update := _trial_of(plan))}
         entries: list[Effect] = []
         for plan in filter(_trial_of, plans[:-1]):
@@ -190,7 +202,7 @@ class Updates(ABC):
         if plans:
             newest = _commands(plans[-1])
             self._current, self._trial = newest.update, plans[-1] if newest.trial else None
-            if newest.trial and ("update_applied", newest.trial.id) in journaled:
+            if newest.trial and newest.trial.id in applied:
                 self._current, self._trial = newest.trial, None
         return entries + [entry for each in requests for entry in self.record_request(each)]
 
@@ -207,19 +219,27 @@ def _trial_of(plan: Plan) -> Update | None:
 def _applied(plan: Plan) -> JournalEntry:
     update = _trial_of(plan)
     assert update is not None
-    return _entry("update_applied", update.id, **_place(plan), settings=json.loads(update.settings))
+    return UpdateAppliedEntry(
+        id=update.id,
+        generation=plan.generation,
+        step=plan.resume_step,
+        loop=_loop(plan),
+        settings=json.loads(update.settings),
+    )
 
 
 def _reverted(plan: Plan, reason: str, traceback: str = "") -> JournalEntry:
     update = _trial_of(plan)
     assert update is not None
-    return _entry("update_reverted", update.id, **_place(plan), reason=reason, traceback=traceback)
+    return UpdateRevertedEntry(
+        id=update.id,
+        generation=plan.generation,
+        step=plan.resume_step,
+        loop=_loop(plan),
+        reason=reason,
+        traceback=traceback,
+    )
 
 
-def _place(plan: Plan) -> dict[str, object]:
-    loop = "megatron" if plan.snapshots else "everstep"
-    return {"generation": plan.generation, "step": plan.resume_step, "loop": loop}
-
-
-def _entry(event: str, id: str, **fields: object) -> JournalEntry:
-    return JournalEntry(event, {"id": id, **fields})
+def _loop(plan: Plan) -> str:
+    return "megatron" if plan.snapshots else "everstep"

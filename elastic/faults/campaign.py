@@ -12,7 +12,17 @@ from random import Random
 from statistics import median
 from typing import Any, NamedTuple
 
-Entry = Mapping[str, Any]
+from everstep.elastic.protocol.journal.checkpoints import CheckpointGivenUpEntry
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import (
+    FailureEntry,
+    FaultInjectedEntry,
+    HangEntry,
+    StragglerEntry,
+)
+from everstep.elastic.protocol.journal.job import StoreOutageEntry, TookOverEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry, ResumedEntry
+from everstep.elastic.protocol.journal.training import AnomalyEntry
 
 
 class Kind(NamedTuple):
@@ -22,7 +32,7 @@ class Kind(NamedTuple):
 
     kind: str
     target: str = "slot"
-    event: str = "failure"
+    event: type[JournalEntry] = FailureEntry
     needs: tuple[str, ...] = ("replicas",)
     heals: tuple[float, int] | None = (0.0, 0)
     args: Mapping[str, float] | None = None
@@ -30,7 +40,7 @@ class Kind(NamedTuple):
 
 _ENDS = "sigkill sigstop exit raise segfault abort oom lock_gil exception_in_thread nofile stuck"
 PROCESSES = {name: Kind(name) for name in _ENDS.split()} | {
-    "skip_collective": Kind("skip_collective", event="hang", needs=("tensor",), heals=None)
+    "skip_collective": Kind("skip_collective", event=HangEntry, needs=("tensor",), heals=None)
 }
 DEVICES = {
     "xid": Kind("xid", args={"code": 79}),
@@ -38,23 +48,25 @@ DEVICES = {
     "nic_down": Kind("nic_down"),
     "nvlink": Kind("nvlink", heals=(6.0, 5)),
     "thermal": Kind("thermal", heals=(30.0, 5)),
-    "slow": Kind("slow", event="straggler", heals=(2.0, 25), args={"factor": 3}),
-    "nan_loss": Kind("nan_loss", event="anomaly", needs=("replicas", "reruns"), heals=None),
-    "bitflip": Kind("bitflip", event="anomaly", needs=("majority",), heals=None),
+    "slow": Kind("slow", event=StragglerEntry, heals=(2.0, 25), args={"factor": 3}),
+    "nan_loss": Kind("nan_loss", event=AnomalyEntry, needs=("replicas", "reruns"), heals=None),
+    "bitflip": Kind("bitflip", event=AnomalyEntry, needs=("majority",), heals=None),
 }
 NODES = {
     "node": Kind("sigkill", "node", needs=("nodes",)),
     "agent": Kind("sigkill", "agent", needs=("nodes", "processes")),
-    "partition": Kind("partition", "node", "failure", ("nodes", "network"), None, {"seconds": 10}),
-    "disk_full": Kind("disk_full", "node", "checkpoint_given_up", ("scratch",), None),
+    "partition": Kind(
+        "partition", "node", FailureEntry, ("nodes", "network"), None, {"seconds": 10}
+    ),
+    "disk_full": Kind("disk_full", "node", CheckpointGivenUpEntry, ("scratch",), None),
 }
 KINDS = (
     PROCESSES
     | DEVICES
     | NODES
     | {
-        "controller": Kind("sigkill", "controller", "took_over", ("processes",), None),
-        "store": Kind("sigstop", "store", "store_outage", ("store",), None, {"seconds": 1.5}),
+        "controller": Kind("sigkill", "controller", TookOverEntry, ("processes",), None),
+        "store": Kind("sigstop", "store", StoreOutageEntry, ("store",), None, {"seconds": 1.5}),
     }
 )
 LEFT_OUT = {
@@ -109,35 +121,44 @@ class InjectedFault:
     lost_steps: int = 0
     redone_steps: int = 0
 
-    def add(self, event: str, fields: Entry) -> None:
-        """Take an entry of the journal into account."""
-        if event == "fault_injected" and self.fired_at is None:
-            self.fired_at = fields["fired_at"]
-            self.entry.pop("at_seconds", None)
-            self.entry["at_step"] = fields["step"]
-        if event == "plan":
-            self.lost_steps += fields["lost_steps"]
-            self.redone_steps += fields["redone"]
-        if event == "resumed" and self.found_at is not None and self.recovered_at is None:
-            self.recovered_at = fields["at"]
-        if self.name == "store" and event == "took_over":
-            # The outage has outlasted the lease of the leader, who would have told of it.
-            event = "store_outage"
-        named = _blamed(event, fields)
-        is_awaited = event == KINDS[self.name].event and self.found_at is None
+    def add(self, entry: object) -> None:
+        """Take an entry of the journal into account. Lines of steps are ignored."""
+        if not isinstance(entry, JournalEntry):
+            return
+        event = type(entry)
+        match entry:
+            case FaultInjectedEntry() if self.fired_at is None:
+                self.fired_at = entry.fired_at
+                self.entry.pop("at_seconds", None)
+                self.entry["at_step"] = entry.step
+            case PlanEntry():
+                self.lost_steps += entry.lost_steps
+                self.redone_steps += entry.redone
+            case ResumedEntry() if self.found_at is not None and self.recovered_at is None:
+                self.recovered_at = entry.at
+            case TookOverEntry() if self.name == "store":
+                # The outage has outlasted the lease of the leader, who would have told of it.
+                event = StoreOutageEntry
+        named = _blamed(entry)
+        is_awaited = event is KINDS[self.name].event and self.found_at is None
         (self.wrongly_blamed if is_awaited else self.false_alarms).update(named - self.devices)
         if is_awaited and (named & self.devices or event not in _NAMING):
-            self.found_at = fields["at"]
+            self.found_at = entry.at
 
 
-_NAMING = ("failure", "hang", "straggler", "anomaly")
+_NAMING = (FailureEntry, HangEntry, StragglerEntry, AnomalyEntry)
 
 
-def _blamed(event: str, fields: Entry) -> set[str]:
-    # A full disk, or a device that is well again, blames nobody.
-    if event not in _NAMING or fields.get("kind") == "host" or fields.get("slowness") == 1.0:
-        return set()
-    return {*fields.get("devices", ()), fields.get("device")} - {None}
+def _blamed(entry: JournalEntry) -> set[str]:
+    match entry:
+        case FailureEntry(kind="host") | StragglerEntry(slowness=1.0):
+            # A full disk, or a device that is well again, blames nobody.
+            return set()
+        case FailureEntry() | StragglerEntry() | AnomalyEntry() if entry.device:
+            return {entry.device}
+        case HangEntry():
+            return set(entry.devices)
+    return set()
 
 
 def tally(strikes: Sequence[InjectedFault]) -> dict[str, Any]:

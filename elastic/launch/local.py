@@ -68,7 +68,7 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
     clock = await join_clock(store, run.job)
     if run.restart is not None:
         await run.restart.prepare(store, run.job)
-        listener("restart", run.restart.record(run.run_dir, len(run.devices), clock))
+        listener(run.restart.record(run.run_dir, len(run.devices), clock))
     agents: list[Agent] = []
     nodes = [
         LocalNode(partial(Agent, spec, store, spawner), agents, spec.node < run.cluster.nodes)
@@ -96,7 +96,7 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
 async def _strike(run: RunSpec, store: Store, clock: JobClock) -> None:
     """Inject the faults of the whole job; no other part is a process of its own here."""
     if launcher_faults(run.faults_left):
-        tail = RunTail(run.run_dir, lambda _event, _fields: None)
+        tail = RunTail(run.run_dir, lambda _entry: None)
         strikes = ComponentFaults(run.faults_left, run.job, store, {}, None, Loopback(), clock)
         await follow(tail, strikes)
 

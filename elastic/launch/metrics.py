@@ -7,18 +7,21 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from importlib.metadata import version
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import stop_signals
 from everstep.elastic.metrics.scalar_log import ScalarLog
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.journal import Listener
+from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.port import Store
 
 if TYPE_CHECKING:
@@ -46,14 +49,14 @@ class ProcessMetrics:
         for tool in self._run.curves:
             if find_spec(tool) is None:
                 says = f"train.{tool}: there are no curves without pip install 'everstep[{tool}]'"
-                listener("launcher", {"says": says})
+                listener(LauncherNotice(says=says))
         job = self._job
         if job is None:
             return listener
 
-        def listen(event: str, fields: Mapping[str, Any]) -> None:
-            job.note(event, fields)
-            listener(event, fields)
+        def listen(entry: JournalEntry | StepLine) -> None:
+            job.note(entry)
+            listener(entry)
 
         return listen
 

@@ -7,14 +7,15 @@ written, a notice says so; what waits for them is shown later.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import Any
 
 import msgspec
 
-from everstep.elastic.leader.background_writes import FILES_WAIT
+from everstep.elastic.protocol.journal.encoding import encode_entry
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.notices import FilesWaitNotice
 from everstep.elastic.protocol.keys import notice_key
 from everstep.elastic.run_files.journal import Listener
+from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.port import Store
 
 
@@ -26,10 +27,10 @@ class NoticeSender:
         self._key = notice_key(job)
         self._sending: set[asyncio.Task[int]] = set()
 
-    def listen(self, event: str, fields: Mapping[str, Any]) -> None:
+    def listen(self, entry: JournalEntry | StepLine) -> None:
         """Send what no file has."""
-        if event == FILES_WAIT:
-            put = asyncio.create_task(self._store.put(self._key, msgspec.json.encode(fields)))
+        if isinstance(entry, FilesWaitNotice):
+            put = asyncio.create_task(self._store.put(self._key, encode_entry(entry)))
             self._sending.add(put)
             put.add_done_callback(self._sending.discard)
 
@@ -38,5 +39,4 @@ async def pass_notices(store: Store, job: str, listener: Listener) -> None:
     """Pass to `listener` what the leaders of `job` send from now on, until cancelled."""
     async for change in store.watch(notice_key(job)):
         if change.value is not None:
-            fields = msgspec.json.decode(change.value)
-            listener(fields["event"], fields)
+            listener(msgspec.json.decode(change.value, type=FilesWaitNotice))

@@ -36,9 +36,11 @@ from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessRefused
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import StopHandler, stop_signals
 from everstep.elastic.launch.stored_job import claimed
+from everstep.elastic.protocol.journal.job import FinishEntry
+from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.run_files.journal import Listener
-from everstep.elastic.run_files.lines import read_lines, read_summary
+from everstep.elastic.run_files.lines import read_journal, read_summary
 from everstep.elastic.run_files.output import log_error
 from everstep.elastic.run_files.tail import RunTail
 from everstep.elastic.store.etcd import open_etcd
@@ -90,7 +92,7 @@ async def _run(
         loop.add_signal_handler(number, starting.cancel)
 
     def notify(text: str) -> None:
-        listener("launcher", {"says": text})
+        listener(LauncherNotice(says=text))
 
     opened = open_etcd(config, run.logs / "etcd.log", network.host)
     async with init_duties(), contextlib.AsyncExitStack() as held:
@@ -205,6 +207,5 @@ def _read_end(run_dir: Path, stop: Stop | None) -> RunResult:
         return RunResult("failed", f"{ended}; but its files in {run_dir} are not complete", {})
     if not summary:
         return RunResult("failed", f"no controller finished the run; see {run_dir / 'logs'}", {})
-    entries = read_lines(run_dir / "journal.jsonl", dict[str, Any], on_damage=lambda _: None)
-    reasons = [entry["reason"] for _, entry in entries if entry.get("event") == "finish"]
+    reasons = [entry.reason for entry in read_journal(run_dir) if isinstance(entry, FinishEntry)]
     return RunResult(summary["outcome"], reasons[-1] if reasons else "", summary)

@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from msgspec import UNSET, structs
+
 from everstep.elastic.agent.processes import NodeSpec, WorkerMain
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.cluster import ClusterConfig
@@ -31,7 +33,8 @@ from everstep.elastic.launch.restart import Restart
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.checkpoint_location import FolderLocation
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices
-from everstep.elastic.run_files.job_stats import FORMAT
+from everstep.elastic.protocol.journal.entry import FORMAT
+from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.run_files.journal import Listener, Recorder
 from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.run_files.run_dir import reopen
@@ -159,20 +162,22 @@ def make_candidate(
             run.inputs,
             FollowedDir(run.run_dir).open_file,
         )
-        about: dict[str, Any] = {"workers": len(run.devices), "booted_at": clock.booted_at}
-        if run.shape.megatron is not None:
-            about["loop"] = "megatron"
+        about: dict[str, Any] = {
+            "format": FORMAT,
+            "workers": len(run.devices),
+            "booted_at": clock.booted_at,
+            "loop": UNSET if run.shape.megatron is None else "megatron",
+        }
         if recorder.is_new:
-            started = {"job": run.job, "format": FORMAT, **about, "settings": run.settings}
-            if run.code is not None:
-                started["code"] = run.code.digests
-            recorder.add_entry(clock.now(), "start", started)
+            code = UNSET if run.code is None else run.code.digests
+            started = StartEntry(job=run.job, settings=run.settings, code=code, **about)
+            recorder.add_entry(clock.now(), started)
         elif recorder.has_plan and not controller.plans:
             # The store knows nothing of the run in these files: the job is started again.
             with suppress(OSError):
                 reopen(run.run_dir)
-            earlier = run.restart.fields if run.restart is not None else {}
-            recorder.add_entry(clock.now(), "restart", {"format": FORMAT, **about, **earlier})
+            restarted = run.restart.entry if run.restart is not None else RestartEntry()
+            recorder.add_entry(clock.now(), structs.replace(restarted, **about))
         return recorder
 
     lease_seconds = run.health.leader_lease_seconds

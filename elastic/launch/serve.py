@@ -18,7 +18,7 @@ import gc
 import math
 import os
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,6 +42,8 @@ from everstep.elastic.launch.same_job import check_code, check_folders, check_se
 from everstep.elastic.launch.signals import TOGETHER_SECONDS, StopSignals, stop_signals
 from everstep.elastic.launch.stored_job import Notify, tell_if_over
 from everstep.elastic.launch.upgrade import await_own_protocol
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.training import ScriptErrorEntry
 from everstep.elastic.protocol.keys import (
     AGENTS,
     agent_key,
@@ -51,6 +53,7 @@ from everstep.elastic.protocol.keys import (
     key_of,
 )
 from everstep.elastic.protocol.messages import AgentRecord, Stop
+from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import LeaseLost, Store, StoreUnavailable
@@ -87,12 +90,15 @@ async def serve_controller(
         metrics = ProcessMetrics(run, run.metrics.port)
         notices = NoticeSender(store, run.job)
 
-        def listen(event: str, fields: Mapping[str, Any]) -> None:
-            notices.listen(event, fields)
+        def listen(entry: JournalEntry | StepLine) -> None:
+            notices.listen(entry)
             # No rank prints it, and without a launcher nobody else shows the journal.
-            if event == "script_error" and not run.is_launched:
-                text = "the script raised an exception in step {step} on {member}:\n{traceback}"
-                Thread(target=notify, args=(text.format_map(fields),), daemon=True).start()
+            if isinstance(entry, ScriptErrorEntry) and not run.is_launched:
+                text = (
+                    f"the script raised an exception in step {entry.step} on {entry.member}:\n"
+                    f"{entry.traceback}"
+                )
+                Thread(target=notify, args=(text,), daemon=True).start()
 
         candidate = make_candidate(run, store, name, metrics.beside(listen), clock)
         kube_nodes = KubeNodes(

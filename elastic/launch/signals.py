@@ -16,6 +16,7 @@ from collections.abc import Callable
 from time import monotonic
 
 from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
+from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.journal import Listener
 
@@ -63,7 +64,7 @@ class StopHandler(StopSignals):
         self._stop(StopRequested(f"the launcher received {name}", save=save))
         if save:
             says = f"{name}: the job saves a checkpoint and ends; a second signal ends it at once"
-            self._listener("launcher", {"says": says})
+            self._listener(LauncherNotice(says=says))
 
 
 def outlive_terminal() -> None:

@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from everstep.elastic.controller.events import JournalEntry
 from everstep.elastic.controller.scaling import scale_entry
 from everstep.elastic.launch.stored_job import NoJob, read_job
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.job import FinishEntry
 from everstep.elastic.protocol.keys import decode, encode, key_of
 from everstep.elastic.protocol.messages import ScaleRequested, ScaleState, Stop
 from everstep.elastic.store.port import Store
@@ -32,9 +33,7 @@ async def scale_answers(
                 case ScaleState() as state:
                     entries.put_nowait(scale_entry(state))
                 case Stop(reason, outcome):
-                    entries.put_nowait(
-                        JournalEntry("finish", {"outcome": outcome, "reason": reason})
-                    )
+                    entries.put_nowait(FinishEntry(outcome=outcome, reason=reason))
 
     watches = [asyncio.create_task(follow(kind)) for kind in (ScaleState(), Stop("", ""))]
     try:

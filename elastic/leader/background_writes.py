@@ -15,11 +15,11 @@ import asyncio
 import math
 from collections.abc import Callable
 
+from everstep.elastic.protocol.journal.job import FilesWrittenLateEntry
+from everstep.elastic.protocol.journal.notices import FilesWaitNotice
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.threads import Threads
 
-FILES_WAIT = "files_wait"
-"""An event for the listener alone: the journal cannot take it."""
 INTERVAL_SECONDS = 0.1
 """Time between two writes of lines that nothing depends on: a thread costs more than a line."""
 WRITE_WAIT_SECONDS = 0.5
@@ -101,15 +101,15 @@ class BackgroundWrites:
             self._failing_since = self._began_at
         if self._loop.time() >= self._notify_at:
             self._notify_at = self._loop.time() + NOTIFY_SECONDS
-            fields = {"problem": problem, "lines": self._recorder.waiting}
-            self._recorder.notify(self._now(), FILES_WAIT, fields)
+            notice = FilesWaitNotice(problem=problem, lines=self._recorder.waiting)
+            self._recorder.notify(self._now(), notice)
 
     def _succeeded(self) -> None:
         if self._failing_since is None:
             return
         seconds, self._failing_since = self._loop.time() - self._failing_since, None
         dropped = self._recorder.take_dropped()
-        fields = {"dropped_steps": dropped.steps, "dropped_entries": dropped.entries}
-        self._recorder.add_entry(
-            self._now(), "files_written_late", {"seconds": round(seconds, 3), **fields}
+        entry = FilesWrittenLateEntry(
+            seconds=round(seconds, 3), dropped_steps=dropped.steps, dropped_entries=dropped.entries
         )
+        self._recorder.add_entry(self._now(), entry)

@@ -39,7 +39,6 @@ from everstep.elastic.controller.events import (
     Finish,
     ForgetNode,
     ForgetPlan,
-    JournalEntry,
     NodeLost,
     Outage,
     Send,
@@ -49,6 +48,8 @@ from everstep.elastic.controller.journal_entries import fault_refused_entry
 from everstep.elastic.leader.background_writes import BackgroundWrites
 from everstep.elastic.leader.checkpoint_location import FolderLocation, LocationKeeper
 from everstep.elastic.leader.election import Leadership
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.job import WallClockSetEntry
 from everstep.elastic.protocol.keys import (
     agent_key,
     decode,
@@ -184,7 +185,7 @@ class Term:
         self._recorder.record(self._clock.now(), finish)
 
     async def _work(self) -> Finish:
-        begun = self._controller.begin(self._recorder.entry_ids, self._clock.now())
+        begun = self._controller.begin(self._recorder.journaled, self._clock.now())
         finish = await self._perform(begun)
         while finish is None:
             revision, event = await self._events.get()
@@ -215,7 +216,7 @@ class Term:
         ahead = self._clock.wall_ahead()
         if abs(ahead - self._wall_ahead) > CLOCK_SECONDS:
             self._wall_ahead = ahead
-            entry = JournalEntry("wall_clock_set", {"ahead_seconds": round(ahead, 3)})
+            entry = WallClockSetEntry(ahead_seconds=round(ahead, 3))
             self._recorder.record(now, entry)
 
     async def _perform(self, effects: list[Effect]) -> Finish | None:

@@ -16,12 +16,12 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import product
 
+from msgspec import UNSET
 from prometheus_client import Metric
 from prometheus_client.core import InfoMetricFamily
 from prometheus_client.samples import Exemplar
 
 from everstep.elastic.checkpoint.manifest import Tier
-from everstep.elastic.leader.background_writes import FILES_WAIT
 from everstep.elastic.metrics.series import (
     Durations,
     counter,
@@ -31,11 +31,26 @@ from everstep.elastic.metrics.series import (
     gauges,
     one_of,
 )
+from everstep.elastic.protocol.journal.checkpoints import (
+    CheckpointEntry,
+    CheckpointGivenUpEntry,
+    CheckpointLocationFailsEntry,
+)
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry
+from everstep.elastic.protocol.journal.job import FilesWrittenLateEntry, RestartEntry, TookOverEntry
+from everstep.elastic.protocol.journal.notices import FilesWaitNotice
+from everstep.elastic.protocol.journal.recovery import PlanEntry, TakenBackEntry
+from everstep.elastic.protocol.journal.training import (
+    NonFiniteEntry,
+    ReplicasDifferEntry,
+    RollbackEntry,
+)
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.run_files.job_stats import MINUTE, PHASES, JobStats
 from everstep.elastic.run_files.speed import TERA, speed_of
 from everstep.elastic.run_files.summary import summarize_failures
-from everstep.elastic.run_files.time_breakdown import RECOVERING, Entry, Recovery, State
+from everstep.elastic.run_files.time_breakdown import RECOVERING, Recovery, State, StepLine
 from everstep.health.events import RANK, FaultKind, Severity
 
 STEP_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 1000)
@@ -72,11 +87,14 @@ class JobMetrics:
         self._minutes_waiting = 0
         self._degrees: set[int] = set()
 
-    def add(self, event: str, fields: Entry) -> None:
+    def add(self, entry: JournalEntry | StepLine) -> None:
         """Take an entry of the run's files into account. Raises NewerJournal."""
         with self._lock:
-            self._figures.add(event, fields)
-            self._count(event, fields)
+            self._figures.add(entry)
+            if isinstance(entry, JournalEntry):
+                self._count(entry)
+            else:
+                self._count_step(entry)
             time_breakdown = self._figures.time_breakdown
             for state, seconds in time_breakdown.seconds().items():
                 self._state_seconds[state] = max(self._state_seconds[state], seconds)
@@ -84,9 +102,9 @@ class JobMetrics:
                 self._add_recovery(recovery)
             self._recovered = len(time_breakdown.recoveries)
 
-    def note(self, event: str, _fields: Entry) -> None:
+    def note(self, entry: JournalEntry | StepLine) -> None:
         """Take note of what the files cannot take: a listener of the leader's recorder."""
-        if event == FILES_WAIT:
+        if isinstance(entry, FilesWaitNotice):
             self._minutes_waiting += 1
 
     def collect(self, now: float) -> list[Metric]:
@@ -107,46 +125,50 @@ class JobMetrics:
                 *self._names(),
             ]
 
-    def _count(self, event: str, fields: Entry) -> None:
+    def _count_step(self, line: StepLine) -> None:
+        # Steps that are taken again are counted once: a successor may not find their lines.
+        if line["step"] > self._highest:
+            self._highest = line["step"]
+            self._steps.add(line["seconds"])
+            self._counted["tokens"] += line["tokens"]
+            self._stall_seconds += line.get("save_seconds", 0.0)
+
+    def _count(self, entry: JournalEntry) -> None:
         counted = self._counted
-        match event:
-            case "step" if fields["step"] > self._highest:
-                # Steps that are taken again are counted once: a successor may not find their lines.
-                self._highest = fields["step"]
-                self._steps.add(fields["seconds"])
-                counted["tokens"] += fields["tokens"]
-                self._stall_seconds += fields.get("save_seconds", 0.0)
-            case "restart":
+        match entry:
+            case RestartEntry():
                 # The names of failures may begin again.
                 self._known.clear()
-            case "failure":
+            case FailureEntry():
                 # Several entries may be about one failure.
-                names = {fields["id"], *fields.get("same_as", ())}
+                names = {entry.id, *(entry.same_as or ())}
                 if names.isdisjoint(self._known):
-                    kind = fields["kind"], fields["severity"]
+                    kind = FaultKind(entry.kind), Severity(entry.severity)
                     self._failures[kind] += 1
-                    self._newest[kind] = Exemplar({"failure": fields["id"]}, 1.0, fields["at"])
+                    self._newest[kind] = Exemplar({"failure": entry.id}, 1.0, entry.at)
                 self._known |= names
-            case "plan":
-                self._plans[fields["action"]] += 1
-                counted["steps redone"] += fields["redone"]
-                counted["samples redone"] += fields["redone_samples"]
-                self._lose(fields["generation"], fields["lost_steps"])
+            case PlanEntry():
+                self._plans[Action(entry.action)] += 1
+                counted["steps redone"] += entry.redone
+                counted["samples redone"] += entry.redone_samples
+                self._lose(entry.generation, entry.lost_steps)
                 self._rolls_back = False
-                self._degrees |= {min(stages) for stages in fields["degrees"]}
-            case "taken_back":
-                self._lose(fields["generation"], fields["steps"])
-            case "rollback":
+                self._degrees |= {min(stages) for stages in entry.degrees}
+            case TakenBackEntry():
+                self._lose(entry.generation, entry.steps)
+            case RollbackEntry():
                 self._rolls_back = True
-            case "checkpoint_given_up" | "checkpoint_location_fails":
-                self._unsaved.add(fields.get("tier", SHARED))
-            case "checkpoint":
-                self._stall_seconds += fields.get("stall_seconds", 0.0)
-            case "files_written_late":
-                counted[event] += 1 + int(fields["seconds"] / MINUTE)
+            case CheckpointGivenUpEntry():
+                self._unsaved.add(entry.tier)
+            case CheckpointLocationFailsEntry():
+                self._unsaved.add(SHARED)
+            case CheckpointEntry():
+                self._stall_seconds += entry.stall_seconds or 0.0
+            case FilesWrittenLateEntry():
+                counted[entry.event] += 1 + int(entry.seconds / MINUTE)
                 self._minutes_waiting = 0
-            case "replicas_differ" | "took_over" | "non_finite":
-                counted[event] += 1
+            case ReplicasDifferEntry() | TookOverEntry() | NonFiniteEntry():
+                counted[entry.event] += 1
 
     def _lose(self, generation: int, steps: int) -> None:
         """The plan of a generation, and then its first entry of what is taken back, say how many
@@ -158,9 +180,9 @@ class JobMetrics:
     def _add_recovery(self, recovery: Recovery) -> None:
         kind, exemplar = RETURN, None
         if recovery.failures:
-            worst = max(recovery.failures, key=lambda each: RANK[each["severity"]])
-            kind = worst["kind"]
-            exemplar = Exemplar({"failure": worst["id"]}, recovery.total, recovery.ended_at)
+            worst = max(recovery.failures, key=lambda each: RANK[Severity(each.severity)])
+            kind = worst.kind
+            exemplar = Exemplar({"failure": worst.id}, recovery.total, recovery.ended_at)
         self._recoveries[kind].add(recovery.total, exemplar)
         for state in RECOVERING:
             if recovery.seconds[state]:
@@ -186,7 +208,7 @@ class JobMetrics:
             yield from _speed(line)
         # Where saves have only failed so far, the job's start stands for the last one.
         saved = dict.fromkeys(self._unsaved, self._figures.started_at)
-        saved |= {tier: entry["at"] for tier, entry in self._figures.saved.items()}
+        saved |= {tier: entry.at for tier, entry in self._figures.saved.items()}
         ages = {tier: max(0.0, now - at) for tier, at in saved.items()}
         text = "Seconds since the newest checkpoint at the common location, or on the nodes' disks."
         yield gauges("checkpoint_age_seconds", text, "tier", ages)
@@ -252,15 +274,15 @@ class JobMetrics:
         figures = self._figures
         text = "How many times as long as their peers the eight slowest devices take."
         yield gauges("device_slowness_ratio", text, "device", figures.slowest)
-        slow = {device: each["slowness"] for device, each in list(figures.slow.items())[:8]}
+        slow = {device: each.slowness for device, each in list(figures.slow.items())[:8]}
         yield gauges(
             "straggler_slowness_ratio", "The same where that counts as slow.", "device", slow
         )
-        hang = {figures.hang["reason"]: figures.hang["at"]} if figures.hang else {}
+        hang = {figures.hang.reason: figures.hang.at} if figures.hang else {}
         yield gauges(
             "last_hang_timestamp_seconds", "When the job hung last, and why.", "line", hang
         )
-        at = max((each["at"] for each in figures.told if each["event"] == "failure"), default=0.0)
+        at = max((each.at for each in figures.told if isinstance(each, FailureEntry)), default=0.0)
         first = [each for each in summarize_failures(tuple(figures.told)) if not each["after"]]
         last = {each["line"]: at for each in first[-1:]}
         yield gauges(
@@ -269,7 +291,7 @@ class JobMetrics:
 
     def _snapshots(self) -> Iterator[Metric]:
         figures = self._figures
-        if copies := figures.plan and figures.plan.get("snapshot_copies"):
+        if copies := figures.plan and figures.plan.snapshot_copies:
             text = "Megatron's loop: nodes that have each snapshot; 1: a single node; 0: none."
             yield gauge("snapshot_copies", text, 0 if figures.why_no_snapshots else copies)
             text = "Megatron's loop: steps from one snapshot to the next; above 1, copies lag."
@@ -277,11 +299,11 @@ class JobMetrics:
 
     def _guests(self) -> Iterator[Metric]:
         figures = self._figures
-        if figures.plan is not None and (guests := figures.plan.get("guests")) is not None:
+        if figures.plan is not None and (guests := figures.plan.guests) is not UNSET:
             text = "Megatron's loop: damaged replicas, or groups of them, that run as guests."
             yield gauge("guests", text, len(guests))
             text = "Megatron's loop: the share of a step's samples that guests compute."
-            share = sum(each["samples"] / each["batch"] for each in guests)
+            share = sum(each.samples / each.batch for each in guests)
             yield gauge("guest_samples_ratio", text, share)
             text = "Megatron's loop: 0 if damaged replicas must be dropped; status says why."
             yield gauge("guests_allowed", text, int(not figures.why_no_guests))
@@ -299,21 +321,21 @@ class JobMetrics:
         text = "Slots with and without a worker, workers without a slot, devices in quarantine."
         yield gauges("slots", text, "state", slots)
         if plan is not None:
-            yield gauge("generation", "Number of the newest plan.", plan["generation"])
+            yield gauge("generation", "Number of the newest plan.", plan.generation)
             text = "Throughput of the newest plan over that with all devices."
-            yield gauge("throughput_ratio", text, plan["throughput"])
-            degrees = Counter(min(stages) for stages in plan["degrees"])
+            yield gauge("throughput_ratio", text, plan.throughput)
+            degrees = Counter(min(stages) for stages in plan.degrees)
             counts = {str(degree): degrees[degree] for degree in sorted(self._degrees)}
             yield gauges("replicas", "Replicas by tensor-parallel degree.", "degree", counts)
-            active = plan.get("teams", [])
-            whole, out = active.count(plan.get("team_slots")), active.count(0)
+            active = plan.ep_groups or ()
+            whole, out = active.count(plan.ep_group_slots), active.count(0)
             ep_groups = {"whole": whole, "reduced": len(active) - whole - out, "left_out": out}
             yield gauges(
                 "teams", "Teams by their state; 0 in a job without any.", "state", ep_groups
             )
 
 
-def _speed(line: Entry) -> Iterator[Metric]:
+def _speed(line: StepLine) -> Iterator[Metric]:
     """The gauges of the newest step, as far as their values are known."""
     speed = speed_of([line])
     for name, text, value in (

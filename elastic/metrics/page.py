@@ -50,8 +50,8 @@ class JobFeed(threading.Thread):
         try:
             while True:
                 is_last = self._is_over.is_set()
-                for event, fields in self._reader.read():
-                    self.metrics.add(event, fields)
+                for entry in self._reader.read():
+                    self.metrics.add(entry)
                 self.has_read = True
                 if is_last:
                     return

@@ -16,11 +16,16 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from everstep.elastic.metrics.scalar_writers import WRITERS, Point, ScalarWriter
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.job import StartEntry
+from everstep.elastic.protocol.journal.recovery import TakenBackEntry
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.speed import speed_curves
+from everstep.elastic.run_files.time_breakdown import StepLine
 
 TOOLS: Final = tuple(WRITERS)
 READ_SECONDS: Final = 2.0
@@ -112,41 +117,45 @@ class ScalarLog(threading.Thread):
         while self._next_batch() is not None:
             pass
 
-    def _next_batch(self) -> tuple[str, list[Any]] | None:
+    def _next_batch(self) -> JournalEntry | list[StepLine] | None:
         # A new iterator looks at the journal again, which may have got a rollback meanwhile.
         batch = next(self._reader.batches(), None)
-        if batch is not None and batch[0] == "start":
-            self._job = batch[1][0].get("job", self._job)
+        if isinstance(batch, StartEntry):
+            self._job = batch.job or self._job
         return batch
 
     def _read_batch(self) -> bool:
         """Add the points of the next lines to the unwritten ones; False at the end of the files."""
         if (batch := self._next_batch()) is None:
             return False
-        event, lines = batch
-        for fields in lines:
-            # Some are null. Any other that is no number would fail in every retry.
-            values = {
-                name: value
-                for name, value in self._values(event, fields)
-                if isinstance(value, int | float)
-            }
-            if values or event == "taken_back":
-                self._unwritten.append(Point(event, fields["step"], fields["at"], values))
+        match batch:
+            case list():
+                for line in batch:
+                    self._add_point("step", line["step"], line["at"], dict(_step_values(line)))
+            case CheckpointEntry():
+                values = {
+                    f"saves/{batch.tier}_seconds": batch.seconds,
+                    f"saves/{batch.tier}_seconds_standing_still": batch.stall_seconds,
+                }
+                self._add_point(batch.event, batch.step, batch.at, values)
+            case TakenBackEntry():
+                self._unwritten.append(Point(batch.event, batch.step, batch.at, {}))
         return True
 
-    def _values(self, event: str, fields: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
-        match event:
-            case "step":
-                for name in ("loss", "grad_norm", "valid_loss", "loss_scale", "learning_rate"):
-                    yield f"training/{name}", fields.get(name)
-                for name, value in (fields.get("metrics") or {}).items():
-                    yield f"script/{name}", value
-                yield "speed/seconds_waiting_for_data", fields["data_seconds"]
-                yield from speed_curves([fields]).items()
-            case "checkpoint":
-                yield f"saves/{fields['tier']}_seconds", fields["seconds"]
-                yield f"saves/{fields['tier']}_seconds_standing_still", fields["stall_seconds"]
+    def _add_point(self, event: str, step: int, at: float, values: Mapping[str, object]) -> None:
+        # Some are null. Any other that is no number would fail in every retry.
+        numbers = {name: value for name, value in values.items() if isinstance(value, int | float)}
+        if numbers:
+            self._unwritten.append(Point(event, step, at, numbers))
+
+
+def _step_values(line: StepLine) -> Iterator[tuple[str, object]]:
+    for name in ("loss", "grad_norm", "valid_loss", "loss_scale", "learning_rate"):
+        yield f"training/{name}", line.get(name)
+    for name, value in (line.get("metrics") or {}).items():
+        yield f"script/{name}", value
+    yield "speed/seconds_waiting_for_data", line["data_seconds"]
+    yield from speed_curves([line]).items()
 
 
 def _one_line(error: Exception) -> str:

@@ -16,6 +16,7 @@ from typing import Any, get_args, get_origin
 import msgspec
 from xxhash import xxh3_64, xxh3_64_digest
 
+from everstep.elastic.protocol import journal
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.run_files.run_dir import FIGURES
@@ -23,8 +24,11 @@ from everstep.elastic.run_files.run_reader import Position, RunReader
 
 WORTH_BYTES = 5_000_000
 """So much takes a tenth of a second to read."""
+_SOURCES = sorted(
+    [*Path(__file__).parent.glob("*.py"), *Path(journal.__file__).parent.glob("*.py")]
+)
 # Read at once: the files may be replaced under a process that runs.
-_CODE = xxh3_64(b"".join(map(Path.read_bytes, sorted(Path(__file__).parent.glob("*.py")))))
+_CODE = xxh3_64(b"".join(map(Path.read_bytes, _SOURCES)))
 
 
 class CachedStats:
@@ -44,8 +48,8 @@ class CachedStats:
 
     def read(self, now: float) -> JobStats:
         """The figures with all that is new. Raises NewerJournal."""
-        for event, batch in self._reader.batches():
-            self._figures.add_batch(event, batch, now)
+        for batch in self._reader.batches():
+            self._figures.add_batch(batch, now)
         position = self._reader.position
         if (read := sum(offset for offset, _ in position.ends)) > self.cached_bytes + WORTH_BYTES:
             self.cached_bytes = read

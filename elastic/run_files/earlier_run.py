@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -13,14 +13,18 @@ import msgspec
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.yaml_file import YamlRefused, read_yaml
 from everstep.elastic.protocol.data_order import merged
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry, FaultInjectedEntry
+from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry, WorkersReadyEntry
+from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
+from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE
-from everstep.elastic.run_files.lines import read_lines, read_summary
+from everstep.elastic.run_files.lines import read_journal, read_lines, read_summary
 from everstep.elastic.run_files.run_dir import INPUTS, JOURNAL, STEPS
 from everstep.ntp.layout.ranges import Range
 
 STAGES: Final = "stages"
-"""The name of the trainer's record of the training stages, among stored settings and in a `restart`
-entry."""
+"""The name of the trainer's record of the training stages among the stored settings."""
 _MEMBER = re.compile(r"node(\d+)/\d+#(\d+)")
 
 
@@ -60,7 +64,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     """The run in a directory; None if none began there. Raises OSError."""
     if not (run_dir / JOURNAL).exists():
         return None
-    begun: Mapping[str, Any] = {}
+    begun = StartEntry()
     code: Mapping[str, str] = {}
     stages: Mapping[str, Any] | None = None
     update: Mapping[str, Any] | None = None
@@ -68,31 +72,31 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     lives: dict[int, int] = {}
     on_disks: set[CheckpointId] = set()
     left_out: list[Range] = []
-    for _, entry in read_lines(run_dir / JOURNAL, dict[str, Any], on_damage=lambda _: None):
+    for entry in read_journal(run_dir):
         match entry:
-            case {"event": "start"}:
-                begun, code = entry, entry.get("code", {})
-                stages = entry.get("settings", {}).get(STAGES)
-            case {"event": "restart"}:
-                code, stages, update = entry.get("code", {}), entry.get(STAGES), None
-            case {"event": "update_applied", "id": id, "step": int(step), "settings": {**settings}}:
-                update = {"id": id, "step": step, "settings": settings}
-            case {"event": "fault_injected", "fault": int(fault)}:
-                struck.add(fault)
-            case {"event": "checkpoint", "tier": Tier.LOCAL}:
-                on_disks.add(CheckpointId(entry["step"], entry["generation"]))
-            case {"event": "rollback", "data": [int(first), int(last)]}:
+            case StartEntry():
+                begun, code = entry, entry.code or {}
+                stages = (entry.settings or {}).get(STAGES)
+            case RestartEntry():
+                code, stages, update = entry.code or {}, entry.stages or None, None
+            case UpdateAppliedEntry():
+                update = {"id": entry.id, "step": entry.step, "settings": entry.settings}
+            case FaultInjectedEntry():
+                struck.add(entry.fault)
+            case CheckpointEntry(tier=Tier.LOCAL):
+                on_disks.add(CheckpointId(entry.step, entry.generation))
+            case RollbackEntry(data=(first, last)):
                 left_out.append(Range(first, last + 1))
-            case {"event": "workers_ready", "ready": [*members]}:
-                _count_lives(lives, members)
-            case {"event": "failure", "member": member}:
+            case WorkersReadyEntry():
+                _count_lives(lives, entry.ready)
+            case FailureEntry(member=str(member)):
                 _count_lives(lives, [member])
             case _:
                 pass
     steps = read_lines(run_dir / STEPS, _Line, on_damage=lambda _: None)
     return EarlierRun(
-        job=begun.get("job"),
-        settings=begun.get("settings", {}),
+        job=begun.job or None,
+        settings=begun.settings or {},
         config=read_config(run_dir),
         committed_steps=max((line.step for _, line in steps), default=-1) + 1,
         completed=read_summary(run_dir).get("outcome") == "completed",
@@ -115,10 +119,10 @@ def read_config(run_dir: Path) -> Mapping[str, Any]:
     return found if isinstance(found, dict) else {}
 
 
-def _count_lives(lives: dict[int, int], members: list[Any]) -> None:
+def _count_lives(lives: dict[int, int], members: Sequence[str]) -> None:
     """Take note of the lives that these workers belong to."""
     for member in members:
-        if found := _MEMBER.fullmatch(str(member)):
+        if found := _MEMBER.fullmatch(member):
             node, incarnation = int(found[1]), int(found[2])
             life = (incarnation - 1) // INCARNATIONS_PER_LIFE + 1
             lives[node] = max(life, lives.get(node, 0))

@@ -10,36 +10,60 @@ from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Any
 
+from everstep.elastic.protocol.journal.checkpoints import (
+    CheckpointEntry,
+    NoSnapshotsEntry,
+    SnapshotIntervalEntry,
+)
+from everstep.elastic.protocol.journal.entry import FORMAT, JournalEntry, UnknownEntry
+from everstep.elastic.protocol.journal.failures import (
+    DeviceSpeedsEntry,
+    FailureEntry,
+    HangEntry,
+    PodTroubleEntry,
+    QuarantinedEntry,
+    QuarantineOverEntry,
+    StragglerEntry,
+)
+from everstep.elastic.protocol.journal.job import (
+    FinishEntry,
+    RestartEntry,
+    StartEntry,
+    TookOverEntry,
+    WallClockSetEntry,
+    WorkersReadyEntry,
+)
+from everstep.elastic.protocol.journal.recovery import (
+    GuestsRefusedEntry,
+    PhaseDoneEntry,
+    PlanEntry,
+    QuiesceEntry,
+    ResumedEntry,
+    RunningEntry,
+    WaitingForDevicesEntry,
+)
+from everstep.elastic.protocol.journal.requests import (
+    DrainedEntry,
+    ScaleRequestedEntry,
+    ScaleRevertedEntry,
+    UpdateAppliedEntry,
+)
+from everstep.elastic.protocol.journal.training import (
+    NonFiniteEntry,
+    ScriptErrorEntry,
+    UserCodeReturnedEntry,
+    UserCodeSlowEntry,
+)
 from everstep.elastic.run_files.progress import RecentSteps
-from everstep.elastic.run_files.time_breakdown import FULL, Entry, State, TimeBreakdown
+from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, TimeBreakdown
 
-FORMAT = 1
-"""Version of the journal's entries: that which is written, and the newest that can be read."""
-TOLD = ("failure", "plan", "resumed", "restart", "hang")
+Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry | HangEntry
 """Entries that say what failed, and what became of it."""
 KEPT = 256
 """How many of these are kept whole: the last ones."""
 MINUTE, HOUR = 60.0, 3600.0
-
-_NAMES = """
-    anomaly checkpoint checkpoint_alarm checkpoint_given_up checkpoint_interval
-    checkpoint_location_fails checkpoint_refused checkpoint_skipped connection_lost damaged_file
-    disks_awaited drain_requested drain_waits drained failure fault_injected fault_not_injected
-    fault_refused files_written_late finish fork_server_lost fork_server_ready groups_not_kept
-    halt last_checkpoint_awaited late_start non_finite phase_done plan pod_trouble probe
-    quarantine_over quarantined quiesce replicas_differ restart restored resumed rollback
-    running runs_compared signs_dropped stalled start store_outage taken_back took_over
-    wall_clock_set workers_ready device_speeds hang straggler calibrated
-    fault_healed profile
-    callback_output user_code_returned user_code_slow
-    replacement_awaited script_error snapshot_damaged snapshot_interval snapshot_not_written
-    snapshot_written steps_corrupt waiting_for_devices guests_refused no_snapshots
-    update_requested update_checked update_applied update_reverted update_refused update_skipped
-    scale_requested scale_refused scale_reverted scaled
-"""
-EVENTS = frozenset(_NAMES.split())
-"""What a journal of this version may tell of."""
 
 
 class NewerJournal(ValueError):
@@ -71,7 +95,7 @@ ENDED = tuple(Condition)[tuple(Condition).index(Condition.COMPLETED) :]
 """How a job may have ended."""
 PHASES = ("starting", "quiescing", "rebuilding", "resharding", "resuming", "running", *ENDED)
 """Those of `elastic.controller.events.Phase`, and how a job may have ended."""
-_AT_ITS_STEP = ("resumed", "non_finite")
+_AT_ITS_STEP = (ResumedEntry, NonFiniteEntry)
 """Entries that have the time of their step, which Megatron's loop reports steps later."""
 _NEXT_PHASE = {"rebuild": "resharding", "reshard": "resuming"}
 
@@ -107,37 +131,37 @@ class JobStats:
     """When the job was started last."""
     time_breakdown: TimeBreakdown = field(default_factory=TimeBreakdown)
     recent: RecentSteps = field(default_factory=RecentSteps)
-    plan: Entry | None = None
-    line: Entry | None = None
-    saved: dict[str, Entry] = field(default_factory=dict)
+    plan: PlanEntry | None = None
+    line: StepLine | None = None
+    saved: dict[str, CheckpointEntry] = field(default_factory=dict)
     last_at: float = 0.0
     workers: int = 0
     members: dict[str, str | None] = field(default_factory=dict)
     active: int = 0
     ready: dict[int, tuple[str, ...]] = field(default_factory=dict)
-    quarantined: dict[str, Entry] = field(default_factory=dict)
+    quarantined: dict[str, QuarantinedEntry] = field(default_factory=dict)
     pods: dict[int, str] = field(default_factory=dict)
-    told: deque[Entry] = field(default_factory=lambda: deque(maxlen=KEPT))
-    slow: dict[str, Entry] = field(default_factory=dict)
+    told: deque[Told] = field(default_factory=lambda: deque(maxlen=KEPT))
+    slow: dict[str, StragglerEntry] = field(default_factory=dict)
     """The newest entry of each straggler."""
     slowest: dict[str, float] = field(default_factory=dict)
     """The newest ranking of devices, with their slowness."""
-    hang: Entry | None = None
-    slow_user_code: Entry | None = None
+    hang: HangEntry | None = None
+    slow_user_code: UserCodeSlowEntry | None = None
     """The entry of a wait for data, or of a slow callback, that is under way."""
     snapshot_interval: float = 1.0
     """Under Megatron's loop, a snapshot is taken every so many steps."""
     why_no_snapshots: str | None = None
     """Why none is taken at all, if that is so since the job was started last."""
-    script_error: Entry | None = None
+    script_error: ScriptErrorEntry | None = None
     """The newest one since the job was started last."""
     why_no_guests: str | None = None
     """Why damaged replicas are dropped under Megatron's loop; None: they may run as guests."""
-    updated: Entry = field(default_factory=dict)
+    updated: Mapping[str, Any] = field(default_factory=dict)
     """The settings that `everstep update` has changed, by their dotted names."""
     replicas: int | None = None
     """The job's present size, unless that is both its first and its largest."""
-    asked: Entry | None = None
+    asked: ScaleRequestedEntry | ScaleRevertedEntry | None = None
     """The entry of the request for a size that holds, if there is one."""
     has_spares: bool = False
     """Whether the job was started with more devices than it has slots at its first size."""
@@ -151,100 +175,99 @@ class JobStats:
     _journal_at: float = 0.0
     _hour: deque[tuple[float, dict[State, float]]] = field(default_factory=deque)
 
-    def add(self, event: str, fields: Entry) -> None:
-        """Take an entry into account: one of the journal, or a line of steps, as ``step``.
-
-        Raises NewerJournal.
-        """
-        if event == "step":
-            self._add_steps((fields,))
+    def add(self, entry: JournalEntry | StepLine) -> None:
+        """Take an entry of the journal, or a line of steps, into account. Raises NewerJournal."""
+        if not isinstance(entry, JournalEntry):
+            self._add_steps((entry,))
             return
-        at: float = fields["at"]
+        at = entry.at
         self.last_at = max(self.last_at, at)
-        self.time_breakdown.add(event, fields)
-        if self.loop == "everstep" or event not in _AT_ITS_STEP:
+        self.time_breakdown.add(entry)
+        if self.loop == "everstep" or not isinstance(entry, _AT_ITS_STEP):
             self.clock_skew = max(self.clock_skew, self._journal_at - at)
             self._journal_at = at
-        if event in TOLD:
-            self.told.append(fields)
-        match event:
-            case "start" | "restart":
-                self._start(event, fields)
-            case "quiesce":
-                self._enter(Condition.RECOVERING, at, fields["reason"], "quiescing")
-            case "plan":
-                self._adopt(fields)
-            case "phase_done":
-                self.phase = _NEXT_PHASE.get(fields["phase"], self.phase)
-            case "running" if self.plan is not None:
-                is_whole = self.plan.get("throughput", 1.0) >= FULL
+        if isinstance(entry, Told):
+            self.told.append(entry)
+        match entry:
+            case StartEntry() | RestartEntry():
+                self._start(entry)
+            case QuiesceEntry():
+                self._enter(Condition.RECOVERING, at, entry.reason, "quiescing")
+            case PlanEntry():
+                self._adopt(entry)
+            case PhaseDoneEntry():
+                self.phase = _NEXT_PHASE.get(entry.phase, self.phase)
+            case RunningEntry() if self.plan is not None:
+                is_whole = self.plan.throughput >= FULL
                 condition = Condition.STEPPING if is_whole else Condition.DEGRADED
-                self._enter(condition, at, self.plan["reason"], "running")
-            case "finish":
-                outcome = Condition(fields["outcome"])
-                self._enter(outcome, at, fields["reason"], outcome)
-            case "failure" if fields["member"] is not None:
+                self._enter(condition, at, self.plan.reason, "running")
+            case FinishEntry():
+                outcome = Condition(entry.outcome)
+                self._enter(outcome, at, entry.reason, outcome)
+            case FailureEntry() if entry.member is not None:
                 # The record of a lost node is gone, and says no more who is ready there.
-                node = int(fields["member"].partition("/")[0].removeprefix("node"))
+                node = int(entry.member.partition("/")[0].removeprefix("node"))
                 ready = self.ready.get(node, ())
-                self.ready[node] = tuple(each for each in ready if each != fields["member"])
-            case "checkpoint":
-                self.saved[fields.get("tier", "shared")] = fields
-            case "workers_ready":
-                self.ready[fields["node"]] = tuple(fields["ready"])
-                self.pods.pop(fields["node"], None)
-            case "straggler" if fields["slowness"] > 1.0:
-                self.slow[fields["device"]] = fields
-            case "straggler":
-                self.slow.pop(fields["device"], None)
-                self.slowest.pop(fields["device"], None)
-            case "took_over":
+                self.ready[node] = tuple(each for each in ready if each != entry.member)
+            case CheckpointEntry():
+                self.saved[entry.tier] = entry
+            case WorkersReadyEntry():
+                self.ready[entry.node] = tuple(entry.ready)
+                self.pods.pop(entry.node, None)
+            case StragglerEntry() if entry.slowness > 1.0:
+                self.slow[entry.device] = entry
+            case StragglerEntry():
+                self.slow.pop(entry.device, None)
+                self.slowest.pop(entry.device, None)
+            case TookOverEntry():
                 # The new leader reports again what is still slow.
                 self.slow.clear()
                 self.slow_user_code = None
-            case "device_speeds":
-                self.slowest = dict(fields["slowest"])
-            case "hang":
-                self.hang = fields
-            case "user_code_slow":
-                self.slow_user_code = fields
-            case "user_code_returned":
+            case DeviceSpeedsEntry():
+                self.slowest = dict(entry.slowest)
+            case HangEntry():
+                self.hang = entry
+            case UserCodeSlowEntry():
+                self.slow_user_code = entry
+            case UserCodeReturnedEntry():
                 self.slow_user_code = None
-            case "snapshot_interval":
-                self.snapshot_interval = fields["steps"]
-            case "no_snapshots":
-                self.why_no_snapshots = fields["reason"]
-            case "script_error":
-                self.script_error = fields
-            case "update_applied":
-                self.updated = fields["settings"]
-            case "scale_requested" | "scale_reverted":
-                self.asked = fields if fields["wanted"] else None
-            case "drained":
-                self.ready.pop(fields["node"], None)
-            case "guests_refused":
-                self.why_no_guests = fields["reason"]
-            case "waiting_for_devices":
-                self.waits_until = at + fields["seconds"]
-                self.reason = f"it waits for GPUs: {fields['reason']}"
-            case "pod_trouble":
-                self.pods[fields["node"]] = fields["reason"]
-            case "quarantined":
-                self.quarantined[fields["device"]] = fields
-            case "quarantine_over":
-                self.quarantined.pop(fields["device"], None)
-            case "wall_clock_set":
-                self.clock_skew = max(self.clock_skew, abs(fields["ahead_seconds"]))
-            case _ if event not in EVENTS:
-                self.unknown[event] += 1
+            case SnapshotIntervalEntry():
+                self.snapshot_interval = entry.steps
+            case NoSnapshotsEntry():
+                self.why_no_snapshots = entry.reason
+            case ScriptErrorEntry():
+                self.script_error = entry
+            case UpdateAppliedEntry():
+                self.updated = entry.settings
+            case ScaleRequestedEntry() | ScaleRevertedEntry():
+                self.asked = entry if entry.wanted else None
+            case DrainedEntry():
+                self.ready.pop(entry.node, None)
+            case GuestsRefusedEntry():
+                self.why_no_guests = entry.reason
+            case WaitingForDevicesEntry():
+                self.waits_until = at + entry.seconds
+                self.reason = f"it waits for GPUs: {entry.reason}"
+            case PodTroubleEntry():
+                self.pods[entry.node] = entry.reason
+            case QuarantinedEntry():
+                self.quarantined[entry.device] = entry
+            case QuarantineOverEntry():
+                self.quarantined.pop(entry.device, None)
+            case WallClockSetEntry():
+                self.clock_skew = max(self.clock_skew, abs(entry.ahead_seconds))
+            case UnknownEntry():
+                self.unknown[entry.name] += 1
 
-    def add_batch(self, event: str, batch: Sequence[Entry], now: float) -> None:
+    def add_batch(self, batch: JournalEntry | Sequence[StepLine], now: float) -> None:
         """`add` each of a batch of `RunReader.batches`; at once if it is older than an hour."""
-        if event == "step" and batch[-1]["at"] < now - HOUR:
+        if isinstance(batch, JournalEntry):
+            self.add(batch)
+        elif batch[-1]["at"] < now - HOUR:
             self._add_steps(batch)
         else:
-            for fields in batch:
-                self.add(event, fields)
+            for line in batch:
+                self._add_steps((line,))
 
     def seconds_of_last_hour(self, now: float) -> dict[State, float]:
         """Seconds in each state since an hour before `now`, or since the launch."""
@@ -256,19 +279,21 @@ class JobStats:
             state: each - before[state] for state, each in self.time_breakdown.seconds(now).items()
         }
 
-    def _start(self, event: str, fields: Entry) -> None:
+    def _start(self, entry: StartEntry | RestartEntry) -> None:
         """The job begins, or begins again with other processes."""
-        if (written := fields.get("format", FORMAT)) > FORMAT:
+        if entry.format > FORMAT:
             raise NewerJournal(
-                f"the journal has format {written}, and this version reads up to {FORMAT}; install "
-                "a newer everstep"
+                f"the journal has format {entry.format}, and this version reads up to "
+                f"{FORMAT}; install a newer everstep"
             )
-        self.job = fields.get("job", self.job)
-        self.loop = fields.get("loop", "everstep")
+        if isinstance(entry, StartEntry):
+            self.job, self.updated, reason = entry.job or self.job, {}, self.reason
+        else:
+            self.updated, reason = (entry.update or {}).get("settings", {}), "it was started again"
+        self.loop = entry.loop or "everstep"
         self.script_error = self.why_no_guests = self.why_no_snapshots = None
-        self.updated = fields.get("update", {}).get("settings", {})
-        self.workers = fields.get("workers", self.workers)
-        self.started_at = fields["at"]
+        self.workers = entry.workers or self.workers
+        self.started_at = entry.at
         for known in (
             self.members,
             self.ready,
@@ -280,20 +305,19 @@ class JobStats:
             known.clear()
         self.active, self.slow_user_code = 0, None
         self.replicas = self.asked = None
-        reason = "it was started again" if event == "restart" else self.reason
-        self._enter(Condition.STARTING, fields["at"], reason, PHASES[0])
+        self._enter(Condition.STARTING, entry.at, reason, PHASES[0])
 
     def _enter(self, condition: Condition, at: float, reason: str, phase: str) -> None:
         self.condition, self.since, self.reason, self.phase = condition, at, reason, phase
 
-    def _adopt(self, plan: Entry) -> None:
+    def _adopt(self, plan: PlanEntry) -> None:
         self.plan, self.phase = plan, "rebuilding"
         self.snapshot_interval, self.waits_until = 1.0, 0.0
-        self.why_no_guests = plan.get("why_no_guests")
-        self.replicas = plan.get("full_replicas")
+        self.why_no_guests = plan.why_no_guests or None
+        self.replicas = plan.full_replicas or None
         if not self.members:
             self._first_replicas = self.replicas
-        for place, member in plan["slots"].items():
+        for place, member in plan.slots.items():
             self.active += (member is not None) - (self.members.get(place) is not None)
             self.members[place] = member
         if self.replicas:
@@ -301,7 +325,7 @@ class JobStats:
         if self.replicas == self._first_replicas:
             self.has_spares = self.workers > len(self.members)
 
-    def _add_steps(self, lines: Sequence[Entry]) -> None:
+    def _add_steps(self, lines: Sequence[StepLine]) -> None:
         """Take steps into account, and keep the accounts of each minute of the last hour."""
         self.line, at = lines[-1], lines[-1]["at"]
         self.last_at = max(self.last_at, at)

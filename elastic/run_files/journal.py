@@ -8,7 +8,7 @@ worker and no decision ever waits for a file. A leader that takes over opens the
 predecessor and continues them, whatever state they are in: what is damaged is named in the journal,
 and what was torn or still waited is written again, from the store.
 
-The files grow with the run. In memory are the identities of entries that the journal has only once,
+The files grow with the run. In memory are the entries that the journal has only once,
 and nothing of steps; the summary is made from the files. The entries about a step are written
 before its line, so that a successor, which continues after the last line, misses none of them.
 
@@ -23,12 +23,36 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
-from everstep.elastic.controller.events import Finish, JournalEntry
-from everstep.elastic.controller.journal_entries import EntryId, entry_id, fault_entries
+from everstep.elastic.controller.events import Finish
+from everstep.elastic.controller.journal_entries import fault_entries
+from everstep.elastic.protocol.journal.checkpoints import CheckpointRefusedEntry
+from everstep.elastic.protocol.journal.encoding import encode_entry
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import (
+    FailureEntry,
+    FaultInjectedEntry,
+    FaultNotInjectedEntry,
+    ForkServerLostEntry,
+)
+from everstep.elastic.protocol.journal.job import (
+    DamagedFileEntry,
+    FinishEntry,
+    RestartEntry,
+    WorkersReadyEntry,
+)
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import PlanEntry, ResumedEntry, TakenBackEntry
+from everstep.elastic.protocol.journal.requests import DrainedEntry
+from everstep.elastic.protocol.journal.training import (
+    CallbackOutputEntry,
+    NonFiniteEntry,
+    ReplicasDifferEntry,
+)
 from everstep.elastic.protocol.messages import AgentRecord, NodeProgress, StepDone, StoreMessage
 from everstep.elastic.protocol.plan import Action, Plan
 from everstep.elastic.run_files.lines import (
@@ -43,16 +67,21 @@ from everstep.elastic.run_files.lines import (
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS, write_missing
 from everstep.elastic.run_files.steps import CommittedStep, DiscardedSteps, StepAssembler, is_void
 from everstep.elastic.run_files.summary import SummarizedStep, summarize
+from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.run_files.writer import Dropped, LineWriter, WaitingCut, WaitingLine
 
 Record = TypeVar("Record")
-OF_A_STEP = ("non_finite", "replicas_differ")
-"""Entries that the journal has once for each step."""
-OF_A_START = ("failure", "fault_injected", "fork_server_lost", "drained", "checkpoint_refused")
+OF_A_START = (
+    FailureEntry,
+    FaultInjectedEntry,
+    ForkServerLostEntry,
+    DrainedEntry,
+    CheckpointRefusedEntry,
+)
 """Entries that the journal has once for each start of the job: on many hosts the numbers of workers
 and agents begin again, and a checkpoint may be refused again."""
-Listener = Callable[[str, Mapping[str, Any]], None]
-"""Called with the name of an event (``step`` for a line of steps.jsonl) and its fields."""
+Listener = Callable[[JournalEntry | StepLine], None]
+"""A function that is called with each journal entry, notice and line of steps.jsonl."""
 
 
 class WrittenStep(msgspec.Struct, frozen=True):
@@ -66,7 +95,7 @@ class Recorder:
     """Records one run. `faults` are the ids of those that are to be injected; `inputs` are files
     that are to stay in the run's directory, by name.
 
-    `entry_ids` identify the entries made so far of those that a journal has only once; `is_new`:
+    `journaled` has the entries made so far of those that a journal has only once; `is_new`:
     there is none yet. `has_plan`: the job has had a plan since it was started last.
     """
 
@@ -86,7 +115,7 @@ class Recorder:
         self._faults = faults
         self._inputs = inputs
         self._open_file = open_file
-        self.entry_ids: set[EntryId] = set()
+        self.journaled = Journaled()
         self._injected: set[int] = set()
         self._resumed = 0
         # Plans that went back, each with its first step, whose entry `discarded` is not made yet.
@@ -95,7 +124,7 @@ class Recorder:
         self.has_plan = self._is_restarted = False
         self._damage: list[str] = []
         for entry in self._read_journal():
-            self._remember(entry["event"], entry)
+            self._remember(entry)
         self._ready: dict[int, tuple[str, ...]] = {}
         self._outcome: str | None = None
         self._revision: int | None = None
@@ -133,19 +162,19 @@ class Recorder:
         """
         self._revision = revision or self._revision
         match seen:
-            case JournalEntry(event, fields):
-                self.add_entry(at, event, fields)
+            case JournalEntry():
+                self.add_entry(at, seen)
             case Finish(outcome, reason):
                 self._outcome = outcome
                 self._write_steps(self._steps.flush())
                 for fault in sorted(set(self._faults) - self._injected):
-                    self.add_entry(at, "fault_not_injected", {"fault": fault})
-                self.add_entry(at, "finish", {"outcome": outcome, "reason": reason})
+                    self.add_entry(at, FaultNotInjectedEntry(fault=fault))
+                self.add_entry(at, FinishEntry(outcome=outcome, reason=reason))
             case AgentRecord():
                 ready = tuple(str(member) for member in seen.ready)
                 if self._ready.get(seen.node) != ready:
                     self._ready[seen.node] = ready
-                    self.add_entry(at, "workers_ready", {"node": seen.node, "ready": ready})
+                    self.add_entry(at, WorkersReadyEntry(node=seen.node, ready=ready))
             case NodeProgress():
                 for report in seen.reports:
                     if isinstance(report, StepDone):
@@ -154,28 +183,28 @@ class Recorder:
     def record_missed_faults(self, at: float, seen: object) -> None:
         """Record the injected faults that `seen` reports and a predecessor did not write."""
         for entry in fault_entries(seen):
-            self._add_once(at, entry.event, entry.fields)
+            self._add_once(at, entry)
 
     def record_findings(self, at: float) -> None:
         """Name what was damaged in the files when they were opened, and was left out; and take back
         the steps that a predecessor did not."""
         for problem in self._damage:
-            self._add_once(at, "damaged_file", {"problem": problem})
+            self._add_once(at, DamagedFileEntry(problem=problem))
         for generation, step in list(self._returns.items()):
             self._discard_steps(at, generation, step)
 
-    def add_entry(self, at: float, event: str, fields: Mapping[str, Any]) -> None:
+    def add_entry(self, at: float, entry: JournalEntry) -> None:
         """Make one entry of the journal, and pass it to the listener."""
-        entry = _as_read({"at": at, "event": event, **fields})
-        self._remember(event, entry)
-        self._add_line(self._journal_file, entry, self._revision)
-        self._listener(event, entry)
-        if event == "plan" and (generation := entry["generation"]) in self._returns:
-            self._discard_steps(at, generation, self._returns[generation])
+        entry = replace(entry, at=at)
+        self._remember(entry)
+        self._add_line(self._journal_file, encode_entry(entry), self._revision)
+        self._listener(entry)
+        if isinstance(entry, PlanEntry) and entry.generation in self._returns:
+            self._discard_steps(at, entry.generation, self._returns[entry.generation])
 
-    def notify(self, at: float, event: str, fields: Mapping[str, Any]) -> None:
+    def notify(self, at: float, notice: JournalEntry) -> None:
         """Pass to the listener alone what the journal cannot take."""
-        self._listener(event, _as_read({"at": at, "event": event, **fields}))
+        self._listener(replace(notice, at=at))
 
     def take_dropped(self) -> Dropped:
         """The lines that were dropped since the last call, as too many waited."""
@@ -195,9 +224,9 @@ class Recorder:
         self.write()
         if self._outcome is None:
             return
-        journal = list(self._read_journal())
+        entries = list(self._read_journal())
         steps = list(self._read(STEPS, SummarizedStep))
-        summary = summarize(self._job, journal, steps, self._outcome)
+        summary = summarize(self._job, entries, steps, self._outcome)
         encoded = msgspec.json.format(msgspec.json.encode(summary), indent=2)
         replace_file(self.run_dir / "summary.json", encoded + b"\n", self._open_file)
 
@@ -205,10 +234,10 @@ class Recorder:
         """Write nothing more: another leader may."""
         self._lines.clear()
 
-    def _read_journal(self) -> Iterator[dict[str, Any]]:
-        entries = self._read(JOURNAL, dict[str, Any])
+    def _read_journal(self) -> Iterator[JournalEntry]:
+        entries = self._read(JOURNAL, JournalEntry)
         # Nothing follows from what callbacks print, and there may be an entry for every step.
-        return (entry for entry in entries if entry.get("event") not in (None, "callback_output"))
+        return (entry for entry in entries if not isinstance(entry, CallbackOutputEntry))
 
     def _read(self, name: str, kind: type[Record]) -> Iterator[Record]:
         """The lines of a file, without those that are damaged."""
@@ -222,41 +251,39 @@ class Recorder:
         except OSError as error:
             self._damage.append(f"{self.run_dir / name} cannot be read: {error.strerror}")
 
-    def _remember(self, event: str, fields: Mapping[str, Any]) -> None:
-        self.is_new = False
-        if (identity := entry_id(event, fields)) is not None:
-            self.entry_ids.add(identity)
-        match event:
-            case "fault_injected":
-                self._injected.add(fields["fault"])
-            case "resumed":
-                self._resumed = fields["generation"]
-            case "restart":
+    def _remember(self, entry: JournalEntry) -> None:
+        self.is_new, journaled = False, self.journaled
+        journaled.add(entry)
+        match entry:
+            case FaultInjectedEntry():
+                self._injected.add(entry.fault)
+            case ResumedEntry():
+                self._resumed = entry.generation
+            case RestartEntry():
                 self.has_plan, self._is_restarted = False, True
-                self.entry_ids -= {id for id in self.entry_ids if id[0] in OF_A_START}
-            case "plan":
+                for kind in OF_A_START:
+                    journaled.forget(journaled.of(kind))
+            case PlanEntry():
                 # The first plan after a restart goes back too, if only to the start.
-                if self._is_restarted or fields.get("action") == Action.RESTORE:
-                    self._returns[fields["generation"]] = fields["resume_step"]
+                if self._is_restarted or entry.action == Action.RESTORE:
+                    self._returns[entry.generation] = entry.resume_step
                 self.has_plan, self._is_restarted = True, False
-            case "taken_back":
-                self._returns.pop(fields["generation"], None)
+            case TakenBackEntry(step=step):
+                self._returns.pop(entry.generation, None)
                 # What the journal has of these steps was of the ones before.
-                self.entry_ids -= {
-                    id for id in self.entry_ids if id[0] in OF_A_STEP and id[1] >= fields["step"]
-                }
+                journaled.forget(old for old in journaled.of(NonFiniteEntry) if old.step >= step)
+                journaled.forget(
+                    old for old in journaled.of(ReplicasDifferEntry) if old.step >= step
+                )
 
-    def _add_once(self, at: float, event: str, fields: Mapping[str, Any]) -> None:
-        if entry_id(event, fields) not in self.entry_ids:
-            self.add_entry(at, event, fields)
+    def _add_once(self, at: float, entry: JournalEntry) -> None:
+        if entry not in self.journaled:
+            self.add_entry(at, entry)
 
     def _go_on_with_steps(self, plans: Mapping[int, Plan]) -> StepAssembler:
         """The assembler of the steps whose lines the file lacks."""
         discarded = tuple(
-            (generation, step)
-            for event, *fields in self.entry_ids
-            if event == "taken_back"
-            for generation, step in (fields,)
+            (entry.generation, entry.step) for entry in self.journaled.of(TakenBackEntry)
         )
         newest, has_void = -1, False
         for line in self._read(STEPS, WrittenStep):
@@ -272,7 +299,7 @@ class Recorder:
         """The plan of `generation` takes `step` and all after it again."""
         earlier, void = self._steps.discard_steps(generation, step)
         self._write_steps(earlier)
-        self.add_entry(at, "taken_back", {"generation": generation, "step": step, "steps": void})
+        self.add_entry(at, TakenBackEntry(generation=generation, step=step, steps=void))
         self._remove_void_lines(self._steps.discarded)
 
     def _remove_void_lines(self, discarded: DiscardedSteps) -> None:
@@ -291,25 +318,16 @@ class Recorder:
         for each in steps:
             line = each.line
             if line.generation > self._resumed:
-                resumed = {"generation": line.generation, "step": line.step}
-                self._add_once(line.at, "resumed", resumed)
+                resumed = ResumedEntry(generation=line.generation, step=line.step)
+                self._add_once(line.at, resumed)
             if each.replicas_equal is False:
                 digests = {str(replica): digest for replica, digest in each.replica_digests}
-                differ = {"step": line.step, "digests": digests}
-                self._add_once(line.at, "replicas_differ", differ)
+                self._add_once(line.at, ReplicasDifferEntry(step=line.step, digests=digests))
             if line.figures.update_skipped:
-                skipped = {"step": line.step, "update": "skipped"}
-                self._add_once(line.at, "non_finite", skipped)
-            entry = line.entry()
-            self._add_line(self._steps_file, entry, each.since)
-            self._listener("step", entry)
+                self._add_once(line.at, NonFiniteEntry(step=line.step))
+            fields = line.entry()
+            self._add_line(self._steps_file, msgspec.json.encode(fields) + b"\n", each.since)
+            self._listener(fields)
 
-    def _add_line(self, file: LineFile, entry: Mapping[str, Any], since: int | None) -> None:
-        text = msgspec.json.encode(entry) + b"\n"
+    def _add_line(self, file: LineFile, text: bytes, since: int | None) -> None:
         self._lines.add(WaitingLine(file, text, since, is_step=file is self._steps_file))
-
-
-def _as_read(entry: dict[str, Any]) -> dict[str, Any]:
-    """An entry as a reader of the file gets it, for the listener."""
-    read: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(entry))
-    return read

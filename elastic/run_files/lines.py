@@ -26,6 +26,9 @@ from typing import Any, TypeVar, cast, get_args
 
 import msgspec
 
+from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER, entry_from_json
+from everstep.elastic.protocol.journal.entry import JournalEntry
+
 Record = TypeVar("Record")
 OpenFile = Callable[[Path], io.RawIOBase]
 """Opens a file, made if necessary, for reading and writing, unbuffered."""
@@ -71,7 +74,12 @@ def read_lines(
 
 
 def parse(text: bytes, kind: type[Record], where: str) -> Record:
-    """A JSON object as `kind`: a struct or `dict`. Raises DamagedFile, which names `where`."""
+    """A JSON object as `kind`: a struct, `JournalEntry` for any event, or `dict`.
+
+    Raises DamagedFile, which names `where`.
+    """
+    if kind is JournalEntry:
+        return cast("Record", _parse_entry(text, where))
     try:
         record = _decode(text)
     except json.JSONDecodeError as error:
@@ -95,6 +103,24 @@ def parse(text: bytes, kind: type[Record], where: str) -> Record:
         allowed = " or ".join(each.__name__ for each in kinds)
         found = repr(record[name]) if name in record else "nothing"
         raise DamagedFile(f"{where}: field {name} must be {allowed}, found {found}") from None
+
+
+def _parse_entry(text: bytes, where: str) -> JournalEntry:
+    try:
+        return ENTRY_DECODER.decode(text)
+    except (ValueError, RecursionError):
+        # The event is unknown, or the line is damaged.
+        fields = parse(text, dict[str, Any], where)
+    try:
+        return entry_from_json(fields)
+    except msgspec.ValidationError as error:
+        raise DamagedFile(f"{where}: not a journal entry ({error})") from None
+
+
+def read_journal(run_dir: Path) -> Iterator[JournalEntry]:
+    """Yield the entries of a run's journal, skipping damaged lines. Raises OSError."""
+    lines = read_lines(run_dir / "journal.jsonl", JournalEntry, on_damage=lambda _: None)
+    return (entry for _, entry in lines)
 
 
 def read_summary(run_dir: Path) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from statistics import fmean, median, mode
 import msgspec
 
 from everstep.elastic.run_files.speed import speed_of, training_seconds
-from everstep.elastic.run_files.time_breakdown import Entry
+from everstep.elastic.run_files.time_breakdown import StepLine
 
 WINDOW = 50
 
@@ -49,10 +49,10 @@ class Progress(msgspec.Struct, frozen=True):
 class RecentSteps:
     """The last `WINDOW` lines of steps, and as many with validation."""
 
-    _lines: deque[Entry] = field(default_factory=lambda: deque(maxlen=WINDOW))
-    _validated: list[Entry] = field(default_factory=list)
+    _lines: deque[StepLine] = field(default_factory=lambda: deque(maxlen=WINDOW))
+    _validated: list[StepLine] = field(default_factory=list)
 
-    def add(self, lines: Sequence[Entry]) -> None:
+    def add(self, lines: Sequence[StepLine]) -> None:
         """Take a line, or a batch of them (`RunReader.batches`). Steps may be taken again."""
         first = lines[0]
         while self._validated and self._validated[-1]["step"] >= first["step"]:

@@ -14,7 +14,11 @@ from itertools import pairwise
 from statistics import median
 from typing import NamedTuple
 
-from everstep.elastic.run_files.time_breakdown import RECOVERING, Entry, State, TimeBreakdown
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.elastic.run_files.time_breakdown import RECOVERING, State, TimeBreakdown
 
 
 class Cost(NamedTuple):
@@ -50,12 +54,12 @@ class RestartCost:
 def restart_cost(
     seconds: Mapping[State, float],
     time_breakdown: TimeBreakdown,
-    journal: Sequence[Entry],
+    entries: Sequence[JournalEntry],
     stalls: Sequence[float],
 ) -> RestartCost | None:
     """The comparison; None if no failure has stopped the job.
 
-    `seconds` are those of the `time_breakdown` now. Of the `journal`, the starts, plans and
+    `seconds` are those of the `time_breakdown` now. Of the `entries`, the starts, plans and
     checkpoints are read. `stalls` are the seconds for which each save stopped training.
     """
     # Failures that one recovery answered need one restart.
@@ -63,16 +67,16 @@ def restart_cost(
     productive, wall = seconds[State.PRODUCTIVE], sum(seconds.values())
     if not failed or productive <= 0:
         return None
-    starts = list(_starts(journal))
+    starts = list(_starts(entries))
     startup = seconds[State.STARTUP] / len(starts)
     stall = median(stalls) if stalls else None
     saves = seconds[State.CHECKPOINT]
     pairs = (pair for _, saved in starts for pair in pairwise(saved))
     # This run's recoveries and slow steps must not lengthen the other job's interval.
     gaps = [
-        min(after["at"] - before["at"], steps * time_breakdown.usual_seconds or math.inf)
+        min(after.at - before.at, steps * time_breakdown.usual_seconds or math.inf)
         for before, after in pairs
-        if (steps := after["step"] - before["step"]) > 0
+        if (steps := after.step - before.step) > 0
     ]
     if gaps:
         interval = median(gaps)
@@ -83,7 +87,7 @@ def restart_cost(
     detection = down = lost = 0.0
     training_since = starts[0][0] + startup
     for recovery in failed:
-        noticed = min(each["detected_at"] for each in recovery.failures)
+        noticed = min(each.detected_at for each in recovery.failures)
         struck = noticed - recovery.seconds[State.DETECT]
         # A failure during a restart, or soon after it, cannot take more than was there.
         lost += min(interval / 2, max(0.0, struck - training_since))
@@ -111,15 +115,15 @@ def restart_cost(
     )
 
 
-def _starts(journal: Sequence[Entry]) -> Iterator[tuple[float, list[Entry]]]:
+def _starts(entries: Sequence[JournalEntry]) -> Iterator[tuple[float, list[CheckpointEntry]]]:
     """The time of each launch that got a plan, and its checkpoints. Those on the
     nodes' own disks do not count, as they are lost with a node."""
-    launches: list[list[Entry]] = []
-    for entry in journal:
-        if entry["event"] in ("start", "restart") or not launches:
+    launches: list[list[JournalEntry]] = []
+    for entry in entries:
+        if isinstance(entry, StartEntry | RestartEntry) or not launches:
             launches.append([])
         launches[-1].append(entry)
-    for entries in launches:
-        if any(each["event"] == "plan" for each in entries):
-            saved = (each for each in entries if each["event"] == "checkpoint")
-            yield entries[0]["at"], [each for each in saved if each.get("tier") != "local"]
+    for launch in launches:
+        if any(isinstance(entry, PlanEntry) for entry in launch):
+            saved = (entry for entry in launch if isinstance(entry, CheckpointEntry))
+            yield launch[0].at, [entry for entry in saved if entry.tier != "local"]

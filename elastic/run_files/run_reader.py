@@ -19,15 +19,17 @@ from typing import Any
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry, TakenBackEntry
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.tail import Tail
-from everstep.elastic.run_files.time_breakdown import Entry
+from everstep.elastic.run_files.time_breakdown import StepLine
 
 PART_BYTES = 256 << 10
 MOST_SKEW = 600.0
 """Seconds by which two hosts' clocks may differ. What is further apart is not of one moment."""
 # What is read of a line of steps: digests and degrees take long to decode, and nobody shows them.
-# A struct is made in half the time of a dict, and answers `[name]`, `get` and `**` as entries do.
+# A struct is made in half the time of a dict, and answers `[name]`, `get` and `**` as a dict does.
 _Shown = msgspec.defstruct(
     "_Shown",
     [
@@ -79,7 +81,7 @@ class RunReader:
     """Reads the run in a directory from `start` on; `read` goes on where it ended."""
 
     def __init__(self, run_dir: Path, start: Position = BEGINNING) -> None:
-        self._journal = _Source(run_dir / JOURNAL, start.ends[0][0])
+        self._journal = _Source(run_dir / JOURNAL, start.ends[0][0], JournalEntry)
         self._steps = _Source(run_dir / STEPS, start.ends[1][0], _Shown)
         # Of all entries that were read: a journal whose last line was taken back is read again.
         self._seen = set(start.seen)
@@ -93,11 +95,12 @@ class RunReader:
         ends = tuple((each.tail.offset, each.tail.last) for each in (self._journal, self._steps))
         return Position(ends, frozenset(self._seen), self._generation, self._newest, self._last_at)
 
-    def read(self) -> Iterator[tuple[str, Entry]]:
-        """Each entry of the journal with its event, and each line of steps as ``step``."""
-        return ((event, fields) for event, batch in self.batches() for fields in batch)
+    def read(self) -> Iterator[JournalEntry | StepLine]:
+        """Each entry of the journal, and each line of steps."""
+        for batch in self.batches():
+            yield from batch if isinstance(batch, list) else (batch,)
 
-    def batches(self) -> Iterator[tuple[str, list[Entry]]]:
+    def batches(self) -> Iterator[JournalEntry | list[StepLine]]:
         """The same, with consecutive steps of one generation together; of these only the first may
         have been validated, or follow a save."""
         self._journal.may_have_more = self._steps.may_have_more = True
@@ -118,16 +121,16 @@ class RunReader:
         if not self._journal.waiting or not self._steps.waiting:
             return not self._journal.waiting
         entry, line = self._journal.waiting[0], self._steps.waiting[0]
-        ahead = entry["at"] - self._time_of(line)
+        ahead = entry.at - self._time_of(line)
         if abs(ahead) < MOST_SKEW:
             if line.generation > self._generation:
                 return False
-            if entry["event"] == "plan" and entry["generation"] > line.generation:
+            if isinstance(entry, PlanEntry) and entry.generation > line.generation:
                 return True
         # The last step is committed before the job ends, if both are at one moment.
         return bool(ahead >= 0)
 
-    def _batch(self) -> Iterator[tuple[str, list[Entry]]]:
+    def _batch(self) -> Iterator[list[StepLine]]:
         waiting = self._steps.waiting
         first = waiting.popleft()
         first.at = self._last_at = self._time_of(first)
@@ -135,7 +138,7 @@ class RunReader:
         if first.step <= self._newest:
             return
         lines, step, generation = [first], first.step, first.generation
-        until = self._journal.waiting[0]["at"] if self._journal.waiting else inf
+        until = self._journal.waiting[0].at if self._journal.waiting else inf
         while (
             waiting
             and (line := waiting[0]).step == (step := step + 1)
@@ -147,21 +150,22 @@ class RunReader:
         ):
             lines.append(waiting.popleft())
         self._newest, self._last_at = lines[-1].step, lines[-1].at
-        yield "step", lines
+        yield lines
 
-    def _entry(self) -> Iterator[tuple[str, list[Entry]]]:
+    def _entry(self) -> Iterator[JournalEntry]:
         entry = self._journal.waiting.popleft()
         # Degrees are most of a large plan, and its other fields tell it from others.
-        identity = xxh3_64_intdigest(msgspec.json.encode(entry | {"degrees": None}))
+        brief = msgspec.structs.replace(entry, degrees=()) if type(entry) is PlanEntry else entry
+        identity = xxh3_64_intdigest(msgspec.msgpack.encode(brief))
         if identity in self._seen:
             return
         self._seen.add(identity)
-        if entry["event"] == "plan":
-            self._generation = entry["generation"]
-            self._last_at = max(self._last_at, entry["at"])
-        elif entry["event"] == "taken_back":
-            self._newest = min(self._newest, entry["step"] - 1)
-        yield entry["event"], [entry]
+        if isinstance(entry, PlanEntry):
+            self._generation = entry.generation
+            self._last_at = max(self._last_at, entry.at)
+        elif isinstance(entry, TakenBackEntry):
+            self._newest = min(self._newest, entry.step - 1)
+        yield entry
 
     def _time_of(self, line: Any) -> float:
         """When a step was committed; early versions did not write it."""
@@ -171,7 +175,7 @@ class RunReader:
 class _Source:
     """One of the two files. `waiting` are lines that were read and not passed on yet."""
 
-    def __init__(self, path: Path, offset: int, kind: type = dict) -> None:
+    def __init__(self, path: Path, offset: int, kind: type) -> None:
         self.waiting: deque[Any] = deque()
         self.may_have_more = True
         self.path = path

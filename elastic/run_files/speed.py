@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from everstep.elastic.run_files.time_breakdown import Entry
+from everstep.elastic.run_files.time_breakdown import StepLine
 
 TERA = 1e12
 
@@ -23,12 +23,12 @@ class Speed(NamedTuple):
     mfu: float | None = None
 
 
-def training_seconds(line: Entry) -> float:
+def training_seconds(line: StepLine) -> float:
     """The seconds of a step without validation and Megatron's saves, as in Megatron's log."""
     return float(line["seconds"] - line.get("valid_seconds", 0.0) - line.get("save_seconds", 0.0))
 
 
-def speed_of(lines: Sequence[Entry]) -> Speed:
+def speed_of(lines: Sequence[StepLine]) -> Speed:
     """The speed of these lines of steps.jsonl together. Earlier versions wrote only the tokens."""
     tokens = seconds = gpu_tokens = gpu_seconds = flops = flop_seconds = used = possible = 0.0
     for line in lines:
@@ -47,7 +47,7 @@ def speed_of(lines: Sequence[Entry]) -> Speed:
     return Speed(*(part / whole if whole else None for part, whole in (*ratios, (used, possible))))
 
 
-def speed_curves(lines: Sequence[Entry]) -> dict[str, float]:
+def speed_curves(lines: Sequence[StepLine]) -> dict[str, float]:
     """One point of each known curve for these lines, by its name in TensorBoard and W&B."""
     speed = speed_of(lines)
     points = {

@@ -6,11 +6,12 @@ should be training counts as silent once its last commit is much longer ago than
 
 from __future__ import annotations
 
-from operator import itemgetter
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 
+from everstep.elastic.protocol.journal.recovery import PlannedGuest
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.summary import summarize_failures
@@ -81,7 +82,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     snapshot_copies: int | None = None
     snapshot_interval: float | None = None
     script_error: str | None = None
-    guests: tuple[dict[str, Any], ...] = ()
+    guests: tuple[PlannedGuest, ...] = ()
     why_no_guests: str | None = None
     why_no_snapshots: str | None = None
     replicas: int | None = None
@@ -93,7 +94,7 @@ def job_status(figures: JobStats, now: float, steps: int | None = None) -> JobSt
     """The status at `now`, which is not before any entry, of a job of so many `steps`."""
     condition, since, reason = _condition(figures, now)
     plan, line = figures.plan, figures.line
-    saved = max(figures.saved.values(), key=itemgetter("at"), default=None)
+    saved = max(figures.saved.values(), key=attrgetter("at"), default=None)
     seconds = figures.time_breakdown.seconds(now)
     placed = set(figures.members.values())
     progress = figures.recent.progress(figures.updated.get("train.steps", steps))
@@ -105,7 +106,7 @@ def job_status(figures: JobStats, now: float, steps: int | None = None) -> JobSt
         for place, who in figures.members.items()
         if who and place.startswith(slowest)
     )
-    copies, error = plan.get("snapshot_copies") if plan else None, figures.script_error
+    copies, error = plan.snapshot_copies or None if plan else None, figures.script_error
     copies = 0 if figures.why_no_snapshots else copies
     return JobStatus(
         job=figures.job,
@@ -113,14 +114,14 @@ def job_status(figures: JobStats, now: float, steps: int | None = None) -> JobSt
         since=since,
         reason=reason,
         step=line["step"] if line is not None else -1,
-        generation=plan["generation"] if plan is not None else 0,
+        generation=plan.generation if plan is not None else 0,
         last_commit_at=line["at"] if line is not None else None,
-        degrees=tuple(map(tuple, plan["degrees"])) if plan is not None else (),
-        ep_groups=tuple(plan.get("teams", ())) if plan is not None else (),
+        degrees=tuple(map(tuple, plan.degrees)) if plan is not None else (),
+        ep_groups=tuple(plan.ep_groups or ()) if plan is not None else (),
         vacant=tuple(sorted(place for place, who in figures.members.items() if who is None)),
         spares=tuple(who for each in figures.ready.values() for who in each if who not in placed),
         quarantined=tuple(
-            Quarantined(device, entry["release_at"], entry["reason"])
+            Quarantined(device, entry.release_at, entry.reason)
             for device, entry in figures.quarantined.items()
         ),
         failures=tuple(summarize_failures(tuple(figures.told))[-SHOWN_FAILURES:]),
@@ -128,25 +129,25 @@ def job_status(figures: JobStats, now: float, steps: int | None = None) -> JobSt
         goodput_last_hour=(
             None if condition in ENDED else goodput(figures.seconds_of_last_hour(now))
         ),
-        checkpoint=saved["step"] if saved is not None else None,
-        checkpoint_age_seconds=now - saved["at"] if saved is not None else None,
+        checkpoint=saved.step if saved is not None else None,
+        checkpoint_age_seconds=now - saved.at if saved is not None else None,
         time_breakdown={state: round(each, 3) for state, each in seconds.items()},
         pods=tuple(f"node{node}: {why}" for node, why in sorted(figures.pods.items())),
         progress=progress,
         slowest_nodes=tuple(dict.fromkeys(nodes)),
         slowest_devices=dict(figures.slowest),
-        stragglers=tuple(each["reason"] for each in figures.slow.values()),
-        hang="in step {step}: {reason}".format_map(figures.hang) if figures.hang else None,
+        stragglers=tuple(each.reason for each in figures.slow.values()),
+        hang=f"in step {figures.hang.step}: {figures.hang.reason}" if figures.hang else None,
         loop=figures.loop,
         snapshot_copies=copies,
         snapshot_interval=figures.snapshot_interval if copies else None,
-        script_error="in step {step} on {member}: {error}".format_map(error) if error else None,
-        guests=tuple(plan.get("guests", ())) if plan is not None else (),
+        script_error=f"in step {error.step} on {error.member}: {error.error}" if error else None,
+        guests=tuple(plan.guests or ()) if plan is not None else (),
         why_no_guests=figures.why_no_guests,
         why_no_snapshots=figures.why_no_snapshots,
         replicas=figures.replicas,
-        wanted_replicas=figures.asked["wanted"] if figures.asked else None,
-        wanted_reason=figures.asked["reason"] if figures.asked else None,
+        wanted_replicas=figures.asked.wanted if figures.asked else None,
+        wanted_reason=figures.asked.reason if figures.asked else None,
     )
 
 
@@ -155,8 +156,8 @@ def _condition(figures: JobStats, now: float) -> tuple[Condition, float, str]:
     found = figures.condition, figures.since, figures.reason
     if figures.condition in ENDED:
         return found
-    if (slow := figures.slow_user_code) and now < slow["began_at"] + slow["limit_seconds"]:
-        return Condition(slow["activity"]), slow["began_at"], slow["reason"]
+    if (slow := figures.slow_user_code) and now < slow.began_at + slow.limit_seconds:
+        return Condition(slow.activity), slow.began_at, slow.reason
     # Under Megatron's loop, steps are committed with their snapshots.
     steps = SILENT_STEPS * figures.snapshot_interval
     limit = max(SILENT_SECONDS, steps * figures.time_breakdown.usual_seconds)

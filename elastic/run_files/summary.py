@@ -36,17 +36,36 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, chain
 from statistics import median
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import msgspec
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
-from everstep.elastic.run_files.time_breakdown import Entry, goodput, time_breakdown_of
-from everstep.health.events import RANK
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry, HangEntry
+from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
+from everstep.elastic.protocol.journal.recovery import (
+    PlanEntry,
+    RestoredEntry,
+    ResumedEntry,
+    TakenBackEntry,
+)
+from everstep.elastic.protocol.journal.training import (
+    AnomalyEntry,
+    NonFiniteEntry,
+    ReplicasDifferEntry,
+    RunsComparedEntry,
+    ScriptErrorEntry,
+)
+from everstep.elastic.run_files.time_breakdown import goodput, time_breakdown_of
+from everstep.health.events import RANK, Severity
 from everstep.health.formatting import duration
+
+Kind = TypeVar("Kind", bound=JournalEntry)
+OfGeneration = TypeVar("OfGeneration", PlanEntry, ResumedEntry)
 
 
 class SummarizedStep(msgspec.Struct, frozen=True):
@@ -65,35 +84,34 @@ class SummarizedStep(msgspec.Struct, frozen=True):
 
 
 def summarize(
-    job: str, journal: Sequence[Entry], steps: Sequence[SummarizedStep], outcome: str
+    job: str, entries: Sequence[JournalEntry], steps: Sequence[SummarizedStep], outcome: str
 ) -> dict[str, Any]:
     """The content of summary.json; `outcome` is completed, halted, interrupted or failed."""
-    plans = [entry for entry in journal if entry["event"] == "plan"]
-    lost = {plan["generation"]: plan["lost_steps"] for plan in plans}
+    plans = _of(PlanEntry, entries)
+    lost = {plan.generation: plan.lost_steps for plan in plans}
     # The lines of steps also have those of an earlier run, of which a controller knows nothing.
-    lost |= {e["generation"]: e["steps"] for e in journal if e["event"] == "taken_back"}
-    restores = [entry for entry in journal if entry["event"] == "restored"]
-    runs = [entry["difference"] for entry in journal if entry["event"] == "runs_compared"]
-    differ = any(entry["event"] == "replicas_differ" for entry in journal)
+    lost |= {entry.generation: entry.steps for entry in _of(TakenBackEntry, entries)}
+    restores = _of(RestoredEntry, entries)
+    runs = [entry.difference for entry in _of(RunsComparedEntry, entries)]
+    differ = bool(_of(ReplicasDifferEntry, entries))
     digests = [step.weights_digest for step in steps if step.weights_digest is not None]
-    spent, steadiness = time_breakdown_of(journal, map(asdict, steps)).seconds(), _steadiness(steps)
+    spent, steadiness = time_breakdown_of(entries, map(asdict, steps)).seconds(), _steadiness(steps)
     return {
         "job": job,
         # Not the number of lines, of which some may have been dropped or damaged.
         "committed_steps": steps[-1].step + 1 if steps else 0,
         "lost_steps": sum(lost.values()),
-        "restored_steps": restores[-1]["step"] if restores else 0,
+        "restored_steps": restores[-1].step if restores else 0,
         "restores": [_restore(entry, plans) for entry in restores],
-        "redone_steps": sum(bool(plan["redone"]) for plan in plans),
-        "redone_samples": sum(plan["redone_samples"] for plan in plans),
-        "skipped_updates": _skipped_updates(journal),
-        "anomalies": [_anomaly(entry) for entry in journal if entry["event"] == "anomaly"],
+        "redone_steps": sum(bool(plan.redone) for plan in plans),
+        "redone_samples": sum(plan.redone_samples for plan in plans),
+        "skipped_updates": _skipped_updates(entries),
+        "anomalies": [_anomaly(entry) for entry in _of(AnomalyEntry, entries)],
         "generations": len(plans),
-        "failures": summarize_failures(journal),
+        "failures": summarize_failures(entries),
         "hangs": [
-            {name: entry[name] for name in ("step", "cause", "devices", "reason")}
-            for entry in journal
-            if entry["event"] == "hang"
+            {"step": hang.step, "cause": hang.cause, "devices": hang.devices, "reason": hang.reason}
+            for hang in _of(HangEntry, entries)
         ],
         "final_loss": steps[-1].loss if steps else None,
         "final_weights_digest": digests[-1] if digests else None,
@@ -104,37 +122,45 @@ def summarize(
         "ledger": {state: round(seconds, 4) for state, seconds in spent.items()},
         "outcome": outcome,
         **({"determinism": _determinism(runs)} if runs else {}),
-        **_of_megatron_loop(journal, steps),
+        **_of_megatron_loop(entries, steps),
     }
 
 
-def _of_megatron_loop(journal: Sequence[Entry], steps: Sequence[SummarizedStep]) -> dict[str, Any]:
-    starts = [entry for entry in journal if entry["event"] in ("start", "restart")]
-    if not starts or starts[-1].get("loop") != "megatron":
+def _of(kind: type[Kind], entries: Sequence[JournalEntry]) -> list[Kind]:
+    return [entry for entry in entries if type(entry) is kind]
+
+
+def _of_megatron_loop(
+    entries: Sequence[JournalEntry], steps: Sequence[SummarizedStep]
+) -> dict[str, Any]:
+    starts = [entry for entry in entries if isinstance(entry, StartEntry | RestartEntry)]
+    if not starts or starts[-1].loop != "megatron":
         return {}
-    errors = (entry for entry in journal if entry["event"] == "script_error")
+    errors = _of(ScriptErrorEntry, entries)
     return {
         "loop": "megatron",
         "first_step": steps[0].step if steps else None,
-        "script_errors": [{n: each[n] for n in ("step", "member", "error")} for each in errors],
+        "script_errors": [
+            {"step": entry.step, "member": entry.member, "error": entry.error} for entry in errors
+        ],
     }
 
 
-def summarize_failures(journal: Sequence[Entry]) -> list[dict[str, Any]]:
+def summarize_failures(entries: Sequence[JournalEntry]) -> list[dict[str, Any]]:
     """What the summary says of failures, in the order in which they were noticed."""
-    plans = _ByGeneration([entry for entry in journal if entry["event"] == "plan"])
-    resumed = _ByGeneration([entry for entry in journal if entry["event"] == "resumed"])
-    found, first = [], dict[int, Entry]()
-    for entry in _failures(journal):
+    plans = _ByGeneration(_of(PlanEntry, entries))
+    resumed = _ByGeneration(_of(ResumedEntry, entries))
+    found, first = [], dict[int, FailureEntry]()
+    for entry in _failures(entries):
         # What one plan answers has followed from the first of it, or has the same cause.
-        before = first.setdefault(entry["generation"], entry) if entry["placed"] else entry
-        failure = _failure(entry, plans, resumed) | {"log": entry.get("log", [])}
-        failure["after"] = None if before is entry else before["id"]
-        found.append(failure | {"line": _line(failure, entry["evidence"])})
+        before = first.setdefault(entry.generation, entry) if entry.placed else entry
+        failure = _failure(entry, plans, resumed) | {"log": entry.log or []}
+        failure["after"] = None if before is entry else before.id
+        found.append(failure | {"line": _line(failure, entry.evidence)})
     return found
 
 
-def _line(failure: Entry, evidence: str) -> str:
+def _line(failure: Mapping[str, Any], evidence: str) -> str:
     what = f"{failure['kind']} of {failure['device'] or 'the program'} in step {failure['at_step']}"
     after = f", after {failure['after']}" if failure["after"] else ""
     answer = f"; then {failure['action']}" if failure["action"] else ""
@@ -142,22 +168,22 @@ def _line(failure: Entry, evidence: str) -> str:
     return f"{what}{after}: {evidence}{answer}{took}"
 
 
-class _ByGeneration:
+class _ByGeneration(Generic[OfGeneration]):
     """Entries in which the first one from a generation on is found quickly: there may be ten
     thousand, and as many questions."""
 
-    def __init__(self, entries: Sequence[Entry]) -> None:
-        self._entries = entries
-        self._highest = list(accumulate((entry["generation"] for entry in entries), max))
+    def __init__(self, entries: Sequence[OfGeneration]) -> None:
+        self._entries: Sequence[OfGeneration] = entries
+        self._highest = list(accumulate((entry.generation for entry in entries), max))
 
-    def first(self, least: int) -> Entry | None:
+    def first(self, least: int) -> OfGeneration | None:
         """The first entry of this generation, or of a later one."""
         place = bisect_left(self._highest, least)
         return self._entries[place] if place < len(self._entries) else None
 
 
-def _determinism(differences: list[float]) -> dict[str, Any]:
-    ordered = sorted(differences)
+def _determinism(differences: list[float | None]) -> dict[str, Any]:
+    ordered = sorted(math.inf if value is None else value for value in differences)
     most = len(ordered) - 1
     return {
         "steps": len(ordered),
@@ -169,96 +195,109 @@ def _determinism(differences: list[float]) -> dict[str, Any]:
     }
 
 
-def _restore(restored: Entry, plans: Sequence[Entry]) -> dict[str, Any]:
-    plan = next((plan for plan in plans if plan["generation"] == restored["generation"]), None)
+def _restore(restored: RestoredEntry, plans: Sequence[PlanEntry]) -> dict[str, Any]:
+    plan = next((plan for plan in plans if plan.generation == restored.generation), None)
     # Runs that began before there were local checkpoints lack the tier, and may still go on.
-    only = "shared" if restored["checkpoint"] else "initial"
+    only = "shared" if restored.checkpoint else "initial"
     return {
-        "step": restored["step"] - 1,
-        "tier": restored.get("tier", only),
-        "seconds": _rounded(restored["at"] - plan["at"]) if plan else None,
-        "reason": plan["reason"] if plan else None,
+        "step": restored.step - 1,
+        "tier": restored.tier or only,
+        "seconds": _rounded(restored.at - plan.at) if plan else None,
+        "reason": plan.reason if plan else None,
     }
 
 
-def _anomaly(found: Entry) -> dict[str, Any]:
-    seconds = _rounded(found["diagnosed_at"] - found["began_at"])
-    names = ("id", "step", "kind", "diagnosis", "device", "action")
-    return {name: found[name] for name in names} | {"seconds": seconds}
+def _anomaly(found: AnomalyEntry) -> dict[str, Any]:
+    return {
+        "id": found.id,
+        "step": found.step,
+        "kind": found.kind,
+        "diagnosis": found.diagnosis,
+        "device": found.device,
+        "action": found.action,
+        "seconds": _rounded(found.diagnosed_at - found.began_at),
+    }
 
 
-def _skipped_updates(journal: Sequence[Entry]) -> int:
+def _skipped_updates(entries: Sequence[JournalEntry]) -> int:
     """Those of the history that went on."""
     steps: set[int] = set()
-    for entry in journal:
-        if entry["event"] == "non_finite":
-            steps.add(entry["step"])
-        elif entry["event"] == "taken_back":
-            steps = {step for step in steps if step < entry["step"]}
+    for entry in entries:
+        if isinstance(entry, NonFiniteEntry):
+            steps.add(entry.step)
+        elif isinstance(entry, TakenBackEntry):
+            steps = {step for step in steps if step < entry.step}
     return len(steps)
 
 
-def _failures(journal: Sequence[Entry]) -> list[Entry]:
+def _failures(entries: Sequence[JournalEntry]) -> list[FailureEntry]:
     """The failures, with all that is said of each in one entry."""
-    found: list[list[Entry]] = []
-    groups: dict[str, list[Entry]] = {}
-    for entry in journal:
-        if entry["event"] == "restart":
+    found: list[list[FailureEntry]] = []
+    groups: dict[str, list[FailureEntry]] = {}
+    for entry in entries:
+        if isinstance(entry, RestartEntry):
             # The names of failures may begin again.
             found += _each_once(groups.values())
             groups = {}
-        elif entry["event"] == "failure":
+        elif isinstance(entry, FailureEntry):
             known = {id(groups[name]): groups[name] for name in _names(entry) if name in groups}
             group = [*chain(*known.values()), entry]
             groups.update((name, group) for each in group for name in _names(each))
     return [_joined(group) for group in (*found, *_each_once(groups.values()))]
 
 
-def _each_once(groups: Iterable[list[Entry]]) -> Iterable[list[Entry]]:
+def _each_once(groups: Iterable[list[FailureEntry]]) -> Iterable[list[FailureEntry]]:
     return {id(group): group for group in groups}.values()
 
 
-def _names(failure: Entry) -> tuple[str, ...]:
-    return (failure["id"], *failure.get("same_as", ()))
+def _names(failure: FailureEntry) -> tuple[str, ...]:
+    return (failure.id, *(failure.same_as or ()))
 
 
-def _joined(group: Sequence[Entry]) -> Entry:
+def _joined(group: Sequence[FailureEntry]) -> FailureEntry:
     """One entry for all that is said of a failure: how bad it is from the worst, and when and where
     it struck from that with the process that ended."""
     if len(group) == 1:
         return group[0]
-    worst = max(group, key=lambda each: (RANK[each["severity"]], bool(each["signals"])))
-    ended = next((each for each in group if each["member"]), group[0])
+    worst = max(group, key=lambda each: (RANK[Severity(each.severity)], bool(each.signals)))
+    ended = next((each for each in group if each.member), group[0])
     # A fault may also strike what had failed before.
-    faults = (each for each in group if (each["fault_at"] or math.inf) <= ended["detected_at"])
+    faults = (each for each in group if (each.fault_at or math.inf) <= ended.detected_at)
     injected = next(faults, ended)
-    return {
-        **ended,
-        "id": group[0]["id"],
-        **{name: worst[name] for name in ("kind", "device", "evidence")},
-        **{name: injected[name] for name in ("fault_at", "fault_phase")},
-        "placed": any(each["placed"] for each in group),
-    }
+    return replace(
+        ended,
+        id=group[0].id,
+        kind=worst.kind,
+        device=worst.device,
+        evidence=worst.evidence,
+        fault_at=injected.fault_at,
+        fault_phase=injected.fault_phase,
+        placed=any(each.placed for each in group),
+    )
 
 
-def _failure(failure: Entry, plans: _ByGeneration, resumed: _ByGeneration) -> dict[str, Any]:
+def _failure(
+    failure: FailureEntry,
+    plans: _ByGeneration[PlanEntry],
+    resumed: _ByGeneration[ResumedEntry],
+) -> dict[str, Any]:
     # Where no process ended, nothing had to be done.
-    answer = plans.first(failure["generation"] + 1) if failure["member"] is not None else None
-    began = failure["fault_at"] or failure["detected_at"]
+    answer = plans.first(failure.generation + 1) if failure.member is not None else None
+    began = failure.fault_at or failure.detected_at
     first = None
-    if answer is not None and failure["placed"]:
-        first = resumed.first(answer["generation"])
-    detected = failure["detected_at"] - failure["fault_at"] if failure["fault_at"] else None
+    if answer is not None and failure.placed:
+        first = resumed.first(answer.generation)
+    detected = failure.detected_at - failure.fault_at if failure.fault_at else None
     return {
-        "id": failure["id"],
-        "kind": failure["kind"],
-        "device": failure["device"],
-        "at_step": failure["at_step"],
-        "phase": failure["fault_phase"] or failure["phase"],
-        "action": answer["action"] if answer is not None else None,
+        "id": failure.id,
+        "kind": failure.kind,
+        "device": failure.device,
+        "at_step": failure.at_step,
+        "phase": failure.fault_phase or failure.phase,
+        "action": answer.action if answer is not None else None,
         "detect_seconds": _rounded(detected),
-        "recover_seconds": _rounded(first["at"] - began if first is not None else None),
-        "reason": answer["reason"] if answer is not None else failure["evidence"],
+        "recover_seconds": _rounded(first.at - began if first is not None else None),
+        "reason": answer.reason if answer is not None else failure.evidence,
     }
 
 

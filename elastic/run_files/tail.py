@@ -9,6 +9,9 @@ from typing import Any
 
 import msgspec
 
+from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import FaultInjectedEntry
 from everstep.elastic.run_files.journal import Listener, WrittenStep
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
@@ -21,12 +24,14 @@ class Tail:
     """The whole lines of a JSONL file added since the last read, the first time since `offset`.
 
     If lines were removed that were read, it begins again with the first one. Each is given as
-    `kind`: `dict`, or a struct.
+    `kind`: `dict`, a struct, or `JournalEntry` for any event.
     """
 
     def __init__(self, path: Path, offset: int = 0, kind: type = dict) -> None:
-        self._path = path
-        self._decoder: msgspec.json.Decoder[Any] = msgspec.json.Decoder(kind)
+        self._path, self._kind = path, kind
+        self._decoder: msgspec.json.Decoder[Any] = (
+            ENTRY_DECODER if kind is JournalEntry else msgspec.json.Decoder(kind)
+        )
         self.offset = offset
         """How far the file was read."""
         # The last bytes before the offset: if they are not there any more, nor are the lines.
@@ -58,10 +63,10 @@ class Tail:
         try:
             return self._decoder.decode_lines(whole)
         except (ValueError, RecursionError):
-            read = []
+            read: list[Any] = []
             for line in whole.splitlines():
                 with suppress(DamagedFile):
-                    read.append(parse(line, self._decoder.type, ""))
+                    read.append(parse(line, self._kind, ""))
             return read
 
 
@@ -71,8 +76,8 @@ class RunTail:
 
     def __init__(self, run_dir: Path, listener: Listener) -> None:
         self._journal, self._steps = (
-            Tail(path, path.stat().st_size if path.exists() else 0)
-            for path in (run_dir / JOURNAL, run_dir / STEPS)
+            Tail(path, path.stat().st_size if path.exists() else 0, kind)
+            for path, kind in ((run_dir / JOURNAL, JournalEntry), (run_dir / STEPS, dict))
         )
         self._listener = listener
         lines = read_lines(run_dir / STEPS, WrittenStep, on_damage=lambda _: None)
@@ -88,8 +93,8 @@ class RunTail:
             # A job that goes back to a checkpoint takes lines back, so the file is written anew.
             if (newest := (step["generation"], step["step"])) > self._newest:
                 self._newest, self.committed = newest, step["step"]
-                self._listener("step", step)
+                self._listener(step)
         for entry in self._journal.read():
-            if entry["event"] == "fault_injected":
-                self.struck.add(entry["fault"])
-            self._listener(entry["event"], entry)
+            if isinstance(entry, FaultInjectedEntry):
+                self.struck.add(entry.fault)
+            self._listener(entry)

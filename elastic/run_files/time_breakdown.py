@@ -26,9 +26,27 @@ from itertools import accumulate
 from operator import itemgetter, sub
 from typing import Any, NamedTuple
 
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, SnapshotIntervalEntry
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry
+from everstep.elastic.protocol.journal.job import (
+    FinishEntry,
+    RestartEntry,
+    StartEntry,
+    TookOverEntry,
+)
+from everstep.elastic.protocol.journal.recovery import (
+    PhaseDoneEntry,
+    PlanEntry,
+    QuiesceEntry,
+    TakenBackEntry,
+)
+from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
+from everstep.elastic.protocol.journal.training import UserCodeReturnedEntry, UserCodeSlowEntry
 from everstep.elastic.run_files.full_speed import FullSpeed, Strength
 
-Entry = Mapping[str, Any]
+StepLine = Mapping[str, Any]
+"""A line of steps.jsonl."""
 FULL = 0.9999
 """Throughput of a plan from which on no device is missing; it is written with four digits."""
 WARM_STEPS = 5
@@ -131,7 +149,7 @@ class Recovery:
     """The time between two commits in which the job recovered, and the failures that it answered;
     there are none if a device came back, for example."""
 
-    failures: tuple[Entry, ...]
+    failures: tuple[FailureEntry, ...]
     ended_at: float
     seconds: Mapping[State, float]
 
@@ -143,8 +161,8 @@ class Recovery:
 
 @dataclass(slots=True)
 class TimeBreakdown:
-    """The accounts of one run. `add` takes the entries of the journal and the lines of steps, whose
-    event is ``step``, in the order in which they were written. Lines may come `late_steps` after
+    """The accounts of one run. `add` takes the entries of the journal and the lines of steps,
+    in the order in which they were written. Lines may come `late_steps` after
     their steps, also after the entries of a recovery that followed these."""
 
     recoveries: list[Recovery] = field(default_factory=list)
@@ -160,7 +178,7 @@ class TimeBreakdown:
     _last_at: float = -math.inf
     _is_over: bool = False
     _is_in_user_code: bool = False
-    _failures: list[Entry] = field(default_factory=list)
+    _failures: list[FailureEntry] = field(default_factory=list)
     # By step, the seconds that it stood still for a save.
     _stalls: dict[int, float] = field(default_factory=dict)
     _generations: dict[int, _Generation] = field(default_factory=dict)
@@ -198,52 +216,54 @@ class TimeBreakdown:
         totals[State.SLOW if strength.has_all else State.DEGRADED] += work - productive
         return totals
 
-    def add(self, event: str, fields: Entry) -> None:
-        """Take an entry into account."""
-        match event:
-            case "step":
-                self._commit(fields)
-            case "plan":
-                self._plan(fields)
-            case "failure" if fields["placed"] and fields["member"] is not None:
-                self._failures.append(fields)
-                if fields["fault_at"] is not None:
-                    self._marks.append(_Mark(fields["fault_at"], State.DETECT))
-                self._marks.append(_Mark(fields["detected_at"], State.QUIESCE))
-            case "quiesce" if not self._is_in_user_code:
+    def add(self, entry: JournalEntry | StepLine) -> None:
+        """Take an entry of the journal, or a line of steps, into account."""
+        if not isinstance(entry, JournalEntry):
+            self._commit(entry)
+            self._last_at = max(self._last_at, entry["at"])
+            return
+        match entry:
+            case PlanEntry():
+                self._plan(entry)
+            case FailureEntry() if entry.placed and entry.member is not None:
+                self._failures.append(entry)
+                if entry.fault_at is not None:
+                    self._marks.append(_Mark(entry.fault_at, State.DETECT))
+                self._marks.append(_Mark(entry.detected_at, State.QUIESCE))
+            case QuiesceEntry() if not self._is_in_user_code:
                 # Otherwise the workers cannot stop before the slow one has returned.
-                self._marks.append(_Mark(fields["at"], State.QUIESCE))
-            case "phase_done":
-                self._marks.append(_Mark(fields["done_at"], _AFTER_PHASE[fields["phase"]]))
-            case "user_code_slow":
-                self._marks.append(_Mark(fields["began_at"], State(fields["activity"])))
+                self._marks.append(_Mark(entry.at, State.QUIESCE))
+            case PhaseDoneEntry():
+                self._marks.append(_Mark(entry.done_at, _AFTER_PHASE[entry.phase]))
+            case UserCodeSlowEntry():
+                self._marks.append(_Mark(entry.began_at, State(entry.activity)))
                 self._is_in_user_code = True
-            case "user_code_returned" | "took_over" if self._is_in_user_code:
+            case UserCodeReturnedEntry(ended_at=at) | TookOverEntry(at=at) if self._is_in_user_code:
                 # A new leader reports anew what is still slow.
-                self._marks.append(_Mark(fields.get("ended_at", fields["at"]), WORK))
+                self._marks.append(_Mark(at, WORK))
                 self._is_in_user_code = False
-            case "checkpoint":
+            case CheckpointEntry():
                 # A step is saved after its commit, so it is the next step that waits.
-                self._stall(fields["step"] + 1, fields.get("stall_seconds", 0.0))
-            case "update_applied":
+                self._stall(entry.step + 1, entry.stall_seconds or 0.0)
+            case UpdateAppliedEntry():
                 self._version += 1
-            case "taken_back":
-                self._discard_steps(fields["step"])
-            case "snapshot_interval":
-                self.late_steps = LATE_STEPS * fields["steps"]
-            case "restart" if self._has_begun:
-                self._start_again(fields["at"])
-            case "finish" if self._has_begun:
+            case TakenBackEntry():
+                self._discard_steps(entry.step)
+            case SnapshotIntervalEntry():
+                self.late_steps = LATE_STEPS * entry.steps
+            case RestartEntry() if self._has_begun:
+                self._start_again(entry.at)
+            case FinishEntry() if self._has_begun:
                 # After its last step a job waits for the checkpoint of that.
-                is_saved = fields["outcome"] in ("completed", "saved")
+                is_saved = entry.outcome in ("completed", "saved")
                 rest = State.CHECKPOINT if is_saved else State.REDO
-                self._settle_next(_Commit(fields["at"], None, rest=rest))
+                self._settle_next(_Commit(entry.at, None, rest=rest))
                 self._settle_next(None)
                 self._is_over = True
-            case "start" | "finish":
+            case StartEntry() | FinishEntry():
                 # A launch that ended without any plan does not count.
-                self._launched_at = fields["at"] if event == "start" else math.inf
-        self._last_at = max(self._last_at, fields.get("at", -math.inf))
+                self._launched_at = entry.at if isinstance(entry, StartEntry) else math.inf
+        self._last_at = max(self._last_at, entry.at)
 
     def add_steps(self, lines: Sequence[Any]) -> None:
         """The same as `add` for each line of a batch (`RunReader.batches`), many times as fast."""
@@ -261,26 +281,24 @@ class TimeBreakdown:
 
     # Entries.
 
-    def _plan(self, plan: Entry) -> None:
-        # Plans of earlier versions lack some of these.
-        batch, defers = sum(plan.get("batch_split", ())), plan.get("first_sample") is not None
+    def _plan(self, plan: PlanEntry) -> None:
+        batch, defers = sum(plan.batch_split), isinstance(plan.first_sample, int)
         self._batch = max(self._batch, batch)
         share = batch / self._batch if defers else 1.0
-        throughput = plan.get("throughput", 1.0)
-        strength = Strength(1.0 if throughput >= FULL else throughput, share)
-        size = plan.get("full_replicas", 0)
-        self._generations[plan["generation"]] = _Generation(strength, size, defers)
-        self.late_steps = LATE_STEPS if "snapshot_copies" in plan else 0.0
+        strength = Strength(1.0 if plan.throughput >= FULL else plan.throughput, share)
+        size = plan.full_replicas or 0
+        self._generations[plan.generation] = _Generation(strength, size, defers)
+        self.late_steps = LATE_STEPS if plan.snapshot_copies else 0.0
         if not self._has_begun:
-            self._settled_to = min(self._launched_at, plan["at"])
-        samples = plan.get("kept_samples", 0) + plan["redone_samples"]
-        dropped = plan["redone_samples"] / samples if plan["redone"] and samples else 0.0
-        if plan.get("action") == "RESTORE":
+            self._settled_to = min(self._launched_at, plan.at)
+        samples = plan.kept_samples + plan.redone_samples
+        dropped = plan.redone_samples / samples if plan.redone and samples else 0.0
+        if plan.action == "RESTORE":
             # Also of the steps before, whose lines are gone.
             dropped = 1.0
-        self._marks.append(_Mark(plan["at"], State.REBUILD, dropped))
+        self._marks.append(_Mark(plan.at, State.REBUILD, dropped))
 
-    def _commit(self, line: Entry) -> None:
+    def _commit(self, line: StepLine) -> None:
         step, last = line["step"], self._next.step if self._next is not None else None
         if not self._has_begun or step <= (
             last if last is not None else len(self._worth[WORK]) - 1
@@ -288,7 +306,7 @@ class TimeBreakdown:
             return
         self._settle_next(self._commit_of(line))
 
-    def _commit_of(self, line: Entry) -> _Commit:
+    def _commit_of(self, line: StepLine) -> _Commit:
         strength, size, defers = self._generations.get(line["generation"], _Generation())
         batch = self._batch if defers else line.get("samples") or self._batch
         return _Commit(
@@ -373,8 +391,8 @@ class TimeBreakdown:
             seconds[each] += length
             self._totals[each] += length
         if any(seconds[each] for each in RECOVERING):
-            answered = [each for each in self._failures if each["detected_at"] <= until]
-            self._failures = [each for each in self._failures if each["detected_at"] > until]
+            answered = [each for each in self._failures if each.detected_at <= until]
+            self._failures = [each for each in self._failures if each.detected_at > until]
             self.recoveries.append(Recovery(tuple(answered), until, seconds))
         self._marks = [mark for mark in self._marks if mark.at > until]
         self._settled_to = until
@@ -475,14 +493,14 @@ def goodput(seconds: Mapping[State, float]) -> float | None:
     return round(max(0.0, seconds[State.PRODUCTIVE]) / total, 4) if total > 0 else None
 
 
-def time_breakdown_of(journal: Sequence[Entry], steps: Iterable[Entry]) -> TimeBreakdown:
+def time_breakdown_of(entries: Sequence[JournalEntry], steps: Iterable[StepLine]) -> TimeBreakdown:
     """The accounts of a run from its two files."""
     time_breakdown = TimeBreakdown()
-    entries = ((entry["at"], entry["event"], entry) for entry in journal)
-    lines = ((line["at"], "step", line) for line in steps)
+    timed = ((entry.at, entry) for entry in entries)
+    lines: Iterator[tuple[float, JournalEntry | StepLine]] = ((line["at"], line) for line in steps)
     # The last step is committed before the job ends, if both are at one moment.
-    for _, event, fields in merge(lines, entries, key=itemgetter(0)):
-        time_breakdown.add(event, fields)
+    for _, entry in merge(lines, timed, key=itemgetter(0)):
+        time_breakdown.add(entry)
     return time_breakdown
 
 

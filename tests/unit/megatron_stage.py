@@ -8,7 +8,9 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Any
 
+import journals
 from builders import devices_of, failed, limits, step_done
+from journals import fields_of
 
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.checkpoint.manifest import CheckpointId
@@ -18,12 +20,10 @@ from everstep.elastic.controller.events import (
     Effect,
     Event,
     Finish,
-    JournalEntry,
     NodeLost,
     Send,
     Tick,
 )
-from everstep.elastic.controller.journal_entries import entry_id
 from everstep.elastic.controller.takeover import read_snapshot
 from everstep.elastic.planning.job_shape import (
     JobShape,
@@ -32,6 +32,8 @@ from everstep.elastic.planning.job_shape import (
     megatron_shape,
 )
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER, encode_entry
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.keys import agent_key, key_of
 from everstep.elastic.protocol.messages import (
     AgentRecord,
@@ -94,7 +96,7 @@ class MegatronStage:
         self.lives = {device.node: 1 for device in self.devices}
         self._stored: dict[str, Any] = {}
         self._recorder = recorder
-        self._journaled = recorder.entry_ids if recorder else set(journaled)
+        self._journaled = recorder.journaled if recorder else journals.journaled(*journaled)
         self._statuses: dict[Member, Any] = {}
         self.succeed()
         for node in self.lives:
@@ -128,8 +130,8 @@ class MegatronStage:
             elif self._recorder is not None:
                 self._recorder.record(self.now, effect)
                 self._recorder.write()
-            elif isinstance(effect, JournalEntry) and (id := entry_id(effect.event, effect.fields)):
-                self._journaled.add(id)
+            elif isinstance(effect, JournalEntry):
+                self._journaled.add(ENTRY_DECODER.decode(encode_entry(effect)))
 
     def wait(self, seconds: float = 0.25) -> None:
         self.now += seconds
@@ -157,7 +159,7 @@ class MegatronStage:
 
     def entries(self, event: str) -> list[Any]:
         entries = (each for each in self.effects if isinstance(each, JournalEntry))
-        return [each.fields for each in entries if each.event == event]
+        return [fields_of(each) for each in entries if each.event == event]
 
     # Agents.
 

@@ -26,17 +26,18 @@ from everstep.elastic.controller.events import (
     Event,
     ForgetNode,
     ForgetPlan,
-    JournalEntry,
     NodeLost,
     Send,
     Tick,
 )
-from everstep.elastic.controller.journal_entries import EntryId, entry_id
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.stage_updates import NO_STAGING
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, read_snapshot
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER, encode_entry
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.keys import agent_key, key_of, plan_key
 from everstep.elastic.protocol.messages import (
     AgentRecord,
@@ -95,7 +96,7 @@ class Stage:
         self.controller = self._new_controller(EMPTY_SNAPSHOT)
         self.location: dict[CheckpointId, int] | None = None
         self.stored: dict[str, StoreMessage] = {}
-        self.journaled: set[EntryId] = set()
+        self.journaled = Journaled()
         self._statuses: dict[Member, WorkerStatus] = {}
         self.effects: list[Effect] = []
         self.outcomes: list[Effect | Phase] = []
@@ -181,8 +182,8 @@ class Stage:
                 for each in effect.surplus:
                     self.location.pop(each, None)
             elif isinstance(effect, JournalEntry):
-                identity = entry_id(effect.event, effect.fields)
-                self.journaled |= {identity} if identity else set()
+                # As a successor reads it.
+                self.journaled.add(ENTRY_DECODER.decode(encode_entry(effect)))
 
     def wait(self, seconds: float) -> list[Effect]:
         self.now += seconds

@@ -44,6 +44,7 @@ from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import ASKED
 from everstep.elastic.linux.system_calls import as_child
 from everstep.elastic.planning.explain import few
+from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.protocol.messages import PROTOCOL, Stop
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import STDERR, STDOUT, open_log
@@ -323,7 +324,7 @@ def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
 
         def say(sentence: str) -> None:
             # The ranks' lines may fill the output's pipe, and the agent must not wait for that.
-            listener("launcher", {"says": sentence})
+            listener(LauncherNotice(says=sentence))
 
         try:
             yield say if config.on_megatron_loop else _say

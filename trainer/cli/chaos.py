@@ -29,6 +29,7 @@ from everstep.elastic.faults.campaign import (
     tally,
 )
 from everstep.elastic.linux.system_calls import adopt_orphans, as_child
+from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.run_files.job_stats import Condition
 from everstep.elastic.run_files.output import open_log
 from everstep.elastic.run_files.run_dir import STEPS, check_free
@@ -167,7 +168,7 @@ class Campaign:
             is_full = figures.condition is Condition.STEPPING and all(figures.members.values())
             if job.config.on_megatron_loop and figures.condition is Condition.DEGRADED:
                 is_full = figures.active >= self._active
-            since = figures.plan["resume_step"] if figures.plan else 0
+            since = figures.plan.resume_step if figures.plan else 0
             return is_full and job.step > max(step, since + LEARNED + 1)
 
         until = time.monotonic() + _patience(job)
@@ -230,7 +231,7 @@ def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], fro
         target["node"] = node
         devices = [f"node{node}/{index}" for index in range(job.config.cluster.devices_per_node)]
     entry: dict[str, Any] = {"at_seconds": 0, "kind": kind.kind, "target": target}
-    if kind.target == "slot" and kind.event == "failure":
+    if kind.target == "slot" and kind.event is FailureEntry:
         phases, parallel = (
             ["forward", "backward", "grad_sync", "vote", "optimizer"],
             job.config.parallel,

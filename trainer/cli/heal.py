@@ -11,9 +11,10 @@ import typer
 
 from everstep.elastic.faults.injection import FOLDER
 from everstep.elastic.faults.schema import Fault, load_faults
+from everstep.elastic.protocol.journal.failures import FaultHealedEntry, FaultInjectedEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.messages import FIRST_INJECTED, HealRequested
-from everstep.elastic.run_files.run_dir import JOURNAL
-from everstep.elastic.run_files.tail import Tail
+from everstep.elastic.run_files.lines import read_journal
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.running_job import PROGRESS_SECONDS, RunningJob
@@ -75,7 +76,7 @@ def heal(run_dir: Path, target: Mapping[str, int]) -> ExitCode:
             return ExitCode.UNANSWERED
         typer.echo(f"waiting for {waited:.0f} s; workers start on {devices}", err=True)
     for device in sorted(names & job.figures.quarantined.keys()):
-        typer.echo(f"the job waits with {device}: {job.figures.quarantined[device]['reason']}")
+        typer.echo(f"the job waits with {device}: {job.figures.quarantined[device].reason}")
     typer.echo(f"back: {', '.join(sorted(names))}; everstep status {run_dir} shows what follows")
     return ExitCode.COMPLETED
 
@@ -84,18 +85,16 @@ def _held(job: RunningJob) -> dict[int, _Struck]:
     """By number, the faults that have struck since the job was started last, and are not over."""
     struck: dict[int, _Struck] = {}
     places: dict[str, str] = {}
-    for entry in Tail(job.run_dir / JOURNAL).read():
+    for entry in read_journal(job.run_dir):
         match entry:
-            case {"event": "plan", "slots": slots}:
+            case PlanEntry(slots=slots):
                 places |= {member: place for place, member in slots.items() if member}
-            case {"event": "fault_healed", "fault": number}:
+            case FaultHealedEntry(fault=number):
                 struck.pop(number, None)
-            case {"event": "fault_injected", "fault": number} if (
-                entry["at"] >= job.figures.started_at
-            ):
+            case FaultInjectedEntry(fault=number) if entry.at >= job.figures.started_at:
                 if number not in struck:
                     struck[number] = _Struck(_fault(job.run_dir, number))
-                if member := entry.get("member"):
+                if member := entry.member:
                     struck[number].members.add(member)
                     struck[number].places.add(places.get(member, ""))
     return {

@@ -18,6 +18,7 @@ from everstep.elastic.launch.local import RunResult, run_local
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import OtherJob
+from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import log_error
@@ -113,7 +114,7 @@ def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunRe
         raise RunRefused(str(error)) from None
     with shown_job(config, title, run.logs, run.all_nodes) as listener:
         if sentence := found.describe(run_dir):
-            listener("launcher", {"says": sentence})
+            listener(LauncherNotice(says=sentence))
         try:
             if config.store.kind == "memory":
                 return run_local(run, listener)

@@ -6,9 +6,9 @@ import math
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 from uuid import uuid4
 
 import typer
@@ -17,6 +17,7 @@ from everstep.trainer.cli.exit_codes import ExitCode, refuse
 from everstep.trainer.cli.options import refusing
 
 if TYPE_CHECKING:
+    from everstep.elastic.protocol.journal.job import ProfileEntry
     from everstep.elastic.protocol.profiles import ProfileRequested
     from everstep.trainer.cli.running_job import RunningJob
 
@@ -84,7 +85,7 @@ def _request(job: RunningJob, words: list[str], steps: int) -> ProfileRequested:
     # On Megatron's loop the ranks are ahead of the newest committed step.
     ahead = LEAD_SECONDS / seconds + figures.time_breakdown.late_steps
     lead = LEAD_STEPS + math.ceil(ahead) if len(ranks) > 1 else 0
-    generation, ordered = figures.plan["generation"], tuple(sorted(ranks))
+    generation, ordered = figures.plan.generation, tuple(sorted(ranks))
     return ProfileRequested(uuid4().int % 10**6, generation, ordered, job.step + lead, steps)
 
 
@@ -95,18 +96,29 @@ class _Following:
 
     def __init__(self, job: RunningJob, seconds: float) -> None:
         self._job, self._seconds, self._began = job, seconds, time.monotonic()
-        self._ranks: dict[int, Mapping[str, Any]] = {}
+        self._ranks: dict[int, ProfileEntry] = {}
         """The newest entry of each rank."""
 
     def ask(self, request: ProfileRequested) -> None:
         """Send the request, and wait until each of its ranks has a trace or has failed."""
+        from everstep.elastic.protocol.journal.job import ProfileEntry
         from everstep.health.formatting import counted
 
         self._request, self._job.listener = request, self._listen
         what = f"{counted(request.steps, 'step')} of {counted(len(request.ranks), 'rank')}"
         typer.echo(f"asking job {self._job.config.job} for a trace of {what}", err=True)
         self._job.request(request)
-        self._ranks = {rank: {"state": "waiting"} for rank in request.ranks} | self._ranks
+        for rank in request.ranks:
+            waiting = ProfileEntry(
+                id=request.id,
+                generation=request.generation,
+                member="",
+                rank=rank,
+                state="waiting",
+                first_step=request.first_step,
+                steps=request.steps,
+            )
+            self._ranks.setdefault(rank, waiting)
         self.wait(self._is_done)
 
     def wait(self, happened: Callable[[], object]) -> None:
@@ -117,7 +129,7 @@ class _Following:
         job, until = self._job, self._began + self._seconds
         while not job.wait(happened, min(PROGRESS_SECONDS, until - time.monotonic())):
             status = status_now(job.figures, job.run_dir)
-            states = Counter(each["state"] for each in self._ranks.values())
+            states = Counter(each.state for each in self._ranks.values())
             how = f"the job is {status.condition} in step {job.step}"
             how += "".join(f"; ranks {state}: {count}" for state, count in states.items())
             if job.is_over:
@@ -133,52 +145,56 @@ class _Following:
             typer.echo(how, err=True)
             raise typer.Exit(ExitCode.UNANSWERED)
 
-    def _listen(self, event: str, fields: Mapping[str, Any]) -> None:
-        if event != "profile" or fields["id"] != self._request.id:
+    def _listen(self, entry: object) -> None:
+        from everstep.elastic.protocol.journal.job import ProfileEntry
+
+        if not isinstance(entry, ProfileEntry) or entry.id != self._request.id:
             return
-        states = {each["state"] for each in self._ranks.values()}
-        if fields["state"] == "recording" and states <= {"waiting", "starting"}:
-            typer.echo(f"recording {_steps(fields)}", err=True)
-        self._ranks[fields["rank"]] = fields
+        states = {each.state for each in self._ranks.values()}
+        if entry.state == "recording" and states <= {"waiting", "starting"}:
+            typer.echo(f"recording {_steps(entry)}", err=True)
+        self._ranks[entry.rank] = entry
 
     def _is_done(self) -> bool:
-        job, plan = self._job, self._job.figures.plan or {}
-        if plan["generation"] != self._request.generation:
+        from msgspec.structs import replace
+
+        job, plan = self._job, self._job.figures.plan
+        if plan is not None and plan.generation != self._request.generation:
             # Only on everstep's loop does a process outlive its generation, and finish its file.
             ready = () if job.config.on_megatron_loop else job.figures.ready.values()
             alive = {member for members in ready for member in members}
-            problem = f"a new generation interrupted it ({plan['reason']}); run the command again"
+            problem = f"a new generation interrupted it ({plan.reason}); run the command again"
             for rank, each in self._ranks.items():
-                is_writing = each["state"] == "writing" and each["member"] in alive
-                if each["state"] != "written" and not is_writing:
-                    self._ranks[rank] = {"state": "failed", "problem": problem}
-        return all(each["state"] in ("written", "failed") for each in self._ranks.values())
+                is_writing = each.state == "writing" and each.member in alive
+                if each.state != "written" and not is_writing:
+                    self._ranks[rank] = replace(each, state="failed", problem=problem)
+        return all(each.state in ("written", "failed") for each in self._ranks.values())
 
     def conclude(self) -> ExitCode:
         """Say where the traces are, and why others are missing."""
         problems: dict[str, list[str]] = {}
         for rank, each in sorted(self._ranks.items()):
-            if each["state"] == "written":
-                typer.echo(f"rank {rank} ({each['member']}), {_steps(each)}: {self._place(each)}")
-            if each.get("problem"):
-                what = "WARNING about the trace" if each["state"] == "written" else "no trace"
-                problems.setdefault(f"{what} of RANKS: {each['problem']}", []).append(str(rank))
+            if each.state == "written":
+                typer.echo(f"rank {rank} ({each.member}), {_steps(each)}: {self._place(each)}")
+            if each.problem:
+                what = "WARNING about the trace" if each.state == "written" else "no trace"
+                problems.setdefault(f"{what} of RANKS: {each.problem}", []).append(str(rank))
         for problem, ranks in problems.items():
             named = f"rank{'s' * (len(ranks) > 1)} {', '.join(ranks)}"
             typer.echo(problem.replace("RANKS", named, 1), err=True)
-        states = {each["state"] for each in self._ranks.values()}
+        states = {each.state for each in self._ranks.values()}
         if "written" in states:
             typer.echo("open a trace as it is in https://ui.perfetto.dev or chrome://tracing")
         return ExitCode.FAILED if "failed" in states else ExitCode.COMPLETED
 
-    def _place(self, written: Mapping[str, Any]) -> str:
+    def _place(self, written: ProfileEntry) -> str:
         """Hosts may mount the run directory elsewhere, or each have their own."""
-        here = self._job.run_dir.joinpath(*Path(written["path"]).parts[-3:])
+        here = self._job.run_dir.joinpath(*Path(written.path or "").parts[-3:])
         if here.exists():
             return f"{here} ({here.stat().st_size / 1e6:.1f} MB)"
-        return f"{written['host']}:{written['path']} (not visible here; copy it from that host)"
+        return f"{written.host}:{written.path} (not visible here; copy it from that host)"
 
 
-def _steps(entry: Mapping[str, Any]) -> str:
-    first, last = entry["first_step"], entry["first_step"] + entry["steps"] - 1
+def _steps(entry: ProfileEntry) -> str:
+    first, last = entry.first_step, entry.first_step + entry.steps - 1
     return f"steps {first} to {last}" if last > first else f"step {first}"

@@ -39,7 +39,7 @@ class RunningJob:
         store = {**settings.get("store", {}), "user": None, "password_env": None}
         self.config = RunConfig.model_validate({**settings, "store": store})
         self.figures = JobStats()
-        self.listener: Listener = lambda _event, _fields: None
+        self.listener: Listener = lambda _entry: None
         self.wait(lambda: True, 0.0)
         if self.is_over:
             raise ValueError(f"the job in {run_dir} is over ({self.figures.condition}); start it")
@@ -58,9 +58,9 @@ class RunningJob:
         """Follow the job; returns whether something `happened` in time, and before its end."""
         until = time.monotonic() + seconds
         while True:
-            for event, batch in self._reader.batches():
-                self.figures.add_batch(event, batch, float("inf"))
-                self.listener(event, batch[-1])
+            for batch in self._reader.batches():
+                self.figures.add_batch(batch, float("inf"))
+                self.listener(batch[-1] if isinstance(batch, list) else batch)
             if (has := bool(happened())) or self.is_over or time.monotonic() > until:
                 return has
             time.sleep(LOOK_SECONDS)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 from uuid import uuid4
 
 import typer
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from everstep.trainer.config.run import RunConfig
 
 PROGRESS_SECONDS = 15.0
-SHOWN = ("plan", "failure", "replacement_awaited", "waiting_for_devices", "script_error")
-"""The entries of the journal that are shown while the command waits."""
 
 
 def scale(
@@ -96,33 +94,54 @@ class _Answers:
         self._is_accepted = False
         self._began, self._seconds = time.monotonic(), seconds
 
-    def listen(self, event: str, fields: Mapping[str, Any]) -> None:
+    def listen(self, entry: object) -> None:
         """Take an entry of the journal."""
+        from everstep.elastic.protocol.journal.failures import FailureEntry
+        from everstep.elastic.protocol.journal.recovery import (
+            PlanEntry,
+            QuiesceEntry,
+            ReplacementAwaitedEntry,
+            WaitingForDevicesEntry,
+        )
+        from everstep.elastic.protocol.journal.requests import (
+            ScaledEntry,
+            ScaleRefusedEntry,
+            ScaleRequestedEntry,
+            ScaleRevertedEntry,
+        )
+        from everstep.elastic.protocol.journal.training import ScriptErrorEntry
         from everstep.trainer.views.live import describe
 
         if self.code is not None:
             return
-        is_own, wanted = fields.get("request") == self.request.id, self.request.replicas
-        if event == "scale_refused" and is_own:
-            typer.echo(f"refused: --replicas {wanted or 'auto'}: {fields['reason']}", err=True)
-            self.code = ExitCode.REFUSED
-        elif event == "scale_requested" and is_own:
-            self._accepted()
-        elif not self._is_accepted:
-            return
-        elif event == "scale_requested":
-            self.give_up(f"another request has replaced this one ({fields['reason']})")
-        elif event == "scale_reverted":
-            typer.echo(describe(event, fields), err=True)
-            self.code = ExitCode.FAILED
-        elif event == "scaled":
-            typer.echo(describe(event, fields))
-            if fields["replicas"] == wanted:
-                self.code, self.free = ExitCode.COMPLETED, list(fields["free"])
-        elif event == "quiesce":
-            typer.echo(fields["reason"])
-        elif event in SHOWN:
-            typer.echo(describe(event, fields, self.config.script.loop))
+        wanted = self.request.replicas
+        match entry:
+            case ScaleRefusedEntry(request=self.request.id):
+                typer.echo(f"refused: --replicas {wanted or 'auto'}: {entry.reason}", err=True)
+                self.code = ExitCode.REFUSED
+            case ScaleRequestedEntry(request=self.request.id):
+                self._accepted()
+            case _ if not self._is_accepted:
+                return
+            case ScaleRequestedEntry():
+                self.give_up(f"another request has replaced this one ({entry.reason})")
+            case ScaleRevertedEntry():
+                typer.echo(describe(entry), err=True)
+                self.code = ExitCode.FAILED
+            case ScaledEntry():
+                typer.echo(describe(entry))
+                if entry.replicas == wanted:
+                    self.code, self.free = ExitCode.COMPLETED, list(entry.free)
+            case QuiesceEntry():
+                typer.echo(entry.reason)
+            case (
+                PlanEntry()
+                | FailureEntry()
+                | ReplacementAwaitedEntry()
+                | WaitingForDevicesEntry()
+                | ScriptErrorEntry()
+            ):
+                typer.echo(describe(entry, self.config.script.loop))
 
     def _accepted(self) -> None:
         from everstep.trainer.views.progress_text import size_asked
@@ -209,6 +228,7 @@ def _through_store(config: RunConfig, answers: _Answers) -> None:
     import asyncio
 
     from everstep.elastic.launch.stored_scaling import scale_answers
+    from everstep.elastic.protocol.journal.job import FinishEntry
     from everstep.elastic.store.open import open_store
 
     if not config.store.endpoints:
@@ -226,11 +246,9 @@ def _through_store(config: RunConfig, answers: _Answers) -> None:
                 except TimeoutError:
                     answers.still_waiting("everstep status shows how the job is doing")
                     continue
-                answers.listen(entry.event, entry.fields)
-                if entry.event == "finish":
-                    answers.give_up(
-                        "the job ended first; {outcome}: {reason}".format_map(entry.fields)
-                    )
+                answers.listen(entry)
+                if isinstance(entry, FinishEntry):
+                    answers.give_up(f"the job ended first; {entry.outcome}: {entry.reason}")
 
     asyncio.run(ask())
     if answers.free:

@@ -5,11 +5,14 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator
-from operator import itemgetter
+from operator import attrgetter
 from pathlib import Path
 from statistics import fmean
 
-from everstep.elastic.run_files.time_breakdown import WORTH, Entry, Recovery, State, TimeBreakdown
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.elastic.run_files.time_breakdown import WORTH, Recovery, State, TimeBreakdown
 from everstep.trainer.views.status import open_run
 
 
@@ -23,20 +26,21 @@ def calibrate(run_dir: Path) -> dict[str, float]:
     time_breakdown, measured, plans = TimeBreakdown(), defaultdict[str, list[float]](list), []
     started_at: float | None = None
     starts: list[float] = []  # the seconds from each start to its first commit
-    for event, batch in open_run(run_dir).batches():
-        if event == "step":
+    for batch in open_run(run_dir).batches():
+        if isinstance(batch, list):
             time_breakdown.add_steps(batch)
             measured["save"] += [line["save_seconds"] for line in batch if line["save_seconds"]]
             starts += [] if started_at is None else [batch[0]["at"] - started_at]
             started_at = None
             continue
-        time_breakdown.add(event, entry := batch[0])
-        if event in ("start", "restart"):
-            started_at = entry["at"]
-        elif event == "plan":
-            plans.append(entry)
-        elif event == "checkpoint" and entry.get("stall_seconds"):
-            measured["save"].append(entry["stall_seconds"])
+        time_breakdown.add(batch)
+        match batch:
+            case StartEntry() | RestartEntry():
+                started_at = batch.at
+            case PlanEntry():
+                plans.append(batch)
+            case CheckpointEntry() if batch.stall_seconds:
+                measured["save"].append(batch.stall_seconds)
     if not (step := time_breakdown.usual_seconds):
         raise ValueError(f"{run_dir} has too few steps with all its GPUs; let the job run longer")
     if not any(each.failures for each in time_breakdown.recoveries):
@@ -45,23 +49,23 @@ def calibrate(run_dir: Path) -> dict[str, float]:
             "some with `everstep chaos` or `everstep inject`, or give costs with --cost"
         )
     for recovery in time_breakdown.recoveries:
-        plan = plans[bisect_right(plans, recovery.ended_at, key=itemgetter("at")) - 1]
+        plan = plans[bisect_right(plans, recovery.ended_at, key=attrgetter("at")) - 1]
         for name, seconds in _costs_of(recovery, plan, step):
             measured[name].append(seconds)
     measured["step"], measured["restart"] = [step], [each - step for each in starts]
     return {name: max(0.0, fmean(values)) for name, values in measured.items() if values}
 
 
-def _costs_of(recovery: Recovery, plan: Entry, step: float) -> Iterator[tuple[str, float]]:
+def _costs_of(recovery: Recovery, plan: PlanEntry, step: float) -> Iterator[tuple[str, float]]:
     """What one recovery or rejoin, which ended with a step of `plan`, says about each cost."""
     seconds = recovery.seconds
     # Only an injected fault says when it happened.
-    if any(failure["fault_at"] is not None for failure in recovery.failures):
+    if any(failure.fault_at is not None for failure in recovery.failures):
         yield "detect", seconds[State.DETECT]
-    warm_up = sum(seconds[state] for state in WORTH) - step / plan.get("throughput", 1.0)
-    if "snapshot_copies" in plan:
+    warm_up = sum(seconds[state] for state in WORTH) - step / plan.throughput
+    if plan.snapshot_copies:
         yield "rank_restart", recovery.total - seconds[State.DETECT] + warm_up
-    elif plan["action"] != "RESTORE":
+    elif plan.action != "RESTORE":
         if recovery.failures:
             yield "redo", seconds[State.REDO]
         yield "nccl", seconds[State.QUIESCE] + seconds[State.PLAN] + seconds[State.REBUILD]

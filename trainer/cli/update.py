@@ -3,22 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 from uuid import uuid4
 
 import typer
 
 from everstep.trainer.cli.exit_codes import ExitCode, refuse
 from everstep.trainer.cli.options import refusing
-
-EXIT_CODES = {
-    "update_applied": ExitCode.COMPLETED,
-    "update_skipped": ExitCode.COMPLETED,
-    "update_refused": ExitCode.REFUSED,
-    "update_reverted": ExitCode.FAILED,
-}
 
 
 def update(
@@ -71,6 +63,14 @@ def update(
     Exit codes: 0 applied or nothing to do, 2 refused, 4 the job returned to the old command or
     ended.
     """
+    from everstep.elastic.protocol.journal.entry import JournalEntry
+    from everstep.elastic.protocol.journal.requests import (
+        UpdateAppliedEntry,
+        UpdateCheckedEntry,
+        UpdateRefusedEntry,
+        UpdateRevertedEntry,
+        UpdateSkippedEntry,
+    )
     from everstep.elastic.protocol.updates import UpdateRequested
     from everstep.trainer.cli.running_job import RunningJob
     from everstep.trainer.cli.update_file import overrides_of
@@ -78,14 +78,24 @@ def update(
 
     id, settings = uuid4().hex[:8], tuple(overrides or ())
     codes: list[ExitCode] = []
+    code_of: dict[type, ExitCode] = {
+        UpdateAppliedEntry: ExitCode.COMPLETED,
+        UpdateSkippedEntry: ExitCode.COMPLETED,
+        UpdateRefusedEntry: ExitCode.REFUSED,
+        UpdateRevertedEntry: ExitCode.FAILED,
+    }
 
-    def show(event: str, fields: Mapping[str, Any]) -> None:
-        if fields.get("id") == id and (sentence := sentence_of(event, fields)):
-            typer.echo(sentence, err=bool(EXIT_CODES.get(event)))
-            if event == "update_checked" and fields["changes"] and not dry_run:
+    def show(entry: object) -> None:
+        if not isinstance(entry, JournalEntry) or getattr(entry, "id", None) != id:
+            return
+        if sentence := sentence_of(entry):
+            code = code_of.get(type(entry))
+            typer.echo(sentence, err=bool(code))
+            if isinstance(entry, UpdateCheckedEntry) and not dry_run:
                 does = "restart with it" if job.config.on_megatron_loop else "switch to it"
                 typer.echo(f"the ranks {does} after their step, and try it")
-            codes.extend([EXIT_CODES[event]] if event in EXIT_CODES else [])
+            if code is not None:
+                codes.append(code)
 
     with refusing(ValueError, OSError):
         job = RunningJob(run_dir)

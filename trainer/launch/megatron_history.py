@@ -6,14 +6,17 @@ found the weights in it corrupt, so the launcher asks the journal before the job
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from everstep.elastic.controller.journal_entries import EntryId, entry_id
 from everstep.elastic.controller.megatron_saves import CorruptSteps, journaled_checkpoints
+from everstep.elastic.protocol.journal.job import RestartEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import PlanEntry, TakenBackEntry
+from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
 from everstep.elastic.protocol.snapshots import SnapshotId
-from everstep.elastic.run_files.lines import read_lines
-from everstep.elastic.run_files.run_dir import JOURNAL
+from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.run_files.steps import is_void
 
 
@@ -26,25 +29,27 @@ class History:
     """
 
     def __init__(self, run_dir: Path | None = None) -> None:
-        ids: set[EntryId] = set()
+        journaled = Journaled()
         starts: list[int] = []
-        self.update: dict[str, Any] | None = None
-        lines = read_lines(run_dir / JOURNAL, dict[str, Any], lambda _: None) if run_dir else ()
-        for _, entry in lines:
-            if identity := entry_id(entry.get("event", ""), entry):
-                ids.add(identity)
-            if entry.get("event") == "plan":
-                starts.append(entry["resume_step"])
-            elif entry.get("event") == "update_applied":
-                self.update = {"id": entry["id"], "settings": entry["settings"]}
-            elif entry.get("event") == "restart":
-                self.update = entry.get("update")
-        self.checkpoints = {each.step + 1: each.generation for each in journaled_checkpoints(ids)}
-        generations = (each[1] for each in ids if each[0] in ("plan", "taken_back"))
-        self.generation: int = max(generations, default=0)
+        self.update: Mapping[str, Any] | None = None
+        for entry in read_journal(run_dir) if run_dir else ():
+            journaled.add(entry)
+            match entry:
+                case PlanEntry():
+                    starts.append(entry.resume_step)
+                case UpdateAppliedEntry():
+                    self.update = {"id": entry.id, "settings": entry.settings}
+                case RestartEntry():
+                    self.update = entry.update or None
+        self.checkpoints = {
+            each.step + 1: each.generation for each in journaled_checkpoints(journaled)
+        }
+        taken_back = journaled.of(TakenBackEntry)
+        generations = [entry.generation for entry in journaled.of(PlanEntry)]
+        self.generation = max(generations + [entry.generation for entry in taken_back], default=0)
         self.first_iteration = starts[0] if starts else 0
-        self._discarded_steps = tuple((each[1], each[2]) for each in ids if each[0] == "taken_back")
-        self._corrupt = CorruptSteps(ids)
+        self._discarded_steps = tuple((entry.generation, entry.step) for entry in taken_back)
+        self._corrupt = CorruptSteps(journaled)
         # The run may have started from a checkpoint that torchrun saved.
         self._loaded = set(starts)
 

@@ -16,6 +16,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from msgspec import structs
+
 from everstep.elastic.checkpoint.folder import folders
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
@@ -87,10 +89,11 @@ class MegatronStart(Resumable):
             return None
         name = f"iter_{self.iteration:07}" if self.checkpoint else None
         name = self.snapshot_on_disk.folder if self.snapshot_on_disk else name
-        fields = {**restart.fields, "checkpoint": name}
+        entry = structs.replace(restart.entry, checkpoint=name)
         if self.update is not None:
-            fields["update"] = {"id": self.update.id, "settings": json.loads(self.update.settings)}
-        return replace(restart, fields=fields)
+            update = {"id": self.update.id, "settings": json.loads(self.update.settings)}
+            entry = structs.replace(entry, update=update)
+        return replace(restart, entry=entry)
 
     def describe(self, run_dir: Path) -> str | None:
         """What was found, and after which iteration the job starts; None: nothing was."""

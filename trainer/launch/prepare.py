@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 import yaml
+from msgspec import structs
 
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.checkpoint.manifest import CheckpointId
@@ -237,7 +238,8 @@ def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
         inputs["model.json"] = msgspec.json.encode(model_metadata(config))
     restart = found.restart(settings, run.code)
     if restart is not None and STAGES in run.settings:
-        restart = replace(restart, fields={**restart.fields, STAGES: run.settings[STAGES]})
+        entry = structs.replace(restart.entry, stages=run.settings[STAGES])
+        restart = replace(restart, entry=entry)
     return replace(run, inputs=inputs, restart=restart)
 
 

@@ -14,6 +14,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec import UNSET
+
 from everstep.elastic.checkpoint.folder import Checkpoint, list_checkpoints
 from everstep.elastic.checkpoint.manifest import (
     CheckpointId,
@@ -30,6 +32,7 @@ from everstep.elastic.launch.code import Code, changed_files
 from everstep.elastic.launch.restart import Restart
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.data_order import merged
+from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.run_files.earlier_run import STAGES, EarlierRun, read_earlier
 from everstep.elastic.run_files.run_dir import RunDirTaken, check_free
 from everstep.health.formatting import counted
@@ -139,14 +142,14 @@ class Resumable:
         """How the run goes on; None: there is none. `now` is its configuration, by section."""
         if self.earlier is None:
             return None
-        fields: dict[str, Any] = {
-            "committed_steps": self.earlier.committed_steps,
-            "checkpoint": self.newest.folder if self.newest else None,
-            "changed": dict(differing(self.earlier.config, now)),
-        }
-        if code is not None:
-            fields |= {"code": code.digests, "changed_code": self.changed_code(code)}
-        return Restart(self.earlier, fields)
+        entry = RestartEntry(
+            committed_steps=self.earlier.committed_steps,
+            checkpoint=self.newest.folder if self.newest else None,
+            changed=dict(differing(self.earlier.config, now)),
+            code=UNSET if code is None else code.digests,
+            changed_code=UNSET if code is None else self.changed_code(code),
+        )
+        return Restart(self.earlier, entry)
 
     def changed_code(self, code: Code | None) -> list[str]:
         """The user's files that differ from those that the run last trained with."""

@@ -9,11 +9,12 @@ from __future__ import annotations
 import math
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.trainer.views.svg import rect, text
 
 WIDTH = 960.0
@@ -140,18 +141,18 @@ def _step_chart(
     return _svg(name, height, body)
 
 
-def slot_chart(plans: Sequence[Mapping[str, Any]], ended_at: float) -> str:
+def slot_chart(plans: Sequence[PlanEntry], ended_at: float) -> str:
     """Who was in which slot, from plan to plan: slots that changed, and a band for all others."""
     if not plans:
         return ""
     rows: dict[str, list[tuple[float, str | None]]] = {}
     for plan in plans:
-        for slot, member in plan["slots"].items():
-            rows.setdefault(slot, []).append((plan["at"], member))
+        for slot, member in plan.slots.items():
+            rows.setdefault(slot, []).append((plan.at, member))
     changed = [slot for slot, spans in rows.items() if len(spans) > 1]
     shown = sorted(changed, key=_by_number)[:MOST_SLOTS]
     steady = len(rows) - len(shown)
-    began: float = plans[0]["at"]
+    began = plans[0].at
     top = 8.0
     length = max(ended_at - began, 1e-3)
 

@@ -11,10 +11,10 @@ import contextlib
 import queue
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import product
-from typing import Any
 
+from msgspec.structs import asdict
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.live import Live
 from rich.panel import Panel
@@ -26,8 +26,80 @@ from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
+from everstep.elastic.protocol.journal.checkpoints import (
+    CheckpointAlarmEntry,
+    CheckpointEntry,
+    CheckpointLocationFailsEntry,
+    CheckpointRefusedEntry,
+    NoSnapshotsEntry,
+    SnapshotDamagedEntry,
+    SnapshotIntervalEntry,
+    SnapshotNotWrittenEntry,
+    SnapshotWrittenEntry,
+)
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import (
+    ConnectionLostEntry,
+    FailureEntry,
+    FaultHealedEntry,
+    FaultNotInjectedEntry,
+    FaultRefusedEntry,
+    ForkServerLostEntry,
+    ForkServerReadyEntry,
+    HangEntry,
+    PodTroubleEntry,
+    QuarantinedEntry,
+    QuarantineOverEntry,
+    StalledEntry,
+    StragglerEntry,
+)
+from everstep.elastic.protocol.journal.job import (
+    DamagedFileEntry,
+    FilesWrittenLateEntry,
+    FinishEntry,
+    LastCheckpointAwaitedEntry,
+    LateStartEntry,
+    RestartEntry,
+    StartEntry,
+    WallClockSetEntry,
+    WorkersReadyEntry,
+)
+from everstep.elastic.protocol.journal.notices import FilesWaitNotice, LauncherNotice
+from everstep.elastic.protocol.journal.recovery import (
+    DisksAwaitedEntry,
+    GuestsRefusedEntry,
+    PlanEntry,
+    PlannedGuest,
+    ReplacementAwaitedEntry,
+    RestoredEntry,
+    RunningEntry,
+    TakenBackEntry,
+    WaitingForDevicesEntry,
+)
+from everstep.elastic.protocol.journal.requests import (
+    DrainedEntry,
+    DrainRequestedEntry,
+    DrainWaitsEntry,
+    ScaledEntry,
+    ScaleRefusedEntry,
+    ScaleRequestedEntry,
+    ScaleRevertedEntry,
+    UpdateAppliedEntry,
+    UpdateCheckedEntry,
+    UpdateRefusedEntry,
+    UpdateRevertedEntry,
+)
+from everstep.elastic.protocol.journal.training import (
+    AnomalyEntry,
+    CallbackOutputEntry,
+    NonFiniteEntry,
+    ReplicasDifferEntry,
+    ScriptErrorEntry,
+    UserCodeSlowEntry,
+)
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.progress import RecentSteps
+from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.health.formatting import counted, duration, gist
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.views.progress_text import (
@@ -52,54 +124,63 @@ GRID_ROWS = 8
 BAR_COLUMNS = 60
 MARGIN_COLUMNS = 6
 """What the panel's frame takes of a line."""
-SENTENCES = {
-    "launcher": "{says}",
-    "plan": "generation {generation}: {action}, {reason}",
-    "running": "generation {generation} runs",
-    "checkpoint_refused": "the checkpoint of step {step}{where} is of no use: {reason}",
-    "fork_server_lost": (
+SENTENCES: dict[type[JournalEntry], str] = {
+    LauncherNotice: "{says}",
+    PlanEntry: "generation {generation}: {action}, {reason}",
+    RunningEntry: "generation {generation} runs",
+    CheckpointRefusedEntry: "the checkpoint of step {step}{where} is of no use: {reason}",
+    ForkServerLostEntry: (
         "node{node}: its fork server ended ({reason}); workers go on, "
         "and none is started before the next one is ready"
     ),
-    "fork_server_ready": "node{node} can start workers again",
-    "scale_refused": "a request for another size is refused: {reason}",
-    "scale_reverted": "the job returns to its size of {wanted}, as {reason}",
-    "late_start": "begins late: {reason}",
-    "drained": "node{node} may leave: nothing of it is in use",
-    "pod_trouble": "node{node} has no agent; its pod: {reason}",
-    "quarantined": "quarantine: {reason}",
-    "quarantine_over": "{device} may be used again",
-    "hang": "hang in step {step}: {reason}",
-    "straggler": "{reason}",
-    "user_code_slow": "WARNING: {reason}",
-    "stalled": "stalled: {reason}",
-    "replicas_differ": "REPLICAS DIFFER after step {step}: {digests}",
-    "non_finite": "step {step}: loss or gradients are not finite, update skipped",
-    "files_wait": (
+    ForkServerReadyEntry: "node{node} can start workers again",
+    ScaleRefusedEntry: "a request for another size is refused: {reason}",
+    ScaleRevertedEntry: "the job returns to its size of {wanted}, as {reason}",
+    LateStartEntry: "begins late: {reason}",
+    DrainedEntry: "node{node} may leave: nothing of it is in use",
+    PodTroubleEntry: "node{node} has no agent; its pod: {reason}",
+    QuarantinedEntry: "quarantine: {reason}",
+    QuarantineOverEntry: "{device} may be used again",
+    HangEntry: "hang in step {step}: {reason}",
+    StragglerEntry: "{reason}",
+    UserCodeSlowEntry: "WARNING: {reason}",
+    StalledEntry: "stalled: {reason}",
+    ReplicasDifferEntry: "REPLICAS DIFFER after step {step}: {digests}",
+    NonFiniteEntry: "step {step}: loss or gradients are not finite, update skipped",
+    FilesWaitNotice: (
         "the run's files cannot be written, and {lines} lines wait in memory; "
         "training goes on: {problem}"
     ),
-    "damaged_file": "left out of the run's files: {problem}",
-    "disks_awaited": (
+    DamagedFileEntry: "left out of the run's files: {problem}",
+    DisksAwaitedEntry: (
         "step {step} is on the disks of nodes of which some are gone; they have "
         "{seconds:.0f} s to return, or the job goes on with step {resume_step}"
     ),
-    "last_checkpoint_awaited": "{reason}; the job ends once its last checkpoint is written",
-    "snapshot_damaged": (
+    LastCheckpointAwaitedEntry: "{reason}; the job ends once its last checkpoint is written",
+    SnapshotDamagedEntry: (
         "node{node}: its copy of rank {rank}'s snapshot of step {step} is damaged, and is not used"
     ),
-    "snapshot_written": "the snapshot of step {step} is saved in {folder}",
-    "snapshot_not_written": "the snapshot of step {step} cannot be saved in {folder}: {reason}",
-    "waiting_for_devices": "waiting up to {seconds:.0f} s for GPUs: {reason}",
-    "script_error": "the script raised an exception in step {step} on {member}:\n{traceback}",
-    "fault_healed": "fault {fault} is healed",
-    "fault_not_injected": "fault {fault} never struck: nobody was in its place in time",
-    "fault_refused": (
+    SnapshotWrittenEntry: "the snapshot of step {step} is saved in {folder}",
+    SnapshotNotWrittenEntry: "the snapshot of step {step} cannot be saved in {folder}: {reason}",
+    WaitingForDevicesEntry: "waiting up to {seconds:.0f} s for GPUs: {reason}",
+    ScriptErrorEntry: "the script raised an exception in step {step} on {member}:\n{traceback}",
+    FaultHealedEntry: "fault {fault} is healed",
+    FaultNotInjectedEntry: "fault {fault} never struck: nobody was in its place in time",
+    FaultRefusedEntry: (
         "somebody injected fault {fault} ({component}) through the "
         "store; it is refused, as the job was started without it"
     ),
 }
 """For the entries whose fields are only filled in."""
+LONG = (
+    CallbackOutputEntry,
+    AnomalyEntry,
+    ScriptErrorEntry,
+    UpdateCheckedEntry,
+    UpdateRefusedEntry,
+    UpdateRevertedEntry,
+)
+"""The panel has one line for an event. These have several, and are printed above it."""
 
 
 @contextlib.contextmanager
@@ -114,12 +195,10 @@ def view(
         return
     panel = _Panel(title, parallel, steps, loop)
 
-    def listen(event: str, fields: Mapping[str, Any]) -> None:
-        # The panel has one line for an event. These have several, and are printed above it.
-        is_long = event in ("callback_output", "anomaly", "script_error")
-        is_long |= event in ("update_checked", "update_refused", "update_reverted")
-        is_long |= event == "plan" and "WARNING" in fields["reason"]
-        (lines if is_long else panel).listen(event, fields)
+    def listen(entry: JournalEntry | StepLine) -> None:
+        is_long = isinstance(entry, LONG)
+        is_long |= isinstance(entry, PlanEntry) and "WARNING" in entry.reason
+        (lines if is_long else panel).listen(entry)
 
     with Live(panel, console=console, refresh_per_second=8, transient=False), lines.writing():
         yield listen
@@ -137,14 +216,15 @@ class _Lines:
         self._left_out = 0
         self._recent = RecentSteps()
 
-    def listen(self, event: str, fields: Mapping[str, Any]) -> None:
+    def listen(self, entry: JournalEntry | StepLine) -> None:
         """Take one entry of the journal."""
-        if event == "step" and self._loop != "megatron":
-            self._recent.add((fields,))
-            if fields["step"] % PLAIN_EVERY_STEPS == 0 or fields["step"] == self._steps - 1:
+        if isinstance(entry, JournalEntry):
+            if (sentence := describe(entry, self._loop)) is not None:
+                self._add(sentence)
+        elif self._loop != "megatron":
+            self._recent.add((entry,))
+            if entry["step"] % PLAIN_EVERY_STEPS == 0 or entry["step"] == self._steps - 1:
                 self._add(line_of(self._recent.progress(self._steps)))
-        elif (sentence := describe(event, fields, self._loop)) is not None:
-            self._add(sentence)
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
@@ -182,7 +262,7 @@ class _Panel:
         self._snapshot_copies: int | None = None
         self._snapshot_interval = 1.0
         self._why_no_snapshots: str | None = None
-        self._guests: Sequence[Mapping[str, Any]] = ()
+        self._guests: Sequence[PlannedGuest] = ()
         self._title = title
         self._parallel = parallel
         self._steps = steps
@@ -198,46 +278,47 @@ class _Panel:
         self._events: tuple[str, ...] = ()
         self._began = time.monotonic()
 
-    def listen(self, event: str, fields: Mapping[str, Any]) -> None:
+    def listen(self, entry: JournalEntry | StepLine) -> None:
         """Take one entry of the journal."""
-        match event:
-            case "start" | "restart":
-                self._workers = fields["workers"]
+        if not isinstance(entry, JournalEntry):
+            self._recent.add((entry,))
+            return
+        match entry:
+            case StartEntry() | RestartEntry():
+                self._workers = entry.workers
                 self._count_ready()
-            case "workers_ready" if not self._generation:
-                self._ready[fields["node"]] = len(fields["ready"])
+            case WorkersReadyEntry() if not self._generation:
+                self._ready[entry.node] = len(entry.ready)
                 self._count_ready()
-            case "step":
-                self._recent.add((fields,))
-            case "plan":
-                slots = {**self._slots, **fields["slots"]}
+            case PlanEntry():
+                slots = {**self._slots, **entry.slots}
                 self._slots = {place: member for place, member in slots.items() if member}
-                self._generation = fields["generation"]
+                self._generation = entry.generation
                 active = {int(place.split()[1]) for place in self._slots}
                 ranked = sorted(range(self._parallel.most_replicas), key=lambda n: n not in active)
-                self._replicas = sorted(ranked[: fields.get("full_replicas")])
-                self._decision = f"{fields['action']}: {fields['reason']}"
-                self._snapshot_copies, self._snapshot_interval = fields.get("snapshot_copies"), 1.0
-                self._guests = fields.get("guests", ())
-            case "update_applied":
-                self._steps = fields["settings"].get("train.steps", self._steps)
-            case "snapshot_interval":
-                self._snapshot_interval = fields["steps"]
-            case "no_snapshots":
-                self._why_no_snapshots = fields["reason"]
-            case "failure":
-                lost, self._failure = fields["member"], describe(event, fields)
+                self._replicas = sorted(ranked[: entry.full_replicas or None])
+                self._decision = f"{entry.action}: {entry.reason}"
+                self._snapshot_copies, self._snapshot_interval = entry.snapshot_copies or None, 1.0
+                self._guests = entry.guests or ()
+            case UpdateAppliedEntry():
+                self._steps = entry.settings.get("train.steps", self._steps)
+            case SnapshotIntervalEntry():
+                self._snapshot_interval = entry.steps
+            case NoSnapshotsEntry():
+                self._why_no_snapshots = entry.reason
+            case FailureEntry():
+                lost, self._failure = entry.member, describe(entry)
                 self._slots = {place: m for place, m in self._slots.items() if m != lost}
-            case "checkpoint" if self._loop == "megatron":
-                self._saved = f"iteration {fields['step'] + 1}"
-            case "checkpoint":
-                where = " (on the nodes' disks)" if fields["tier"] == Tier.LOCAL else ""
-                self._saved = f"step {fields['step']}{where}"
-            case "launcher":
-                self._decision = fields["says"]
-            case "finish":
-                self._decision = fields["outcome"]
-        if (sentence := describe(event, fields, self._loop)) is not None:
+            case CheckpointEntry() if self._loop == "megatron":
+                self._saved = f"iteration {entry.step + 1}"
+            case CheckpointEntry():
+                where = " (on the nodes' disks)" if entry.tier == Tier.LOCAL else ""
+                self._saved = f"step {entry.step}{where}"
+            case LauncherNotice():
+                self._decision = entry.says
+            case FinishEntry():
+                self._decision = entry.outcome
+        if (sentence := describe(entry, self._loop)) is not None:
             self._events = (*self._events, sentence)[-RECENT_EVENTS:]
 
     def _count_ready(self) -> None:
@@ -289,7 +370,7 @@ class _Panel:
             place: [str(Coordinate(*place, slot)) in slots for slot in range(parallel.tensor)]
             for place in product(self._replicas, range(parallel.pipeline))
         }
-        guests = {each: guest["degree"] for guest in self._guests for each in guest["replicas"]}
+        guests = {each: guest.degree for guest in self._guests for each in guest.replicas}
         reduced = {at: held for at, held in rows.items() if not all(held) or at[0] in guests}
         shown = rows if len(rows) <= GRID_ROWS else dict(list(reduced.items())[:GRID_ROWS])
         named = {
@@ -336,80 +417,78 @@ def _filled(figures: Iterable[tuple[str, str]], columns: int) -> list[Text]:
     return lines
 
 
-def describe(event: str, fields: Mapping[str, Any], loop: str = "everstep") -> str | None:
+def describe(entry: JournalEntry, loop: str = "everstep") -> str | None:
     """An entry of the journal as a sentence; None for those that are not shown.
 
     How the job ended is not: whoever shows it says that behind the view.
     """
-    where = " on the nodes' disks" if fields.get("tier") == Tier.LOCAL else ""
-    match event:
-        case "start" | "restart":
+    where = " on the nodes' disks" if getattr(entry, "tier", None) == Tier.LOCAL else ""
+    match entry:
+        case StartEntry() | RestartEntry():
             return (
-                f"starting {counted(fields['workers'], 'worker')}; the first import of torch takes"
+                f"starting {counted(entry.workers, 'worker')}; the first import of torch takes"
                 " some seconds"
             )
-        case "failure":
-            what = f"{fields['device'] or 'the program'} "
+        case FailureEntry():
+            what = f"{entry.device or 'the program'} "
             # Where no process ended, the job goes on as it was.
-            what += "failed" if fields["member"] else "has trouble"
-            return f"{what}: {gist(fields['evidence'])} (step {fields['at_step']})"
-        case "callback_output":
-            return str(fields["text"])
-        case "anomaly" if fields["kind"] == AnomalyKind.USER_CODE:
+            what += "failed" if entry.member else "has trouble"
+            return f"{what}: {gist(entry.evidence)} (step {entry.at_step})"
+        case CallbackOutputEntry():
+            return entry.text
+        case AnomalyEntry() if entry.kind == AnomalyKind.USER_CODE:
             # The others are the reason of a failure, or of the job's end.
-            is_warning = fields["action"] in (Remedy.REDO, Remedy.CONTINUE)
-            return f"WARNING: {fields['reason']}" if is_warning else None
-        case "taken_back" if fields["steps"]:
-            steps = counted(fields["steps"], "committed step")
-            return f"{steps} are taken again, from step {fields['step']} on"
-        case "checkpoint_refused" if loop == "megatron":
+            is_warning = entry.action in (Remedy.REDO, Remedy.CONTINUE)
+            return f"WARNING: {entry.reason}" if is_warning else None
+        case TakenBackEntry() if entry.steps:
+            steps = counted(entry.steps, "committed step")
+            return f"{steps} are taken again, from step {entry.step} on"
+        case CheckpointRefusedEntry() if loop == "megatron":
             what = "the snapshot on disk" if where else "the checkpoint"
-            return f"{what} of iteration {fields['step'] + 1} cannot be loaded: {fields['reason']}"
-        case "restored" if loop == "megatron":
-            source = fields["checkpoint"] or "what the script's flags say"
-            return f"training resumes after iteration {fields['step']}, from {source}"
-        case "restored":
-            source = fields["checkpoint"] or "the start, as there is no checkpoint"
-            return f"all workers go on with step {fields['step']}, from {source}{where}"
-        case "snapshot_interval" if fields["steps"] > 1:
-            return f"copies cannot keep up: a snapshot is taken every {fields['steps']:g} steps"
-        case "snapshot_interval":
+            return f"{what} of iteration {entry.step + 1} cannot be loaded: {entry.reason}"
+        case RestoredEntry() if loop == "megatron":
+            source = entry.checkpoint or "what the script's flags say"
+            return f"training resumes after iteration {entry.step}, from {source}"
+        case RestoredEntry():
+            source = entry.checkpoint or "the start, as there is no checkpoint"
+            return f"all workers go on with step {entry.step}, from {source}{where}"
+        case SnapshotIntervalEntry() if entry.steps > 1:
+            return f"copies cannot keep up: a snapshot is taken every {entry.steps:g} steps"
+        case SnapshotIntervalEntry():
             return "a snapshot is taken of every step again"
-        case "no_snapshots":
-            return f"WARNING: {no_snapshots(fields['reason'], fields['saves'])}"
-        case "guests_refused":
-            return f"from now on {no_guests(fields['reason'])}"
-        case _ if event.startswith("update_"):
-            return sentence_of(event, fields)
-        case "replacement_awaited":
-            devices = ", ".join(fields["devices"])
-            return f"waiting up to {fields['seconds']:.0f} s for new workers on {devices}"
-        case "scale_requested":
-            return size_asked(fields["wanted"], fields["reason"])
-        case "scaled":
-            return size_reached(fields)
-        case "drain_requested":
-            if not fields["reason"]:
-                return f"node{fields['node']} may work again"
-            return f"node{fields['node']} is to hand its work over: {fields['reason']}"
-        case "drain_waits":
-            nodes = ", ".join(f"node{node}" for node in fields["nodes"])
-            return f"{nodes} is to leave, but the job cannot go on without: {fields['reason']}"
-        case "connection_lost":
-            return f"{fields['member']} lost a connection: {gist(fields['detail'])}"
-        case "wall_clock_set":
-            ahead = fields["ahead_seconds"]
+        case NoSnapshotsEntry():
+            return f"WARNING: {no_snapshots(entry.reason, entry.saves)}"
+        case GuestsRefusedEntry():
+            return f"from now on {no_guests(entry.reason)}"
+        case ReplacementAwaitedEntry():
+            devices = ", ".join(entry.devices)
+            return f"waiting up to {entry.seconds:.0f} s for new workers on {devices}"
+        case ScaleRequestedEntry():
+            return size_asked(entry.wanted, entry.reason)
+        case ScaledEntry():
+            return size_reached(entry)
+        case DrainRequestedEntry():
+            if not entry.reason:
+                return f"node{entry.node} may work again"
+            return f"node{entry.node} is to hand its work over: {entry.reason}"
+        case DrainWaitsEntry():
+            nodes = ", ".join(f"node{node}" for node in entry.nodes)
+            return f"{nodes} is to leave, but the job cannot go on without: {entry.reason}"
+        case ConnectionLostEntry():
+            return f"{entry.member} lost a connection: {gist(entry.detail)}"
+        case WallClockSetEntry():
+            ahead = entry.ahead_seconds
             side = "ahead of" if ahead > 0 else "behind"
             return f"the wall clock was set: it is {abs(ahead):.0f} s {side} the times of this run"
-        case "files_written_late":
-            dropped = fields["dropped_steps"] + fields["dropped_entries"]
+        case FilesWrittenLateEntry():
+            dropped = entry.dropped_steps + entry.dropped_entries
             lacking = f", but lack {dropped} lines for which memory had no room" if dropped else ""
-            return f"the run's files are written again, after {fields['seconds']:.0f} s{lacking}"
-        case "checkpoint_alarm":
+            return f"the run's files are written again, after {entry.seconds:.0f} s{lacking}"
+        case CheckpointAlarmEntry():
             return (
-                f"NO CHECKPOINT{where.upper()}: {fields['failures']} saves in a row failed, and "
-                f"training goes on: {gist(fields['reason'])}"
+                f"NO CHECKPOINT{where.upper()}: {entry.failures} saves in a row failed, and "
+                f"training goes on: {gist(entry.reason)}"
             )
-        case "checkpoint_location_fails":
-            return f"the location of checkpoints fails: {gist(fields['problem'])}"
-    return SENTENCES.get(event, "").format_map({**fields, "where": where}) or None
+        case CheckpointLocationFailsEntry():
+            return f"the location of checkpoints fails: {gist(entry.problem)}"
+    return SENTENCES.get(type(entry), "").format(**asdict(entry), where=where) or sentence_of(entry)

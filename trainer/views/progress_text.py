@@ -7,9 +7,10 @@ import math
 from collections.abc import Sequence
 from itertools import groupby
 
+from everstep.elastic.protocol.journal.recovery import PlannedGuest
+from everstep.elastic.protocol.journal.requests import ScaledEntry
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.speed import Speed
-from everstep.elastic.run_files.time_breakdown import Entry
 from everstep.health.formatting import counted, duration
 
 SLOWEST_SHARE = 0.8
@@ -63,11 +64,11 @@ def snapshots_of(copies: int | None, interval: float | None, why_none: str | Non
     return f"only every {interval:g} steps, as {cause} cannot keep up; {where}"
 
 
-def replicas_of(degrees: Sequence[Sequence[int]], guests: Sequence[Entry] = ()) -> str:
+def replicas_of(degrees: Sequence[Sequence[int]], guests: Sequence[PlannedGuest] = ()) -> str:
     """The layout of Megatron's loop: its whole replicas, and the number of `guests`."""
     if not degrees:
         return ""
-    whole = len(degrees) - sum(len(each["replicas"]) for each in guests)
+    whole = len(degrees) - sum(len(each.replicas) for each in guests)
     text = f"{counted(whole, 'replica')} of TP{max(map(max, degrees))} x PP{len(degrees[0])}"
     return f"{text}, and {counted(len(guests), 'guest')}" if guests else text
 
@@ -89,21 +90,21 @@ def size_of(replicas: int, wanted: int | None, reason: str | None) -> str:
     return f"{size}; {wanted} are requested ({reason}){waits}"
 
 
-def size_reached(entry: Entry) -> str:
+def size_reached(entry: ScaledEntry) -> str:
     """The journal's entry of a job that trains at a new size."""
-    text, free = f"the job trains with {counted(entry['replicas'], 'replica')}", entry["free"]
-    if entry["wanted"] > entry["replicas"]:
-        return f"{text}, and waits for nodes to reach {entry['wanted']}"
+    text, free = f"the job trains with {counted(entry.replicas, 'replica')}", entry.free
+    if entry.wanted > entry.replicas:
+        return f"{text}, and waits for nodes to reach {entry.wanted}"
     if len(free) > 1:
         return f"{text}; nodes {_numbers(free)} are free"
     return f"{text}; node {free[0]} is free" if free else text
 
 
-def guest_of(guest: Entry) -> str:
+def guest_of(guest: PlannedGuest) -> str:
     """A guest, as the journal's entry of a plan has it."""
-    replicas = guest["replicas"]
+    replicas = guest.replicas
     names = f"replica{'s' * (len(replicas) > 1)} {_numbers(replicas)}"
-    return f"{names} at TP{guest['degree']}, with {guest['samples']} of {guest['batch']} samples"
+    return f"{names} at TP{guest.degree}, with {guest.samples} of {guest.batch} samples"
 
 
 def _numbers(numbers: Sequence[int]) -> str:

@@ -16,12 +16,18 @@ from typing import Any
 
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.forecast import Forecast, failed_places, forecast
-from everstep.elastic.run_files.job_stats import TOLD, JobStats
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import HangEntry
+from everstep.elastic.protocol.journal.job import StartEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.elastic.protocol.journal.training import ScriptErrorEntry
+from everstep.elastic.run_files.job_stats import JobStats, Told
 from everstep.elastic.run_files.restart_cost import RestartCost, restart_cost
 from everstep.elastic.run_files.speed import speed_of, training_seconds
 from everstep.elastic.run_files.status import JobStatus
 from everstep.elastic.run_files.summary import summarize_failures
-from everstep.elastic.run_files.time_breakdown import RECOVERING, Entry, Recovery, State
+from everstep.elastic.run_files.time_breakdown import RECOVERING, Recovery, State, StepLine
 from everstep.health.formatting import counted, duration
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import ConfigError, load
@@ -117,7 +123,7 @@ CAUSES = (
     "saves",
 )
 """The fields of `Cost`, in words."""
-KEPT = (*TOLD, "start", "checkpoint")
+KEPT = Told | StartEntry | CheckpointEntry
 
 
 @dataclass(slots=True)
@@ -131,11 +137,11 @@ class _Run:
     rates: Series = field(default_factory=Series)
     sums: dict[tuple[Any, ...], dict[str, Any]] = field(default_factory=dict)
     stalls: list[float] = field(default_factory=list)
-    told: list[Entry] = field(default_factory=list)
-    script_errors: list[Entry] = field(default_factory=list)
+    told: list[JournalEntry] = field(default_factory=list)
+    script_errors: list[ScriptErrorEntry] = field(default_factory=list)
     torn: tuple[str, ...] = ()
 
-    def add_step(self, line: Entry) -> None:
+    def add_step(self, line: StepLine) -> None:
         """Take a line of steps.jsonl into account."""
         self.losses.add(line["step"], line["loss"])
         if line["save_seconds"]:
@@ -160,19 +166,19 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     beneath = _read(other) if other is not None else None
     figures = run.figures
     status = status_now(figures, run_dir)
-    plans = [entry for entry in run.told if entry["event"] == "plan"]
+    plans = [entry for entry in run.told if isinstance(entry, PlanEntry)]
     failures = summarize_failures(run.told)
     failed_in = [each["at_step"] for each in failures]
     compared = (
         "" if other is None else f'<p class="dim">The grey curve is {escape(str(other))}.</p>'
     )
-    hangs = [(e["step"], e["cause"], e["reason"]) for e in run.told if e["event"] == "hang"]
+    hangs = [(e.step, e.cause, e.reason) for e in run.told if isinstance(e, HangEntry)]
     slowest = [
-        (device, each, figures.slow.get(device, {}).get("reason", ""))
+        (device, each, figures.slow[device].reason if device in figures.slow else "")
         for device, each in status.slowest_devices.items()
     ]
     is_megatrons = status.loop == "megatron"
-    errors = [(each["step"], each["member"], each["error"]) for each in run.script_errors]
+    errors = [(each.step, each.member, each.error) for each in run.script_errors]
     drawings = "" if is_megatrons else _drawings(run_dir, plans)
     losses = loss_chart(run.losses, failed_in, beneath.losses if beneath else None)
     rates = throughput_chart(run.rates, failed_in, beneath.rates if beneath else None)
@@ -208,17 +214,18 @@ def report(run_dir: Path, other: Path | None = None) -> str:
 
 def _read(run_dir: Path) -> _Run:
     run, reader = _Run(), open_run(run_dir)
-    for event, batch in reader.batches():
+    for batch in reader.batches():
         # The page has nothing of the last hour.
-        run.figures.add_batch(event, batch, now=float("inf"))
-        if event == "step":
+        run.figures.add_batch(batch, now=float("inf"))
+        if isinstance(batch, list):
             for line in batch:
                 run.add_step(line)
-        elif event in KEPT:
-            run.told += batch
-            run.stalls += [each["stall_seconds"] for each in batch if each.get("stall_seconds")]
-        elif event == "script_error":
-            run.script_errors += batch
+        elif isinstance(batch, KEPT):
+            run.told.append(batch)
+            if isinstance(batch, CheckpointEntry) and batch.stall_seconds:
+                run.stalls.append(batch.stall_seconds)
+        elif isinstance(batch, ScriptErrorEntry):
+            run.script_errors.append(batch)
     run.torn = reader.torn
     return run
 
@@ -235,11 +242,11 @@ def _notes(run: _Run) -> str:
     return "".join(f'<p class="dim">{escape(note)}</p>' for note in notes)
 
 
-def _head(status: JobStatus, plans: Sequence[Entry], failures: Sequence[dict[str, Any]]) -> str:
+def _head(status: JobStatus, plans: Sequence[PlanEntry], failures: Sequence[dict[str, Any]]) -> str:
     figures = {
         **figures_of(status.progress, status.loop),
-        "steps lost": f"{sum(plan['lost_steps'] for plan in plans):,}",
-        "steps redone": f"{sum(bool(plan['redone']) for plan in plans):,}",
+        "steps lost": f"{sum(plan.lost_steps for plan in plans):,}",
+        "steps redone": f"{sum(bool(plan.redone) for plan in plans):,}",
         "goodput": "?" if status.goodput is None else f"{status.goodput:.1%}",
         "failures": f"{len(failures):,}",
         "mean time to recover": _time_to_recover(failures) or "none",
@@ -345,7 +352,7 @@ def _restarting(cost: RestartCost) -> str:
 
 def _kinds(failures: Sequence[dict[str, Any]], status: JobStatus) -> str:
     """How often each kind of failure comes, and how long it takes."""
-    by_kind: dict[str, list[Entry]] = defaultdict(list)
+    by_kind: dict[str, list[dict[str, Any]]] = defaultdict(list)
     for failure in failures:
         by_kind[failure["kind"]].append(failure)
     wall_clock = sum(status.time_breakdown.values())
@@ -362,7 +369,7 @@ def _failures(failures: Sequence[dict[str, Any]]) -> str:
     return _table(("what, why, and what followed", "its log"), (), rows)
 
 
-def _time_to_recover(failures: Sequence[Entry]) -> str:
+def _time_to_recover(failures: Sequence[dict[str, Any]]) -> str:
     """The mean one; nothing if none is known."""
     took = [each["recover_seconds"] for each in failures if each["recover_seconds"] is not None]
     return duration(sum(took) / len(took)) if took else ""
@@ -371,7 +378,7 @@ def _time_to_recover(failures: Sequence[Entry]) -> str:
 def _recoveries(recoveries: Sequence[Recovery]) -> str:
     rows = [
         (
-            ", ".join(str(failure["device"]) for failure in each.failures) or "a device came back",
+            ", ".join(str(failure.device) for failure in each.failures) or "a device came back",
             *(duration(each.seconds[state]) for state in RECOVERING),
             duration(each.total),
         )
@@ -381,14 +388,14 @@ def _recoveries(recoveries: Sequence[Recovery]) -> str:
     return _table(head, range(1, len(head)), rows)
 
 
-def _plans(plans: Sequence[Entry], is_megatrons: bool) -> str:
+def _plans(plans: Sequence[PlanEntry], is_megatrons: bool) -> str:
     rows = [
         (
-            plan["generation"],
-            plan["action"],
+            plan.generation,
+            plan.action,
             _replicas(plan) if is_megatrons else _active_slots(plan),
-            f"{plan.get('throughput', 1.0):.1%}",
-            plan["reason"],
+            f"{plan.throughput:.1%}",
+            plan.reason,
         )
         for plan in plans
     ]
@@ -397,18 +404,18 @@ def _plans(plans: Sequence[Entry], is_megatrons: bool) -> str:
     return f"<details><summary>{len(plans)} generations</summary>{table}</details>" if plans else ""
 
 
-def _replicas(plan: Entry) -> str:
-    guests = plan.get("guests", ())
-    layout = replicas_of(plan["degrees"], guests)
+def _replicas(plan: PlanEntry) -> str:
+    guests = plan.guests or ()
+    layout = replicas_of(plan.degrees, guests)
     return f"{layout}: {'; '.join(few(map(guest_of, guests)))}" if guests else layout
 
 
-def _active_slots(plan: Entry) -> str:
-    ep_groups = f"; by team {'+'.join(map(str, plan['teams']))}"[:60] if "teams" in plan else ""
-    return "+".join("/".join(map(str, stages)) for stages in plan["degrees"])[:60] + ep_groups
+def _active_slots(plan: PlanEntry) -> str:
+    ep_groups = f"; by team {'+'.join(map(str, plan.ep_groups))}"[:60] if plan.ep_groups else ""
+    return "+".join("/".join(map(str, stages)) for stages in plan.degrees)[:60] + ep_groups
 
 
-def _drawings(run_dir: Path, plans: Sequence[Entry]) -> str:
+def _drawings(run_dir: Path, plans: Sequence[PlanEntry]) -> str:
     """The plans with vacant slots, as `everstep plan` draws them: it plans anew, from the same
     configuration, so those that come out otherwise are left out."""
     try:
@@ -420,11 +427,11 @@ def _drawings(run_dir: Path, plans: Sequence[Entry]) -> str:
     vacant: set[str] = set()
     generations: dict[frozenset[str], list[int]] = defaultdict(list)
     for plan in plans:
-        vacant |= {place for place, who in plan["slots"].items() if who is None}
-        vacant -= {place for place, who in plan["slots"].items() if who is not None}
-        if vacant and plan.get("full_replicas", shape.replicas) == shape.replicas:
-            generations[frozenset(vacant)].append(plan["generation"])
-    degrees = {plan["generation"]: plan["degrees"] for plan in plans}
+        vacant |= {place for place, who in plan.slots.items() if who is None}
+        vacant -= {place for place, who in plan.slots.items() if who is not None}
+        if vacant and (plan.full_replicas or shape.replicas) == shape.replicas:
+            generations[frozenset(vacant)].append(plan.generation)
+    degrees = {plan.generation: plan.degrees for plan in plans}
     drawn = []
     for places, of in list(generations.items())[-MOST_DRAWINGS:]:
         names = sorted({".".join(re.findall(r"(?:replica|slot) (\d+)", each)) for each in places})

@@ -167,7 +167,7 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         ep_groups = f", {'+'.join(map(str, status.ep_groups))} by team" if status.ep_groups else ""
         yield "active slots", f"{shown} by replica{ep_groups}"
     if is_megatrons:
-        guests = {f"replica {each}" for guest in status.guests for each in guest["replicas"]}
+        guests = {f"replica {each}" for guest in status.guests for each in guest.replicas}
         damaged = dict.fromkeys(" ".join(place.split()[:2]) for place in status.vacant)
         if dropped := [replica for replica in damaged if replica not in guests]:
             yield "left out", ", ".join(few(dropped))

@@ -58,8 +58,8 @@ class Job:
 
     def status(self) -> JobStatus:
         """As `everstep status` reads it."""
-        for event, fields in self._reader.read():
-            self._figures.add(event, fields)
+        for entry in self._reader.read():
+            self._figures.add(entry)
         return job_status(self._figures, self._figures.last_at)
 
     def job_file(self) -> Path:

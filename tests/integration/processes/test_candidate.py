@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import pytest
 from builders import LIMITS, devices_of, failed, job_clock, job_shape, step_done
+from journals import complete, event_of
 from stage import running
 
 from everstep.elastic.agent.progress import fresh_status, updated_status
@@ -53,8 +53,8 @@ class Standby:
         self.leads = asyncio.Event()
         self._seen: asyncio.Queue[str] = asyncio.Queue()
 
-        def listen(event: str, fields: Mapping[str, Any]) -> None:
-            self._seen.put_nowait(event)
+        def listen(entry: object) -> None:
+            self._seen.put_nowait(event_of(entry))
 
         def make(recorded: JobSnapshot, now: float) -> Controller:
             return Controller(SHAPE, devices_of(SHAPE), LIMITS, now, recorded)
@@ -90,7 +90,7 @@ def journal(run_dir: Path) -> list[dict[str, Any]]:
 def test_faults_that_struck_while_nobody_led_are_written_once(tmp_path: Path) -> None:
     fired = FaultFired(1, Member(DeviceId(0, 0), 1), 4, "vote", 9.0)
     known = {"at": 8.0, "event": "fault_injected", "fault": 3, "component": "store"}
-    (tmp_path / "journal.jsonl").write_text(json.dumps(known) + "\n")
+    (tmp_path / "journal.jsonl").write_text(json.dumps(complete(known)) + "\n")
 
     async def main() -> Finish:
         store = MemoryStore()

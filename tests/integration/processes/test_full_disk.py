@@ -7,7 +7,7 @@ import errno
 import io
 import json
 import threading
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,8 @@ import pytest
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.notices import NoticeSender, pass_notices
 from everstep.elastic.leader import background_writes
+from everstep.elastic.protocol.journal.notices import FilesWaitNotice
+from everstep.elastic.protocol.journal.recovery import RunningEntry
 from everstep.elastic.protocol.keys import encode, key_of
 from everstep.elastic.protocol.messages import AgentRecord, StopRequested
 from everstep.elastic.protocol.topology import Member
@@ -128,19 +130,18 @@ def test_files_that_hang_in_the_end_do_not_keep_the_process(
 
 
 def test_the_launcher_hears_of_it_through_the_store() -> None:
-    async def main() -> tuple[str, Mapping[str, Any]]:
-        store, heard = MemoryStore(), asyncio.Queue[tuple[str, Mapping[str, Any]]]()
-        passing = asyncio.create_task(
-            pass_notices(store, "job", lambda event, fields: heard.put_nowait((event, fields)))
-        )
+    notice = FilesWaitNotice(at=1.0, lines=3, problem="full")
+
+    async def main() -> object:
+        store, heard = MemoryStore(), asyncio.Queue[object]()
+        passing = asyncio.create_task(pass_notices(store, "job", heard.put_nowait))
         sender = NoticeSender(store, "job")
         # The watch begins before any task that follows.
-        sender.listen("plan", {"event": "plan"})
-        sender.listen("files_wait", {"event": "files_wait", "lines": 3, "problem": "full"})
+        sender.listen(RunningEntry(generation=1))
+        sender.listen(notice)
         try:
             return await asyncio.wait_for(heard.get(), TIMEOUT_SECONDS)
         finally:
             passing.cancel()
 
-    event, fields = asyncio.run(main())
-    assert (event, fields["lines"]) == ("files_wait", 3)
+    assert asyncio.run(main()) == notice

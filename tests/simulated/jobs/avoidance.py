@@ -13,8 +13,9 @@ from typing import Any
 from clock import Clock
 from sim_store import SimChange
 
-from everstep.elastic.controller.events import JournalEntry
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import QuarantinedEntry
 from everstep.elastic.protocol.messages import AgentRecord, DrainRequested, Failed, Quiesce
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
@@ -71,8 +72,8 @@ class Avoidance:
 
     def noted(self, leader: str, note: JournalEntry) -> None:
         """A leader writes to the journal."""
-        if note.event == "quarantined":
-            self._held[leader][note.fields["device"]] = note.fields["release_at"]
+        if isinstance(note, QuarantinedEntry):
+            self._held[leader][note.device] = note.release_at
 
     def planned(self, leader: str, plan: Plan, seen: int) -> None:
         """A leader that knows the store up to revision `seen` is about to publish a plan."""

@@ -17,7 +17,10 @@ from megatron_oracle import MegatronOracle
 from sim_process import Process
 from sim_store import SimChange
 
-from everstep.elastic.controller.events import Finish, JournalEntry
+from everstep.elastic.controller.events import Finish
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import QuarantinedEntry, QuarantineOverEntry
+from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Plan
 
@@ -51,12 +54,12 @@ class GuestOracle(MegatronOracle):
     def noted(self, process: Process, note: JournalEntry) -> None:
         is_known = bool(self._entries("guests_refused")) and not self._disk.has_failed
         super().noted(process, note)
-        if note.event == "quarantined":
-            self._quarantined.add(note.fields["device"])
-        elif note.event == "quarantine_over":
-            self._quarantined.discard(note.fields["device"])
-        elif note.event == "guests_refused" and process.name == self._leader:
-            reason = note.fields["reason"]
+        if isinstance(note, QuarantinedEntry):
+            self._quarantined.add(note.device)
+        elif isinstance(note, QuarantineOverEntry):
+            self._quarantined.discard(note.device)
+        elif isinstance(note, GuestsRefusedEntry) and process.name == self._leader:
+            reason = note.reason
             self._clock.check(not is_known, "guests are refused twice: %s", reason)
             has_cause = self._world.has_refused or "guests" in reason
             self._clock.check(has_cause, "nobody refused guests: %s", reason)

@@ -19,8 +19,10 @@ from sim_ranks import PAUSE_SECONDS
 from sim_snapshots import Share, SimMemory
 from sim_store import SimChange
 
-from everstep.elastic.controller.events import Finish, JournalEntry
+from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.saves import NO_SAVES
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import (
     AgentRecord,
     Anomaly,
@@ -190,7 +192,7 @@ class MegatronOracle(Oracle):
 
     def noted(self, process: Process, note: JournalEntry) -> None:
         super().noted(process, note)
-        if note.event == "checkpoint":
+        if isinstance(note, CheckpointEntry):
             self.saves.finalized_ones += 1
 
     # The end.

@@ -25,9 +25,10 @@ from sim_store import SimChange
 from sim_worker import SimWorker
 
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller.events import Finish, JournalEntry
-from everstep.elastic.controller.journal_entries import EntryId, entry_id
+from everstep.elastic.controller.events import Finish
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.protocol.journal.encoding import entry_from_json
+from everstep.elastic.protocol.journal.entry import EntryId, JournalEntry
 from everstep.elastic.protocol.keys import leader_key
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -272,7 +273,7 @@ class Oracle:
     def noted(self, process: Process, note: JournalEntry) -> None:
         """A process writes to the journal. Who leads no more may not know it yet."""
         self.avoidance.noted(process.name, note)
-        identity = entry_id(note.event, note.fields)
+        identity = note.identity
         if identity is not None and process.name == self._leader:
             self.journaled.add(identity)
 
@@ -580,7 +581,7 @@ class Oracle:
         written = Counter(
             (identity, entry.get("kind"))
             for entry in lines["journal.jsonl"]
-            if (identity := entry_id(entry["event"], entry)) is not None
+            if (identity := entry_from_json(entry).identity) is not None
         )
         twice = [identity for (identity, _), times in written.items() if times > 1]
         check(not twice or self._disk.has_failed, f"the file of the journal has twice {twice}")
@@ -598,8 +599,8 @@ class Oracle:
                 f"the ledger has {spent} of {length} s",
             )
         figures = JobStats()
-        for event, fields in RunReader(run_dir).read():
-            figures.add(event, fields)
+        for entry in RunReader(run_dir).read():
+            figures.add(entry)
         check(not figures.unknown, f"a reader would not know {figures.unknown}")
         condition = figures.condition
         check(condition == finished.outcome, f"a reader would take the job for {condition}")

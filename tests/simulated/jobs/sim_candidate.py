@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from msgspec import structs
 from sim_clocks import SimClocks
 from sim_location import SimKeeper
 from sim_loop import SimLoop
@@ -23,13 +24,14 @@ from everstep.elastic.controller.events import (
     AgentGone,
     Effect,
     Event,
-    JournalEntry,
     NodeLost,
     Send,
 )
 from everstep.elastic.controller.takeover import JobSnapshot
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.term import Term
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import QuarantinedEntry
 from everstep.elastic.protocol.messages import Adopt, Failed, WholePlan
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.run_files.journal import Recorder
@@ -120,15 +122,16 @@ class SimCandidate:
     def _open_recorder(self, controller: Controller) -> Recorder:
         world, process = self.world, self.process
 
-        def listen(event: str, fields: Mapping[str, Any]) -> None:
-            world.clock.log("%s: %s %s", process.name, event, fields)
-            if event == "step":
-                world.oracle.step_written(fields["step"], fields["generation"], fields["seconds"])
-            else:
-                if "release_at" in fields:
-                    ahead = self.clocks.now() - world.clock.now
-                    fields = {**fields, "release_at": fields["release_at"] - ahead}
-                world.oracle.noted(process, JournalEntry(event, fields))
+        def listen(entry: JournalEntry | Mapping[str, Any]) -> None:
+            if not isinstance(entry, JournalEntry):
+                world.clock.log("%s: step %s", process.name, entry)
+                world.oracle.step_written(entry["step"], entry["generation"], entry["seconds"])
+                return
+            world.clock.log("%s: %s %s", process.name, entry.event, entry)
+            if isinstance(entry, QuarantinedEntry):
+                ahead = self.clocks.now() - world.clock.now
+                entry = structs.replace(entry, release_at=entry.release_at - ahead)
+            world.oracle.noted(process, entry)
 
         return Recorder(world.run_dir, JOB, controller.plans, listen, open_file=world.disk.open)
 

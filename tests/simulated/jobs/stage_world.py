@@ -11,6 +11,7 @@ from collections import Counter
 from dataclasses import replace
 from random import Random
 
+from journals import OUTCOMES
 from oracle import Oracle
 from sim_process import Process, Task
 from sim_worker import SimWorker
@@ -18,7 +19,6 @@ from store_port import JOB
 from world import World
 
 from everstep.elastic.controller.stage_updates import Staging
-from everstep.elastic.controller.updates import OUTCOMES
 from everstep.elastic.protocol.keys import key_of
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 

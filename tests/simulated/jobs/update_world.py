@@ -9,13 +9,13 @@ from __future__ import annotations
 import json
 from collections import Counter
 
+from journals import OUTCOMES
 from megatron_oracle import MegatronOracle
 from megatron_world import MegatronWorld
 from sim_process import Process, Task
 from sim_ranks import SimRank, SimSupervisor
 from store_port import JOB
 
-from everstep.elastic.controller.updates import OUTCOMES
 from everstep.elastic.planning.command_shape import command_shape
 from everstep.elastic.protocol.keys import key_of
 from everstep.elastic.protocol.updates import (

@@ -11,6 +11,8 @@ import msgspec
 import pytest
 from violations import first_violation
 
+from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.run_files import lines
 from everstep.elastic.run_files.writer import LineWriter
 
@@ -20,7 +22,8 @@ def test_a_torn_line_that_is_taken_for_the_end_of_the_world_is_found(
 ) -> None:
     def strict(path: Path, kind: type[Any], *_: object) -> Iterator[tuple[int, Any]]:
         if path.exists():
-            yield from enumerate(map(msgspec.json.Decoder(kind).decode, path.open("rb")), 1)
+            decoder = ENTRY_DECODER if kind is JournalEntry else msgspec.json.Decoder(kind)
+            yield from enumerate(map(decoder.decode, path.open("rb")), 1)
 
     monkeypatch.setattr("everstep.elastic.run_files.journal.read_lines", strict)
     # Nobody leads any more, and everybody waits for a leader.

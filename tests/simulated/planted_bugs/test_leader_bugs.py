@@ -76,7 +76,7 @@ def test_an_event_that_is_handled_before_the_last_ones_effects_are_written_is_fo
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def overlapping(term: Term) -> Finish:
-        begun = term._controller.begin(term._recorder.entry_ids, term._clock.now())
+        begun = term._controller.begin(term._recorder.journaled, term._clock.now())
         performing = [asyncio.create_task(term._perform(begun))]
         while True:
             revision, event = await term._events.get()

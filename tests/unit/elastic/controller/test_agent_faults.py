@@ -6,7 +6,8 @@ from __future__ import annotations
 import pytest
 from stage import Stage, running
 
-from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.messages import ComponentFault
 
 
@@ -26,8 +27,8 @@ def strike(stage: Stage, life: int | None) -> None:
 
 def blamed(effects: list[Effect]) -> list[tuple[int | None, int]]:
     """The fault, and the step, of each failure."""
-    notes = [each for each in effects if isinstance(each, JournalEntry) and each.event == "failure"]
-    return [(note.fields["fault"], note.fields["at_step"]) for note in notes]
+    notes = [each for each in effects if isinstance(each, FailureEntry)]
+    return [(note.fault, note.at_step) for note in notes]
 
 
 def test_a_node_that_a_fault_took_is_put_down_to_it(stage: Stage) -> None:

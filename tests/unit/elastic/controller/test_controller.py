@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 from builders import LIMITS, committed, failed, job_shape, limits, prepared
+from journals import fields_of
 from stage import Stage, running
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
@@ -15,7 +16,6 @@ from everstep.elastic.controller.events import (
     AgentGone,
     Event,
     Finish,
-    JournalEntry,
     NodeLost,
     Outage,
     PodTrouble,
@@ -23,6 +23,10 @@ from everstep.elastic.controller.events import (
     Tick,
 )
 from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import PlanEntry, QuiesceEntry
 from everstep.elastic.protocol.keys import agent_key, key_of
 from everstep.elastic.protocol.messages import (
     AgentRecord,
@@ -111,10 +115,10 @@ def test_a_foreign_event_is_a_protocol_error_that_names_event_and_phase(phase: P
 def test_effects_of_a_failure_are_ordered_the_decision_before_what_follows_from_it() -> None:
     stage = running()
     effects = stage.failed(stage.member(0, 0))
-    assert isinstance(effects[0], JournalEntry) and effects[0].event == "failure"
+    assert isinstance(effects[0], FailureEntry)
     assert isinstance(effects[1], Send) and isinstance(effects[1].message, Quiesce)
-    assert isinstance(effects[2], JournalEntry) and effects[2].event == "quiesce"
-    assert effects[2].fields["reason"] == effects[1].message.reason
+    assert isinstance(effects[2], QuiesceEntry)
+    assert effects[2].reason == effects[1].message.reason
 
 
 def test_a_dead_worker_is_not_placed_when_a_late_record_still_lists_it() -> None:
@@ -197,7 +201,7 @@ def test_a_later_part_that_all_finished_finishes_the_earlier_ones() -> None:
     stage.phases(RecoveryPhase.RESHARD)
     assert stage.controller.phase is Phase.RESUMING
     entries = [effect for effect in stage.effects if isinstance(effect, JournalEntry)]
-    assert [entry.fields["phase"] for entry in entries] == ["rebuild", "reshard"]
+    assert [entry.phase for entry in entries] == ["rebuild", "reshard"]
 
 
 def test_a_step_that_only_the_dead_committed_is_redone_and_not_lost() -> None:
@@ -207,9 +211,9 @@ def test_a_step_that_only_the_dead_committed_is_redone_and_not_lost() -> None:
     stage.steps(4, [dead])
     stage.failed(dead)
     stage.answers({m: prepared(4) for m in stage.placed if m != dead})
-    entry = next(e for e in stage.effects if isinstance(e, JournalEntry) and e.event == "plan")
-    assert (entry.fields["resume_step"], entry.fields["lost_steps"]) == (4, 0)
-    assert entry.fields["redone"] is True
+    entry = next(e for e in stage.effects if isinstance(e, PlanEntry))
+    assert (entry.resume_step, entry.lost_steps) == (4, 0)
+    assert entry.redone is True
 
 
 def test_a_job_is_not_complete_before_a_survivor_applied_the_last_vote() -> None:
@@ -276,8 +280,8 @@ def test_steps_that_were_committed_and_are_done_again_are_counted(
     stage.failed(dead)
     # They committed step 5, and answer as if they had never done so.
     stage.answers({m: committed(3) for m in stage.placed if m != dead})
-    entry = next(e for e in stage.effects if isinstance(e, JournalEntry) and e.event == "plan")
-    assert (entry.fields["resume_step"], entry.fields["lost_steps"]) == (4, 2)
+    entry = next(e for e in stage.effects if isinstance(e, PlanEntry))
+    assert (entry.resume_step, entry.lost_steps) == (4, 2)
 
 
 def test_a_successor_announces_a_loss_that_nobody_handled() -> None:
@@ -285,14 +289,14 @@ def test_a_successor_announces_a_loss_that_nobody_handled() -> None:
     stage.steps(3)
     first, second = stage.member(0, 0), stage.member(1, 1)
     stage.failed(first)
-    stage.journaled.clear()
+    stage.journaled = Journaled()
     unseen = failed(second, stage.now)
     stage.stored[key_of("job", unseen)] = unseen
     effects = stage.succeed()
     quiesce = next(e.message for e in effects if isinstance(e, Send))
     assert isinstance(quiesce, Quiesce) and quiesce.lost == (first, second)
     written = [
-        (e.event, e.fields.get("generation")) for e in effects if isinstance(e, JournalEntry)
+        (e.event, fields_of(e).get("generation")) for e in effects if isinstance(e, JournalEntry)
     ]
     assert ("quiesce", 2) in written and ("quiesce", 3) in written
 
@@ -307,12 +311,8 @@ def test_a_successor_repeats_the_plans_that_no_file_took(announced: bool) -> Non
         stage.phases()
     if announced:
         stage.failed(stage.member(1, 0))
-    stage.journaled.clear()
-    written = [
-        effect.fields["generation"]
-        for effect in stage.succeed()
-        if isinstance(effect, JournalEntry) and effect.event == "plan"
-    ]
+    stage.journaled = Journaled()
+    written = [effect.generation for effect in stage.succeed() if isinstance(effect, PlanEntry)]
     assert written == [1, 2, 3]
 
 
@@ -334,7 +334,7 @@ def test_a_job_of_which_only_the_store_is_left_goes_on_from_its_checkpoint() -> 
     stage.finalized(saved)
     for node in (0, 1):
         del stage.stored[agent_key("job", node)]
-    stage.journaled.clear()
+    stage.journaled = Journaled()
     stage.now += 100.0
     stage.succeed()
     assert stage.controller.phase is Phase.QUIESCING

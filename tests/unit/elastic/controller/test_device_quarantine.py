@@ -8,10 +8,11 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from journals import entry_of
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.device_quarantine import DeviceQuarantine
-from everstep.elastic.controller.events import JournalEntry
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import Failed
 from everstep.health.events import DeviceId, FailureEvent, FaultKind, Severity
 
@@ -67,7 +68,7 @@ def test_a_device_that_is_away_is_on_trial_only_once_it_is_back() -> None:
     away.record_return(DEVICES[0], 200.0)
     # Its trial began at 200 s, so this is a relapse, the second.
     (entry,) = away.record_failure(failure(DEVICES[0], 250.0), 250.0)
-    assert isinstance(entry, JournalEntry) and entry.fields["release_at"] == 290.0
+    assert isinstance(entry, JournalEntry) and entry.release_at == 290.0
 
 
 @pytest.mark.parametrize("ahead", [5000.0, -5000.0])
@@ -75,7 +76,7 @@ def test_the_clock_of_a_device_that_fails_decides_nothing(ahead: float) -> None:
     quarantine = DeviceQuarantine(SETTINGS)
     quarantine.record_failure(failure(DEVICES[0], 10.0 + ahead), 10.0)
     (entry,) = quarantine.record_failure(failure(DEVICES[0], 11.0 + ahead), 11.0)
-    assert isinstance(entry, JournalEntry) and entry.fields["release_at"] == 31.0
+    assert isinstance(entry, JournalEntry) and entry.release_at == 31.0
 
 
 def test_a_new_leader_takes_failures_in_order_though_a_host_booted_with_another_time() -> None:
@@ -91,5 +92,5 @@ def test_the_end_of_a_quarantine_is_reported_once() -> None:
     for at in (1.0, 2.0):
         quarantine.record_failure(failure(DEVICES[0], at), at)
     assert quarantine.release(21.0) == []
-    assert quarantine.release(22.0) == [JournalEntry("quarantine_over", {"device": "node0/0"})]
+    assert quarantine.release(22.0) == [entry_of("quarantine_over", {"device": "node0/0"})]
     assert quarantine.release(23.0) == []

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import pytest
 from builders import committed, job_shape, step_done
+from journals import journaled
 from msgspec.structs import replace
 from stage import Stage
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller.events import Effect, JournalEntry
+from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.phases import Phase
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import CheckpointRefused, NodeProgress, RecoveryPhase
 from everstep.elastic.protocol.plan import StateSource
 from everstep.elastic.protocol.topology import Member
@@ -51,8 +53,8 @@ def refuse(stage: Stage, member: Member, checkpoint: CheckpointId) -> list[Effec
 def test_all_that_counts_steps_rolls_back() -> None:
     stage = saved(OLD, NEW)
     (plan,) = entries(forget(stage), "plan")
-    assert (plan.fields["action"], plan.fields["resume_step"]) == ("RESTORE", 5)
-    assert plan.fields["lost_steps"] == 3
+    assert (plan.action, plan.resume_step) == ("RESTORE", 5)
+    assert plan.lost_steps == 3
     assert stage.controller._job.step_in_flight() == 5
     stage.phases()
     assert set(stage.controller._job.commits.steps.values()) == {4}
@@ -86,7 +88,7 @@ def test_a_refused_checkpoint_is_passed_by_at_once_and_blames_no_device(successo
     reader, *others = stage.placed
     effects = refuse(stage, reader, NEW)
     (refused,) = entries(effects, "checkpoint_refused")
-    assert (refused.fields["step"], refused.fields["reason"]) == (4, "s0.distcp is missing")
+    assert (refused.step, refused.reason) == (4, "s0.distcp is missing")
     assert stage.controller.phase is Phase.QUIESCING
     # Another reader of the same plan has nothing to add.
     assert refuse(stage, others[0], NEW) == []
@@ -130,7 +132,7 @@ def test_what_was_saved_of_steps_that_were_discarded_is_of_no_use() -> None:
 
 def test_generations_grow_over_a_restart_of_everything() -> None:
     stage = Stage(job_shape(steps=20), checkpoints=SAVING)
-    stage.journaled = {("plan", 3), ("quiesce", 5)}
+    stage.journaled = journaled(("plan", 3), ("quiesce", 5))
     stage.succeed()
     stage.found(CheckpointId(4, 2))
     stage.start()

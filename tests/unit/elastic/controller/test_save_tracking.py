@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from builders import committed, job_shape, limits
+from journals import fields_of
 from stage import Stage
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
@@ -11,10 +12,11 @@ from everstep.elastic.controller.events import (
     CheckpointsFound,
     CleanCheckpoints,
     Finish,
-    JournalEntry,
     Send,
 )
 from everstep.elastic.controller.phases import Phase
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import Finalize, SaveRequested
 
 
@@ -58,7 +60,7 @@ def test_a_successor_goes_on_with_the_shares_that_it_finds() -> None:
     # It is told once, and who succeeds now waits for the answer.
     assert not any(isinstance(effect, Send) for effect in stage.succeed())
     stage.finalized(saved)
-    assert [note.fields["bytes"] for note in notes(stage, "checkpoint")] == [100]
+    assert [note.bytes for note in notes(stage, "checkpoint")] == [100]
     assert not any(isinstance(effect, Send) for effect in stage.succeed())
 
 
@@ -76,10 +78,8 @@ def test_a_checkpoint_that_nobody_reported_is_found_at_the_location() -> None:
     stage.written(saved, stage.placed)
     assert stage.location is not None
     stage.location[saved] = 100
-    (entry,) = (
-        e for e in stage.succeed() if isinstance(e, JournalEntry) and e.event == "checkpoint"
-    )
-    assert entry.fields["step"] == 1 and entry.fields["bytes"] == 100
+    (entry,) = (e for e in stage.succeed() if isinstance(e, CheckpointEntry))
+    assert entry.step == 1 and entry.bytes == 100
 
 
 def test_a_successor_asks_for_the_next_save_in_time() -> None:
@@ -128,7 +128,7 @@ def test_a_damaged_manifest_is_noted_once_and_its_folder_goes() -> None:
     stage.handle(found)
     (refused,) = notes(stage, "checkpoint_refused")
     named = {"step": 1, "generation": 1, "tier": "shared"}
-    assert refused.fields == {**named, "reason": "it is cut"}
+    assert fields_of(refused) == {**named, "reason": "it is cut"}
     assert CleanCheckpoints(frozenset({older}), frozenset(), CheckpointId(-1, 2)) in stage.effects
     stage.handle(found)
     assert not notes(stage, "checkpoint_refused")

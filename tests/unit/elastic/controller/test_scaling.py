@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 from builders import DEMO, job_shape
+from journals import entry_of
 from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.planning.job_shape import PlacementRules, ReplicaRange
@@ -105,7 +106,7 @@ def test_only_the_slots_of_the_present_size_can_be_vacant(start):
     stage.kill(DeviceId(1, 0))
     follow(stage)
     for plan in stage.entries("plan"):
-        figures.add("plan", {"at": 0.0, **plan})
+        figures.add(entry_of("plan", plan))
     assert (figures.replicas, figures.active, len(figures.members)) == (2, 2, 4)
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import msgspec
 import pytest
 from builders import FIGURES, step_done
+from journals import journaled
 from stage import Stage, running
 
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.skipped_updates import SkippedUpdates
+from everstep.elastic.protocol.journal.training import NonFiniteEntry
 from everstep.elastic.protocol.messages import NodeProgress
 
 NOT_FINITE = msgspec.structs.replace(FIGURES, grad_norm=float("nan"))
@@ -22,7 +24,7 @@ def commit(stage: Stage, step: int, *, skipped: bool) -> None:
         step_done(generation, member, step, stage.now, figures=figures) for member in stage.placed
     )
     if skipped:
-        stage.journaled.add(("non_finite", step))
+        stage.journaled.add(NonFiniteEntry(step=step))
     stage.handle(NodeProgress(0, notes))
 
 
@@ -59,7 +61,7 @@ def test_ranks_report_in_any_order() -> None:
 
 def test_a_journal_that_ends_before_the_last_step_says_nothing_of_it() -> None:
     skipped = SkippedUpdates()
-    skipped.take_over({("non_finite", 3), ("non_finite", 4), ("plan", 1)}, newest=5)
+    skipped.take_over(journaled(("non_finite", 3), ("non_finite", 4), ("plan", 1)), newest=5)
     assert skipped.in_a_row == ()
-    skipped.take_over({("non_finite", 3), ("non_finite", 4), ("non_finite", 1)}, newest=4)
+    skipped.take_over(journaled(("non_finite", 3), ("non_finite", 4), ("non_finite", 1)), newest=4)
     assert skipped.in_a_row == (3, 4)

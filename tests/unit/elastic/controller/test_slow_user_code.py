@@ -1,10 +1,12 @@
 """A worker that waits for data or runs a callback is reported, and is not killed for being late."""
 
 from builders import committed
+from journals import fields_of
 from stage import running
 
-from everstep.elastic.controller.events import JournalEntry, Send
+from everstep.elastic.controller.events import Send
 from everstep.elastic.controller.phases import Phase
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import Fence, NodeProgress, UserCodeSlow
 from everstep.health.heartbeat import Activity
 
@@ -15,7 +17,7 @@ def waits(stage, member, seconds):
 
 
 def entries(effects):
-    return [(each.event, each.fields) for each in effects if isinstance(each, JournalEntry)]
+    return [(each.event, fields_of(each)) for each in effects if isinstance(each, JournalEntry)]
 
 
 def fenced(effects):

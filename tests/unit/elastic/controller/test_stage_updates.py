@@ -4,14 +4,15 @@ import json
 
 import pytest
 from builders import job_shape
+from journals import OUTCOMES, fields_of
 from msgspec.structs import replace
 from stage import Stage
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller.events import JournalEntry, Send
+from everstep.elastic.controller.events import Send
 from everstep.elastic.controller.stage_updates import Staging
-from everstep.elastic.controller.updates import OUTCOMES
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import NodeProgress, Quiesce
 from everstep.elastic.protocol.session import Session, StepPoint
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
@@ -40,9 +41,7 @@ class Updated(Stage):
 
     def told(self):
         entries = (each for each in self.outcomes if isinstance(each, JournalEntry))
-        return [
-            (e.fields["id"], e.event, e.fields.get("step")) for e in entries if e.event in OUTCOMES
-        ]
+        return [(e.id, e.event, fields_of(e).get("step")) for e in entries if e.event in OUTCOMES]
 
     def ask(self, id="a", problem=""):
         self.handle(UpdateRequested(id))

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from builders import LIMITS, committed, job_shape
+from journals import entry_of, fields_of, journaled
 from stage import Stage
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller.events import Effect, JournalEntry, Send
+from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
     Finalize,
@@ -57,7 +59,7 @@ def sent(effects: list[Effect], kind: type) -> list[object]:
 
 def completed(effects: list[Effect]) -> list[tuple[int, int, str]]:
     """Step, bytes and tier of each checkpoint that the journal now calls complete."""
-    notes = [e.fields for e in effects if isinstance(e, JournalEntry) and e.event == "checkpoint"]
+    notes = [fields_of(e) for e in effects if isinstance(e, CheckpointEntry)]
     return [(each["step"], each["bytes"], each["tier"]) for each in notes]
 
 
@@ -83,7 +85,7 @@ def test_a_successor_completes_what_its_predecessor_did_not() -> None:
     stage.written(SECOND, stage.placed, Tier.LOCAL)
     for node in (0, 1):
         stage.has_on_disk(node, SECOND)
-    assert ("checkpoint", *SECOND, "local") in stage.journaled
+    assert CheckpointEntry(**SECOND._asdict(), tier="local", bytes=0) in stage.journaled
     assert not completed(stage.succeed())
 
 
@@ -139,7 +141,7 @@ def test_a_node_that_has_newer_steps_is_awaited_for_as_long_as_they_take() -> No
         stage.failed(stage.member(0, 1))
         stage.answers({stage.member(0, 0): committed(7)})
         awaited = {"step": 4, "resume_step": 2, "seconds": 3.0}
-        assert JournalEntry("disks_awaited", awaited) in stage.outcomes
+        assert entry_of("disks_awaited", awaited) in stage.outcomes
         assert stage.plan.generation == 1
         if returns:
             stage.node_returns(1)
@@ -153,7 +155,7 @@ def test_a_node_that_has_newer_steps_is_awaited_for_as_long_as_they_take() -> No
 def begun_again(*known: CheckpointId) -> Stage:
     """Another run, whose journal knows these checkpoints; the disks have both."""
     stage = Stage(job_shape(steps=20), checkpoints=SAVING)
-    stage.journaled = {("plan", 1), *(("checkpoint", *each, "local") for each in known)}
+    stage.journaled = journaled(("plan", 1), *(("checkpoint", *each, "local") for each in known))
     stage.succeed()
     stage.found()
     for node in (0, 1):
@@ -173,7 +175,7 @@ def test_another_run_goes_on_only_from_what_its_journal_knows() -> None:
 
 def test_a_job_that_lacks_a_worker_goes_on_from_the_disks_too() -> None:
     stage = Stage(job_shape(steps=20), checkpoints=SAVING)
-    stage.journaled = {("plan", 1), ("checkpoint", *FIRST, "local")}
+    stage.journaled = journaled(("plan", 1), ("checkpoint", *FIRST, "local"))
     stage.succeed()
     stage.found()
     stage.failed(stage.member(1, 1))

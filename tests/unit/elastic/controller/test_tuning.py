@@ -4,9 +4,9 @@ import pytest
 import stage as stages
 from builders import committed, devices_of, job_shape, step_done
 
-from everstep.elastic.controller.events import JournalEntry
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.planning.job_shape import PlacementRules
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import NodeProgress
 from everstep.ntp.layout.atoms import AtomCounts
 
@@ -51,7 +51,7 @@ def test_shares_follow_the_pace_that_a_reduced_replica_really_has(slower, split)
         assert stage.wait(70) == [] or step > 21
         if stage.controller.phase is Phase.QUIESCING:
             entry = stage.effects[0]
-            assert isinstance(entry, JournalEntry) and entry.fields["paces"] == {"TP1": 0.75}
+            assert isinstance(entry, JournalEntry) and entry.paces == {"TP1": 0.75}
             stage.answers(dict.fromkeys(stage.placed, committed(step - 1)))
             assert "measured speed of each TP degree" in stage.plan.reason
             break

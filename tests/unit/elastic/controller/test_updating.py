@@ -5,10 +5,10 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
+from journals import OUTCOMES
 from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.controller.phases import Phase
-from everstep.elastic.controller.updates import OUTCOMES
 from everstep.elastic.planning.command_shape import command_shape
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import Anomaly, Failed, Fence, Quiesce, StopRequested

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from builders import committed, job_shape, keeping, limits, member_on, prepared
+from journals import fields_of
 from stage import Stage
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
@@ -31,7 +32,6 @@ from everstep.elastic.controller.events import (
     Finish,
     ForgetNode,
     ForgetPlan,
-    JournalEntry,
     LocationFailed,
     Outage,
     Send,
@@ -39,6 +39,7 @@ from everstep.elastic.controller.events import (
 )
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import (
     Adopt,
     DrainRequested,
@@ -301,7 +302,8 @@ def effect_text(effect: Effect | Phase, plan: Plan | None) -> str:
             return f"forget node{node}"
         case Finish(outcome, reason):
             return f"finish {outcome}: {reason}"
-        case JournalEntry(event, fields):
+        case JournalEntry():
+            event, fields = effect.event, fields_of(effect)
             shown = {k: v for k, v in fields.items() if k not in SILENT_FIELDS and v is not None}
             return f"note {event}: " + "; ".join(f"{k} {_plain(v)}" for k, v in shown.items())
     raise AssertionError(effect)

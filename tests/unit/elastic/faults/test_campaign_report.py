@@ -1,5 +1,7 @@
 """A campaign's report finds what a job gets wrong."""
 
+from journals import entry_of
+
 from everstep.elastic.faults.campaign import InjectedFault
 from everstep.trainer.cli.chaos import Campaign
 
@@ -9,7 +11,7 @@ def report(*entries):
     for at, (event, fields) in enumerate(
         (("fault_injected", {"fired_at": 1, "step": 7}), *entries)
     ):
-        strike.add(event, fields | {"at": at + 1})
+        strike.add(entry_of(event, fields | {"at": at + 1}))
     found = Campaign(["sigkill"], 0, 0.0, False, print, [strike]).report()
     assert found["faults"] == [{"at_step": 7}]
     return found["passed"], {name: n for name, n in found["all"].items() if n and name != "faults"}

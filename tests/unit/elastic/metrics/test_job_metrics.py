@@ -8,13 +8,14 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from journals import typed
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.openmetrics.exposition import generate_latest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
 
-from everstep.elastic.leader.background_writes import FILES_WAIT
 from everstep.elastic.metrics.job_metrics import JobMetrics
+from everstep.elastic.protocol.journal.notices import FilesWaitNotice
 
 Entries = list[dict[str, Any]]
 Series = dict[tuple[str, tuple[tuple[str, str], ...]], float]
@@ -89,7 +90,7 @@ class Page(Collector):
 def fed(entries: Entries) -> JobMetrics:
     metrics = JobMetrics("1.0")
     for each in entries:
-        metrics.add(each["event"], each)
+        metrics.add(typed(each))
     return metrics
 
 
@@ -138,10 +139,10 @@ def test_a_failure_that_is_reported_twice_counts_once() -> None:
 def test_what_the_files_cannot_take_is_counted_and_goes_on_from_them() -> None:
     metrics = fed(BEGUN)
     for _ in range(3):
-        metrics.note(FILES_WAIT, {})
+        metrics.note(FilesWaitNotice(problem="the disk is full", lines=1))
     assert value(series_of(metrics), "journal_write_errors_total") == 3
     late = entry("files_written_late", 190.0, seconds=130.0)
-    metrics.add(late["event"], late)
+    metrics.add(typed(late))
     assert value(series_of(metrics), "journal_write_errors_total") == 3
     assert value(series_of(fed([*BEGUN, late])), "journal_write_errors_total") == 3
 
@@ -202,7 +203,7 @@ def test_no_counter_ever_falls(entries: Entries) -> None:
     metrics = fed(BEGUN)
     before: Series = {}
     for each in entries:
-        metrics.add(each["event"], each)
+        metrics.add(typed(each))
         now = {key: seen for key, seen in series_of(metrics).items() if key[0].endswith("_total")}
         assert all(now[key] >= seen for key, seen in before.items())
         before = now

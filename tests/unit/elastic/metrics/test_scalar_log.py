@@ -14,6 +14,7 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
+from journals import complete
 from tensorboard.backend.event_processing.plugin_event_accumulator import EventAccumulator
 from tensorboard.util.tensor_util import make_ndarray
 
@@ -25,7 +26,7 @@ PLAN = {"at": 999.0, "event": "plan", "generation": 1}
 
 def write(run_dir: Path, name: str, *lines: dict[str, Any]) -> None:
     with (run_dir / name).open("a") as file:
-        file.writelines(json.dumps(line) + "\n" for line in lines)
+        file.writelines(json.dumps(complete(line)) + "\n" for line in lines)
 
 
 def line(step: int, loss: float, valid_loss: float | None = None) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import pytest
 from builders import VOTE, committed, devices_of, job_shape, prepared
 from hypothesis import given
 from hypothesis import strategies as st
+from journals import fields_of
 from msgspec import structs
 
 from everstep.elastic.controller.journal_entries import plan_entries
@@ -133,7 +134,7 @@ def test_a_group_that_a_member_calls_broken_is_not_kept_and_the_journal_says_whe
     plan = plan_generation(SHAPE, situation(there, answers, first))
     assert isinstance(plan, Plan) and plan.kept_replicas == ()
     entries = plan_entries(plan, first, SHAPE.sizes, Answers(answers.values()), 0)
-    fields = [entry.fields for entry in entries if entry.event == "groups_not_kept"]
+    fields = [fields_of(entry) for entry in entries if entry.event == "groups_not_kept"]
     assert fields == [{"generation": 2, "workers": [f"{there[broken]} {where}"]}]
 
 

@@ -11,6 +11,7 @@ import pytest
 from builders import DEMO, devices_of, job_shape, member_on
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from journals import fields_of
 from typer.testing import CliRunner
 
 from everstep.elastic.controller.journal_entries import plan_entry
@@ -175,7 +176,7 @@ def after(shape: JobShape, *lost: tuple[int, int], spares: int = 0) -> Plan | No
 
 def test_the_journal_has_the_roles():
     plan = after(sharded(8), (1, 2))
-    fields = plan_entry(plan, None, sharded(8).sizes, 0).fields
+    fields = fields_of(plan_entry(plan, None, sharded(8).sizes, 0))
     assert fields["holders"] == ((0, 4), (2, 6), (3, 7))
     assert "has 3 shards instead of 4, and replicas 1, 5 are guests" in fields["reason"]
     assert "every replica holds the full optimizer state" in after(sharded(4), (1, 2)).reason
@@ -208,7 +209,7 @@ def test_the_forecast_and_the_journal_count_what_is_recut(replicas, spares, move
     shape = sharded(replicas)
     found = forecast(shape, devices_of(shape, spares=spares), [Coordinate(1, 0, 2)])
     entry = plan_entry(found.after, found.before, shape.sizes, 0)
-    assert found.moved == entry.fields["moved_elements"] == round(moved)
+    assert found.moved == entry.moved_elements == round(moved)
 
 
 def test_the_forecast_has_the_memory_of_each_role():

@@ -10,10 +10,11 @@ from tempfile import TemporaryDirectory
 from builders import step_done
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from journals import entry_of
 from msgspec.structs import replace
 from stage import running
 
-from everstep.elastic.controller.events import JournalEntry
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import NodeProgress
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.journal import Recorder
@@ -34,7 +35,7 @@ class History:
         self.recorder = self._open()
 
     def _open(self) -> Recorder:
-        return Recorder(self.run_dir, "job", self.plans, lambda event, fields: None)
+        return Recorder(self.run_dir, "job", self.plans, lambda _: None)
 
     def commit(self, *, both: bool) -> None:
         """The next step is committed; the line is due when both ranks have reported it."""
@@ -50,7 +51,7 @@ class History:
         generation = max(self.plans) + 1
         self.plans[generation] = replace(PLAN, generation=generation)
         fields = {"generation": generation, "action": "RESTORE", "resume_step": to}
-        self.returns.append(JournalEntry("plan", fields))
+        self.returns.append(entry_of("plan", fields))
         self.recorder.record(0.0, self.returns[-1])
         del self.expected[to:]
         if self.reports:
@@ -63,7 +64,7 @@ class History:
         self.recorder = self._open()
         self.recorder.record_findings(0.0)
         for entry in self.returns:
-            if ("plan", entry.fields["generation"]) not in self.recorder.entry_ids:
+            if entry not in self.recorder.journaled:
                 self.recorder.record(0.0, entry)
         for report in self.reports:
             self.recorder.record(0.0, report)
@@ -112,4 +113,4 @@ def test_each_step_of_the_history_has_one_line(acts: list[tuple[str, int]]) -> N
             for e in lines(history.run_dir, "journal.jsonl")
             if e["event"] == "taken_back"
         ]
-        assert back == sorted(set(back)) == [e.fields["generation"] for e in history.returns]
+        assert back == sorted(set(back)) == [e.generation for e in history.returns]

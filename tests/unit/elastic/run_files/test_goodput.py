@@ -5,6 +5,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from journals import complete, typed
 
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.run_reader import RunReader
@@ -21,7 +22,7 @@ class Run:
         self.plan(pause=10.0, **plan)
 
     def entry(self, event, **fields):
-        self.journal.append({"event": event, "at": self.at, **fields})
+        self.journal.append(complete({"event": event, "at": self.at, **fields}))
         return self
 
     def plan(self, throughput=1.0, pause=1.0, batch=100, **more):
@@ -60,7 +61,8 @@ class Run:
         return run_dir
 
     def summary(self):
-        return summarize("gpt", self.journal, msgspec.convert(self.lines, list[SummarizedStep]), "")
+        entries = list(map(typed, self.journal))
+        return summarize("gpt", entries, msgspec.convert(self.lines, list[SummarizedStep]), "")
 
 
 @pytest.fixture
@@ -69,8 +71,8 @@ def goodput(tmp_path):
 
     def of(run):
         figures = JobStats()
-        for event, batch in RunReader(run.write(tmp_path)).batches():
-            figures.add_batch(event, batch, now=float("inf"))
+        for batch in RunReader(run.write(tmp_path)).batches():
+            figures.add_batch(batch, now=float("inf"))
         summary, status = run.summary(), job_status(figures, run.at)
         assert sum(summary["ledger"].values()) == pytest.approx(run.at - 1000.0, abs=0.01)
         assert status.goodput == pytest.approx(summary["ledger_goodput"], abs=1e-4)

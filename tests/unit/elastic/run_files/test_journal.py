@@ -5,17 +5,20 @@ from __future__ import annotations
 import json
 import re
 import shutil
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 from builders import FIGURES, committed, step_done
+from journals import entry_of, event_of
 from msgspec.structs import astuple, replace
 from stage import Stage, running
 
-from everstep.elastic.controller.events import Finish, JournalEntry
+from everstep.elastic.controller.events import Finish
+from everstep.elastic.protocol.journal.encoding import entry_to_json
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.recovery import QuiesceEntry
 from everstep.elastic.protocol.messages import AgentRecord, FaultFired, NodeProgress, StepMetrics
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.journal import Recorder
@@ -86,8 +89,9 @@ class Heard:
     def __init__(self) -> None:
         self.events: list[tuple[str, dict[str, Any]]] = []
 
-    def __call__(self, event: str, fields: Mapping[str, Any]) -> None:
-        self.events.append((event, dict(fields)))
+    def __call__(self, entry: Any) -> None:
+        fields = entry_to_json(entry) if isinstance(entry, JournalEntry) else dict(entry)
+        self.events.append((event_of(entry), fields))
 
 
 def written(recorder: Recorder, name: str) -> list[dict[str, Any]]:
@@ -153,11 +157,12 @@ def test_the_documents_list_the_fields_of_a_line() -> None:
 def test_the_journal_takes_notes_and_the_end_with_time_and_name(
     tmp_path: Path, recorder: Recorder, heard: Heard
 ) -> None:
-    recorder.record(3.5, JournalEntry("quiesce", {"generation": 2, "lost": ("node0/1#1",)}))
+    quiesce = {"generation": 2, "urgent": True, "lost": ["node0/1#1"], "awaited": 3, "reason": "x"}
+    recorder.record(3.5, QuiesceEntry(**quiesce))
     recorder.record(4.0, Finish("halted", "no worker is left"))
     entries = written(recorder, "journal.jsonl")
     assert entries == [
-        {"at": 3.5, "event": "quiesce", "generation": 2, "lost": ["node0/1#1"]},
+        {"at": 3.5, "event": "quiesce", **quiesce},
         {"at": 4.0, "event": "finish", "outcome": "halted", "reason": "no worker is left"},
     ]
     assert [fields for _, fields in heard.events] == entries
@@ -201,7 +206,7 @@ def test_replicas_that_differ_and_figures_that_are_no_numbers_are_noted(
 def test_the_summary_has_the_contract_s_fields_and_follows_from_the_files(
     tmp_path: Path, recorder: Recorder, stage: Stage
 ) -> None:
-    for effect in [JournalEntry("plan", plan_fields(1)), *stage.failed(stage.member(0, 1))]:
+    for effect in [entry_of("plan", plan_fields(1)), *stage.failed(stage.member(0, 1))]:
         if isinstance(effect, JournalEntry):
             recorder.record(2.0, effect)
     stage.answers({m: committed(-1) for m in stage.placed if m != stage.member(0, 1)})
@@ -285,10 +290,10 @@ def test_a_successor_drops_what_is_torn_and_names_what_is_damaged(
     for step in range(3):
         commit(recorder, stage, step)
     recorder.write()
-    steps, journal = tmp_path / "steps.jsonl", tmp_path / "journal.jsonl"
+    steps, entries = tmp_path / "steps.jsonl", tmp_path / "journal.jsonl"
     first, _, third = steps.read_text().splitlines(keepends=True)
     steps.write_text(f"{first}{'[' * 100_000}\n{third[:-20]}")
-    journal.write_text(journal.read_text() + '{"at": 3.0, "event": "pl')
+    entries.write_text(entries.read_text() + '{"at": 3.0, "event": "pl')
     heard.events.clear()
     successor = Recorder(tmp_path, "job", stage.controller.plans, heard)
     successor.record_findings(5.0)
@@ -341,7 +346,7 @@ def test_a_job_that_begins_again_takes_all_steps_back(
     tmp_path: Path, recorder: Recorder, stage: Stage, heard: Heard
 ) -> None:
     fired = NodeProgress(0, (FaultFired(1, stage.placed[0], 2, "vote", 9.0),))
-    recorder.add_entry(1.0, "plan", {**plan_fields(1), "resume_step": 0})
+    recorder.add_entry(1.0, entry_of("plan", {**plan_fields(1), "resume_step": 0}))
     for step in range(3):
         commit(recorder, stage, step)
     recorder.record_missed_faults(9.0, fired)
@@ -349,10 +354,10 @@ def test_a_job_that_begins_again_takes_all_steps_back(
     plans: dict[int, Plan] = {}
     again = Recorder(tmp_path, "job", plans, heard)
     assert again.has_plan
-    again.add_entry(11.0, "restart", {})
+    again.add_entry(11.0, entry_of("restart", {}))
     assert not again.has_plan
     plans[2] = replace(stage.plan, generation=2)
-    again.add_entry(12.0, "plan", {**plan_fields(2), "resume_step": 0})
+    again.add_entry(12.0, entry_of("plan", {**plan_fields(2), "resume_step": 0}))
     commit(again, stage, 0, generation=2)
     # Of a worker that has the same number as one of the first start.
     again.record_missed_faults(13.0, fired)

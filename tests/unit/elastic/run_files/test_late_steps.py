@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from builders import step_done
+from journals import entry_of, typed
 from msgspec.structs import replace
 from rich.console import Console
 from stage import running
@@ -80,7 +81,7 @@ RECOVERED = [
 def figures_of(*entries: Entry) -> JobStats:
     figures = JobStats()
     for entry in entries:
-        figures.add(entry["event"], entry)
+        figures.add(typed(entry))
     return figures
 
 
@@ -145,7 +146,7 @@ def test_rare_snapshots_are_in_status_and_metrics_until_the_next_plan() -> None:
     metrics, intervals = JobMetrics("1"), []
     for entries in ([*BEGUN, rare], RECOVERED[len(BEGUN) :]):
         for entry in entries:
-            metrics.add(entry["event"], entry)
+            metrics.add(typed(entry))
         values = {s.name: s.value for each in metrics.collect(1200.0) for s in each.samples}
         intervals.append(values["everstep_snapshot_interval_steps"])
     assert intervals == [4, 1]
@@ -168,7 +169,7 @@ def test_the_view_shows_a_traceback_once_and_leaves_steps_to_megatron(is_termina
     console = Console(file=(text := io.StringIO()), force_terminal=is_terminal, _environ={})
     with view(console, "gpt", ParallelConfig(replicas=2), FIRST + 100, "megatron") as listen:
         for entry in (*BEGUN, error):
-            listen(entry["event"], entry)
+            listen(typed(entry))
     assert text.getvalue().count("File {train.py}") == 1
     assert "[gpt] step" not in text.getvalue()
     assert ("on two nodes" in text.getvalue()) == is_terminal
@@ -177,10 +178,12 @@ def test_the_view_shows_a_traceback_once_and_leaves_steps_to_megatron(is_termina
 
 def test_what_is_loaded_is_named_by_megatrons_iterations() -> None:
     refused = describe(
-        "checkpoint_refused", {"step": 9, "tier": "local", "reason": "x"}, "megatron"
+        entry_of("checkpoint_refused", {"step": 9, "tier": "local", "reason": "x"}), "megatron"
     )
     assert refused == "the snapshot on disk of iteration 10 cannot be loaded: x"
-    restored = describe("restored", {"step": 10, "checkpoint": "iter_0000010"}, "megatron")
+    restored = describe(
+        entry_of("restored", {"step": 10, "checkpoint": "iter_0000010"}), "megatron"
+    )
     assert restored == "training resumes after iteration 10, from iter_0000010"
 
 

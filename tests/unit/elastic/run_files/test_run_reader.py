@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from journals import complete, event_of
 
 from everstep.elastic.run_files import run_reader
 from everstep.elastic.run_files.run_reader import RunReader
@@ -15,7 +16,7 @@ Entries = list[dict[str, Any]]
 
 
 def entry(event: str, at: float, **more: Any) -> dict[str, Any]:
-    return {"event": event, "at": at, **more}
+    return complete({"event": event, "at": at, **more})
 
 
 def step(number: int, at: float, generation: int = 1) -> dict[str, Any]:
@@ -27,7 +28,7 @@ def write(path: Path, lines: Entries) -> None:
 
 
 def seen(reader: RunReader) -> list[tuple[str, float]]:
-    return [(event, fields["at"]) for event, fields in reader.read()]
+    return [(event_of(line), line.at) for line in reader.read()]
 
 
 @pytest.mark.parametrize("part_bytes", [1, 100, 1 << 20])
@@ -81,7 +82,7 @@ def test_a_leader_whose_clock_is_behind_or_ahead_does_not_mix_steps_and_plans(
     lines = [step(0, 2.0), step(1, 3.0), step(2, 4.0, 2), step(3, 5.0, 2)]
     write(tmp_path / "journal.jsonl", journal)
     write(tmp_path / "steps.jsonl", lines)
-    found = [(event, fields["generation"]) for event, fields in RunReader(tmp_path).read()]
+    found = [(event_of(line), line.generation) for line in RunReader(tmp_path).read()]
     assert found == [("plan", 1), ("step", 1), ("step", 1), ("plan", 2), ("step", 2), ("step", 2)]
 
 

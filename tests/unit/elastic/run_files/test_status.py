@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from journals import complete, entry_of, typed
 from typer.testing import CliRunner
 
 from everstep.elastic.run_files.job_stats import HOUR, Condition, JobStats, NewerJournal
@@ -43,7 +44,7 @@ def status_of(journal: Entries, lines: Entries, now: float) -> JobStatus:
     figures = JobStats()
     entries = [*journal, *({"event": "step", **line} for line in lines)]
     for entry in sorted(entries, key=lambda each: each["at"]):
-        figures.add(entry["event"], entry)
+        figures.add(typed(entry))
     return job_status(figures, now)
 
 
@@ -129,16 +130,18 @@ def test_spare_workers_are_named() -> None:
 
 def test_a_newer_journal_is_refused_and_unknown_entries_are_counted() -> None:
     figures = JobStats()
-    figures.add("start", {**START, "format": 1})
-    figures.add("something_new", {"at": 100.0})
+    figures.add(entry_of("start", {**START, "format": 1}))
+    figures.add(entry_of("something_new", {"at": 100.0}))
     assert figures.unknown == {"something_new": 1}
     with pytest.raises(NewerJournal, match="has format 7, and this version reads up to 1"):
-        figures.add("start", {**START, "format": 7})
+        figures.add(entry_of("start", {**START, "format": 7}))
 
 
 def write(run_dir: Path, journal: Entries, lines: Entries) -> None:
     for name, entries in ("journal.jsonl", journal), ("steps.jsonl", lines):
-        (run_dir / name).write_text("".join(json.dumps(entry) + "\n" for entry in entries))
+        (run_dir / name).write_text(
+            "".join(json.dumps(complete(entry)) + "\n" for entry in entries)
+        )
 
 
 @pytest.mark.parametrize(
@@ -227,7 +230,7 @@ def test_batches_give_the_time_breakdown_of_single_lines(tmp_path: Path, seed: i
             lines.append(steps(at)[0] | more)
     journal.append(finish("completed") | {"at": at})
     write(tmp_path, journal, lines)
-    expected = time_breakdown_of(journal, lines).seconds()
+    expected = time_breakdown_of(list(map(typed, journal)), lines).seconds()
     assert StatusReader(tmp_path).read().time_breakdown == pytest.approx(expected, abs=1e-3)
 
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from journals import typed
 
-from everstep.elastic.run_files.summary import SummarizedStep, summarize
+from everstep.elastic.run_files import summary as summary_module
+from everstep.elastic.run_files.summary import SummarizedStep
 from everstep.elastic.run_files.time_breakdown import State
 
 PLAN = {
@@ -18,6 +20,10 @@ PLAN = {
     "action": "CONTINUE",
     "reason": "start",
 }
+
+
+def summarize(job, entries, steps, outcome):
+    return summary_module.summarize(job, list(map(typed, entries)), steps, outcome)
 
 
 def plan(generation: int, **changes: Any) -> dict[str, Any]:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
+
+from journals import event_of
 
 from everstep.elastic.run_files.tail import RunTail
 
@@ -20,8 +21,8 @@ def test_a_run_that_goes_on_shows_only_what_is_new(tmp_path: Path) -> None:
     steps.write_text(lines(1, 0, 1, 2, 3))
     seen: list[tuple[str, Any]] = []
 
-    def listen(event: str, fields: Mapping[str, Any]) -> None:
-        seen.append((event, fields.get("step")))
+    def listen(entry: Any) -> None:
+        seen.append((event_of(entry), entry["step"] if isinstance(entry, dict) else None))
 
     tail = RunTail(tmp_path, listen)
     with (tmp_path / "journal.jsonl").open("a") as journal:
@@ -40,7 +41,7 @@ def test_lines_that_take_the_place_of_others_are_seen_however_many_there_are(
     steps = tmp_path / "steps.jsonl"
     steps.write_text(lines(1, 0, 1, 2, 3))
     seen: list[int] = []
-    tail = RunTail(tmp_path, lambda event, fields: seen.append(fields["step"]))
+    tail = RunTail(tmp_path, lambda fields: seen.append(fields["step"]))
     steps.write_text(lines(1, 0, 1) + lines(4, 2, 3, 4, 5, 6))
     tail.deliver()
     assert seen == [2, 3, 4, 5, 6]

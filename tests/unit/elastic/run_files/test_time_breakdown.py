@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from journals import typed
 
 from everstep.elastic.run_files.running_median import RunningMedian
 from everstep.elastic.run_files.time_breakdown import State, time_breakdown_of
@@ -51,7 +52,7 @@ START = [plan(100.0, 1), *phases(1, rebuild=101.0, reshard=102.0, resume=103.0)]
 
 def spent(journal: Entries, lines: Entries) -> dict[str, float]:
     """The seconds in all states that have any."""
-    found = time_breakdown_of(journal, lines).seconds()
+    found = time_breakdown_of(list(map(typed, journal)), lines).seconds()
     assert sum(found.values()) == pytest.approx(journal[-1]["at"] - journal[0]["at"])
     return {state: seconds for state, seconds in found.items() if seconds > 1e-9}
 
@@ -78,7 +79,7 @@ RECOVERY = [
 
 def test_a_recovery_is_divided_into_its_parts() -> None:
     lines = [*steps(1, 0, 104.0, 105.0, 106.0), *steps(2, 3, 108.2, 109.4)]
-    time_breakdown = time_breakdown_of([*START, *RECOVERY, finish(109.4)], lines)
+    time_breakdown = time_breakdown_of(list(map(typed, [*START, *RECOVERY, finish(109.4)])), lines)
     found = {
         state: round(each, 2) for state, each in time_breakdown.seconds().items() if each > 0.01
     }
@@ -97,7 +98,7 @@ def test_a_recovery_is_divided_into_its_parts() -> None:
     }
     (recovery,) = time_breakdown.recoveries
     assert recovery.total == pytest.approx(1.2)
-    assert [each["id"] for each in recovery.failures] == ["node0/0#1"]
+    assert [each.id for each in recovery.failures] == ["node0/0#1"]
 
 
 def test_a_step_that_is_finished_before_a_pause_is_work() -> None:
@@ -123,7 +124,7 @@ def test_steps_that_were_discarded_are_redone() -> None:
     live = [*steps(1, 0, 104.0, 105.0, 106.0), *steps(2, 1, 108.7, 109.7)]
     time_breakdown = time_breakdown_of([], [])
     for entry in sorted([*lost, *live], key=lambda entry: entry["at"]):
-        time_breakdown.add(entry.get("event", "step"), entry)
+        time_breakdown.add(typed(entry))
     assert time_breakdown.seconds()[State.REDO] == pytest.approx(2.0 + 0.125, abs=0.05)
 
 
@@ -176,13 +177,13 @@ ANY = st.one_of(
 @settings(derandomize=True, deadline=None, max_examples=500)
 def test_all_states_add_up_to_the_wall_clock(entries: Entries, in_order: bool) -> None:
     time_breakdown = time_breakdown_of([], [])
-    time_breakdown.add("plan", plan(100.0, 1))
+    time_breakdown.add(typed(plan(100.0, 1)))
     for entry in sorted(entries, key=lambda entry: entry["at"]) if in_order else entries:
-        time_breakdown.add(entry.get("event", "step"), entry)
+        time_breakdown.add(typed(entry))
     now = time_breakdown.seconds(250.0)
     assert sum(now.values()) == pytest.approx(150.0)
     assert min(now.values()) > -1e-9
-    time_breakdown.add("finish", finish(300.0))
+    time_breakdown.add(typed(finish(300.0)))
     assert sum(time_breakdown.seconds().values()) == pytest.approx(200.0)
 
 

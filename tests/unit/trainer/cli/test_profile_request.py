@@ -2,13 +2,17 @@
 
 from types import SimpleNamespace
 
+from journals import entry_of
+
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.trainer.cli.profile import _request
 
 
 def test_ranks_begin_after_the_steps_that_megatrons_loop_has_not_committed_yet():
-    figures = JobStats(active=4, plan={"generation": 1}, line={"step": 99, "seconds": 5.0})
-    figures.time_breakdown.add("snapshot_interval", {"steps": 10})
+    figures = JobStats(
+        active=4, plan=entry_of("plan", {"generation": 1}), line={"step": 99, "seconds": 5.0}
+    )
+    figures.time_breakdown.add(entry_of("snapshot_interval", {"steps": 10}))
     job = SimpleNamespace(figures=figures, step=100)
     assert _request(job, ["all"], 3).first_step > 100 + 2 * 10
     assert _request(job, ["1"], 3).first_step == 100

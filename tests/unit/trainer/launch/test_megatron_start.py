@@ -12,11 +12,13 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
+from journals import complete
 from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, latest_iteration
+from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.messages import CheckpointRefused
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.journal import Recorder
@@ -70,7 +72,7 @@ class Job:
         _, run, found = self.prepare()
         self.run_dir.mkdir(parents=True, exist_ok=True)
         recorder = Recorder(self.run_dir, "pretrain", {}, lambda *_: None)
-        recorder.add_entry(0.0, "start" if recorder.is_new else "restart", {"job": "pretrain"})
+        recorder.add_entry(0.0, StartEntry(job="pretrain") if recorder.is_new else RestartEntry())
         shape = replace(shape_of(), megatron=run.shape.megatron)
         stage = MegatronStage(shape, recorder=recorder, runs=runs)
         assert stage.plan.resume_step == found.iteration, found.describe(self.run_dir)
@@ -93,7 +95,9 @@ class Job:
         self.run_dir.mkdir(parents=True, exist_ok=True)
         last = {"step": steps - 1, "generation": 1, "tier": "shared"}
         entries = [{"event": "start", "job": "pretrain"}, *({"event": e} | last for e in events)]
-        (self.run_dir / "journal.jsonl").write_text("".join(f"{json.dumps(e)}\n" for e in entries))
+        (self.run_dir / "journal.jsonl").write_text(
+            "".join(f"{json.dumps(complete(e))}\n" for e in entries)
+        )
         (self.run_dir / "steps.jsonl").write_text(f'{{"step": {steps - 1}}}\n' if steps else "")
         (self.run_dir / "summary.json").write_text(json.dumps({"outcome": outcome}))
         (self.run_dir / "config.yaml").write_text(
@@ -188,7 +192,7 @@ def test_a_run_that_has_saved_resumes_from_there_whatever_the_flags_say(job):
     assert job.start(**flags) == job.start() == (20, True)
     found = job.prepare(**flags).found
     assert f"resumes after iteration 20, from {job.save}" in found.describe(job.run_dir)
-    assert found.restart({}).fields["checkpoint"] == "iter_0000020"
+    assert found.restart({}).entry.checkpoint == "iter_0000020"
     assert newest_saved(job.config(), job.run_dir).step == 19
 
 

@@ -9,6 +9,7 @@ import pytest
 import yaml
 from builders import shape_of
 from data_sets import numbered, write_set
+from journals import complete, fields_of
 from msgspec.structs import replace
 from saved import save
 
@@ -55,7 +56,7 @@ def refusal(*overrides):
 
 def journal(event, **fields):
     with (RUN / "journal.jsonl").open("a") as file:
-        print(json.dumps({"event": event, **fields}), file=file)
+        print(json.dumps(complete({"event": event, **fields})), file=file)
 
 
 def train(steps, *overrides, role=None, is_released=False, **manifest):
@@ -70,7 +71,7 @@ def train(steps, *overrides, role=None, is_released=False, **manifest):
     if run.restart is None:
         journal("start", job=config.job, settings=settings if is_released else run.settings)
     else:
-        journal("restart", **run.restart.fields)
+        journal("restart", **fields_of(run.restart.entry))
     (RUN / "steps.jsonl").write_text(json.dumps({"step": steps - 1}) + "\n")
     shape = shape_of(config)
     layout = full_layout(shape.measured.counts, 1, 1)
@@ -251,7 +252,7 @@ def test_an_update_is_kept_although_the_job_file_lacks_it():
         run = prepared(role=CONTROLLER).run
         assert run.payload == prepared(role=AGENT).run.payload == first
         assert json.loads(run.staging.first.settings) == settings
-        journal("restart", **run.restart.fields)
+        journal("restart", **fields_of(run.restart.entry))
     assert rates(prepared(LOWER).config, 2, 3) == [1e-3, 5e-4]
 
 
@@ -288,7 +289,7 @@ def test_a_process_joins_a_job_with_the_file_that_an_update_was_made_of(edit):
         run = prepared(edit, role=CONTROLLER).run
         assert run.payload == prepared(edit, role=AGENT).run.payload == first
         assert json.loads(run.staging.first.settings) == settings
-        journal("restart", **run.restart.fields)
+        journal("restart", **fields_of(run.restart.entry))
     assert prepared(edit, LONGER, role=CONTROLLER).config.train.steps == 30
 
 

@@ -15,6 +15,7 @@ import pytest
 import yaml
 from builders import DEMO, job_clock, shape_of
 from click.testing import Result
+from journals import complete, fields_of
 from msgspec.structs import replace
 from saved import save
 from typer.testing import CliRunner
@@ -69,7 +70,7 @@ def run_dir(tmp_path: Path) -> Path:
         {"event": "workers_ready", "node": 1, "ready": ["node1/0#1", "node1/3#1000002"]},
         {"event": "fault_injected", "fault": 1},
     ]
-    lines = [json.dumps({"at": 1.0, **each}) for each in entries]
+    lines = [json.dumps(complete({"at": 1.0, **each})) for each in entries]
     (target / "journal.jsonl").write_text("\n".join([*lines, '{"torn']))
     steps = (json.dumps({"step": step}) + "\n" for step in range(12))
     (target / "steps.jsonl").write_text("".join(steps))
@@ -121,7 +122,9 @@ def test_it_goes_on_behind_the_newest_checkpoint_and_says_so(
     assert run.restart is not None
     assert run.restart.earlier.struck == {1}
     assert run.restart.earlier.lives == {1: 2}
-    assert run.restart.fields == {
+    assert fields_of(run.restart.entry) == {
+        "format": 1,
+        "workers": 0,
         "stages": run.settings["stages"],
         "committed_steps": 12,
         "checkpoint": "step-000000009-g2",
@@ -190,7 +193,7 @@ def disk(run_dir: Path) -> Path:
     with (run_dir / "journal.jsonl").open("a") as journal:
         for step in (4, 7, 10):
             entry = {"event": "checkpoint", "step": step, "generation": 2, "tier": "local"}
-            journal.write("\n" + json.dumps(entry))
+            journal.write("\n" + json.dumps(complete(entry)))
     return Path(directory)
 
 
@@ -205,7 +208,7 @@ def test_it_goes_on_from_the_disks_of_the_nodes_if_these_have_a_newer_one(
         "goes on with step 11, from step-000000010-g2 on the disks" in everstep_run(*LOCAL).output
     )
     assert started[-1].restart is not None
-    assert started[-1].restart.fields["checkpoint"] == "step-000000010-g2"
+    assert started[-1].restart.entry.checkpoint == "step-000000010-g2"
     Path(newest.folder, MANIFEST).write_bytes(b"damaged")
     assert "goes on with step 10, from step-000000009-g2\n" in everstep_run(*LOCAL).output
 
@@ -388,7 +391,7 @@ def everstep_controller(run_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Calla
         run: RunSpec, _config: object, name: str, _notify: object, *, lingers: bool
     ) -> None:
         clock = job_clock()
-        candidate = make_candidate(run, MemoryStore(), name, lambda _event, _fields: None, clock)
+        candidate = make_candidate(run, MemoryStore(), name, lambda _entry: None, clock)
         controller = Controller(run.shape, run.devices, run.health, 0.0)
         candidate._open_recorder(controller).write()
 
@@ -423,7 +426,7 @@ def test_a_controller_goes_on_with_the_files_of_a_run_that_ended(
 ) -> None:
     (run_dir / "summary.json").write_text('{"outcome": "saved"}')
     with (run_dir / "journal.jsonl").open("a") as journal:
-        journal.write('\n{"event": "plan", "generation": 1}\n')
+        journal.write(f"\n{json.dumps(complete({'event': 'plan', 'generation': 1}))}\n")
     result = everstep_controller("checkpoint.every_steps=7")
     assert result.exit_code == 0, result.output
     restart = json.loads((run_dir / "journal.jsonl").read_text().splitlines()[-1])

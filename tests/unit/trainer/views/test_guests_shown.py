@@ -4,13 +4,15 @@ import io
 
 import msgspec
 import pytest
+from journals import fields_of, typed
 from megatron_stage import MegatronStage, shape_of
 from rich.console import Console
 
 from everstep.elastic.config.cluster import ParallelConfig
-from everstep.elastic.controller.events import JournalEntry
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.planning.job_shape import GuestRules
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.recovery import PlannedGuest
 from everstep.elastic.protocol.messages import GuestsRefused
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.status import job_status
@@ -33,9 +35,9 @@ def after_a_loss(**rules):
     return stage
 
 
-def journal(stage):
+def journal_of(stage):
     entries = (each for each in stage.effects if isinstance(each, JournalEntry))
-    written = [{"event": each.event, "at": 1.0, **each.fields} for each in entries]
+    written = [{"event": each.event, "at": 1.0, **fields_of(each)} for each in entries]
     return [START, *msgspec.json.decode(msgspec.json.encode(written))]
 
 
@@ -46,7 +48,7 @@ def shown(entries):
     with view(terminal, "gpt", ParallelConfig(tensor=3, replicas=3), 1000, "megatron") as listen:
         for entry in entries:
             for add in (figures.add, metrics.add, listen):
-                add(entry["event"], entry)
+                add(typed(entry))
     names, texts = render(job_status(figures, 2.0)).columns
     rows = dict(zip(names.cells, map(str, texts.cells), strict=True))
     values = {each.name: each.samples[0].value for each in metrics.collect(2.0) if each.samples}
@@ -56,7 +58,7 @@ def shown(entries):
 def test_a_guest_is_shown_with_its_degree_and_samples():
     stage = after_a_loss(guests=GUESTS)
     samples = stage.plan.batch_split[0]
-    rows, panel, metrics = shown(journal(stage))
+    rows, panel, metrics = shown(journal_of(stage))
     assert rows["layout"] == "2 replicas of TP3 x PP1, and 1 guest"
     assert rows["guest"] == f"replica 0 at TP2, with {samples} of 24 samples"
     assert not {"left out", "vacant", "no guests"} & rows.keys()
@@ -66,7 +68,7 @@ def test_a_guest_is_shown_with_its_degree_and_samples():
 
 
 def test_status_names_the_flag_that_forbids_guests():
-    rows, _, metrics = shown(journal(after_a_loss(why_no_guests="--qk-clip is set")))
+    rows, _, metrics = shown(journal_of(after_a_loss(why_no_guests="--qk-clip is set")))
     assert (rows["no guests"], rows["left out"]) == (f"{DROPPED}--qk-clip is set", "replica 0")
     assert (metrics["everstep_guests"], metrics["everstep_guests_allowed"]) == (0, 0)
 
@@ -74,12 +76,12 @@ def test_status_names_the_flag_that_forbids_guests():
 def test_a_refusal_is_shown_at_once_and_until_the_job_is_started_again():
     stage = MegatronStage(shape_of(tensor=3, batch=24, guests=GUESTS))
     stage.report(0, GuestsRefused(1, stage.ranks[0], "it is no GPTModel"))
-    rows, panel, _ = shown(journal(stage))
+    rows, panel, _ = shown(journal_of(stage))
     assert rows["no guests"] == f"{DROPPED}it is no GPTModel"
     assert f"from now on {rows['no guests']}" in panel
-    assert "no guests" not in shown([*journal(stage), START | {"event": "restart"}])[0]
+    assert "no guests" not in shown([*journal_of(stage), START | {"event": "restart"}])[0]
 
 
 def test_the_replicas_of_an_expert_parallel_guest_are_ranges():
     guest = {"replicas": [8, 9, *range(11, 16)], "degree": 1, "samples": 21, "batch": 48}
-    assert guest_of(guest) == "replicas 8, 9, 11-15 at TP1, with 21 of 48 samples"
+    assert guest_of(PlannedGuest(**guest)) == "replicas 8, 9, 11-15 at TP1, with 21 of 48 samples"

@@ -7,6 +7,7 @@ import os
 import threading
 
 import pytest
+from journals import entry_of
 from rich.console import Console
 
 from everstep.elastic.config.cluster import ParallelConfig
@@ -31,10 +32,10 @@ def shown(panel: _Panel, columns: int) -> list[str]:
 
 def test_the_panel_counts_the_workers_that_are_ready() -> None:
     panel = _Panel("job", PARALLEL, 60)
-    panel.listen("start", {"workers": 8})
-    panel.listen("workers_ready", {"node": 0, "ready": MEMBERS[:2]})
-    panel.listen("workers_ready", {"node": 1, "ready": MEMBERS[4:5]})
-    panel.listen("workers_ready", {"node": 0, "ready": MEMBERS[:3]})
+    panel.listen(entry_of("start", {"workers": 8}))
+    panel.listen(entry_of("workers_ready", {"node": 0, "ready": MEMBERS[:2]}))
+    panel.listen(entry_of("workers_ready", {"node": 1, "ready": MEMBERS[4:5]}))
+    panel.listen(entry_of("workers_ready", {"node": 0, "ready": MEMBERS[:3]}))
     assert "4 of 8 workers ready" in "\n".join(shown(panel, 100))
 
 
@@ -43,22 +44,26 @@ def test_the_panel_shows_the_newest_checkpoint_and_only_failures_have_lines() ->
     assert "saved" not in "\n".join(shown(panel, 100))
     figures = {"bytes": 7, "seconds": 0.5, "stall_seconds": 0.1}
     saved = {"step": 39, "generation": 1, "tier": "shared", **figures}
-    panel.listen("checkpoint", saved)
+    panel.listen(entry_of("checkpoint", saved))
     assert "saved\N{NO-BREAK SPACE}step 39" in "\n".join(shown(panel, 100))
-    panel.listen("checkpoint", {**saved, "step": 41, "tier": "local"})
-    panel.listen("checkpoint_alarm", {"tier": "shared", "failures": 3, "reason": "disk full"})
+    panel.listen(entry_of("checkpoint", {**saved, "step": 41, "tier": "local"}))
+    panel.listen(
+        entry_of("checkpoint_alarm", {"tier": "shared", "failures": 3, "reason": "disk full"})
+    )
     text = "\n".join(shown(panel, 100))
     assert "saved\N{NO-BREAK SPACE}step 41 (on the nodes' disks)" in text
-    assert "3 saves in a row failed" in text and describe("checkpoint", saved) is None
+    assert "3 saves in a row failed" in text and describe(entry_of("checkpoint", saved)) is None
 
 
 @pytest.mark.parametrize("columns", [20, 40, 60, 80, 120])
 @pytest.mark.parametrize("parallel", [PARALLEL, ParallelConfig(tensor=16, pipeline=8, replicas=64)])
 def test_the_panel_fits_the_terminal(columns: int, parallel: ParallelConfig) -> None:
     panel = _Panel("job", parallel, 100_000)
-    panel.listen("plan", plan(dict(SLOTS)))
-    panel.listen("step", {"step": 99_998, "loss": 3.25})
-    panel.listen("failure", {"member": MEMBERS[6], "device": "x", "evidence": LONG, "at_step": 3})
+    panel.listen(entry_of("plan", plan(dict(SLOTS))))
+    panel.listen(entry_of("step", {"step": 99_998, "loss": 3.25}))
+    panel.listen(
+        entry_of("failure", {"member": MEMBERS[6], "device": "x", "evidence": LONG, "at_step": 3})
+    )
     lines = shown(panel, columns)
     assert {len(line) for line in lines} == {columns}
     assert columns < 60 or len(lines) <= 24
@@ -68,7 +73,7 @@ def test_the_panel_fits_the_terminal(columns: int, parallel: ParallelConfig) -> 
 
 def test_the_vacant_slot_is_seen_at_any_width() -> None:
     panel = _Panel("job", PARALLEL, 60)
-    panel.listen("plan", plan({**SLOTS, "replica 1 slot 2": None}))
+    panel.listen(entry_of("plan", plan({**SLOTS, "replica 1 slot 2": None})))
     assert any("replica 1  ■■□■  TP3" in line for line in shown(panel, 40))
     assert any("■ 0  ■ 1  □ 2  ■ 3  TP3" in line for line in shown(panel, 60))
 
@@ -76,14 +81,14 @@ def test_the_vacant_slot_is_seen_at_any_width() -> None:
 def test_a_loss_that_is_not_finite_is_shown() -> None:
     output = io.StringIO()
     with view(Console(file=output), "job", PARALLEL, 20) as listen:
-        listen("step", {"step": 10, "loss": None})
-        listen("step", {"step": 19, "loss": float("nan"), "seconds": 1.0})
+        listen(entry_of("step", {"step": 10, "loss": None}))
+        listen(entry_of("step", {"step": 19, "loss": float("nan"), "seconds": 1.0}))
     assert output.getvalue().count("loss not finite") == 2
 
 
 def test_how_the_job_ended_is_left_to_the_last_line() -> None:
-    assert describe("halt", {"reason": "x"}) is None
-    assert describe("finish", {"outcome": "halted", "reason": "x"}) is None
+    assert describe(entry_of("halt", {"reason": "x"})) is None
+    assert describe(entry_of("finish", {"outcome": "halted", "reason": "x"})) is None
 
 
 def test_a_reader_that_does_not_read_holds_nobody_up() -> None:
@@ -93,7 +98,7 @@ def test_a_reader_that_does_not_read_holds_nobody_up() -> None:
     def train() -> None:
         with os.fdopen(writing, "w") as pipe, view(Console(file=pipe), "job", PARALLEL, 20) as tell:
             for _ in range(WAITING_LINES + 10_000):
-                tell("running", {"generation": 1})
+                tell(entry_of("running", {"generation": 1}))
             done.set()
 
     training = threading.Thread(target=train, daemon=True)
@@ -108,17 +113,19 @@ def test_a_reader_that_does_not_read_holds_nobody_up() -> None:
 
 def test_eighty_columns_have_speed_time_left_validation_failure_and_the_slowest() -> None:
     panel = _Panel("job", PARALLEL, 60)
-    panel.listen("plan", plan(dict(SLOTS)))
-    panel.listen("failure", {"member": MEMBERS[6], "device": "x", "evidence": "hot", "at_step": 3})
+    panel.listen(entry_of("plan", plan(dict(SLOTS))))
+    panel.listen(
+        entry_of("failure", {"member": MEMBERS[6], "device": "x", "evidence": "hot", "at_step": 3})
+    )
     line = {"loss": 2.0, "seconds": 0.5, "tokens": 1000, "slowest": (1, 1.5)}
     for step in range(10):
-        panel.listen("step", {"step": step, "valid_loss": None if step else 2.5, **line})
-        panel.listen("running", {"generation": 1})
+        panel.listen(entry_of("step", {"step": step, "valid_loss": None if step else 2.5, **line}))
+        panel.listen(entry_of("running", {"generation": 1}))
     text = "\n".join(shown(panel, 80)).replace("\N{NO-BREAK SPACE}", " ")
     assert "step 9/59   loss 2.0000   tokens/s 2,000   time left 25 s" in text
     assert "validation loss 2.5000 (step 0)" in text
     assert "last failure  x failed: hot (step 3)" in text
     assert "slowest  replica 1 in 100% of recent steps, 1.50 x as long" in text
     for step in range(10, 16):
-        panel.listen("step", {"step": step, **line, "slowest": (0, 1.5)})
+        panel.listen(entry_of("step", {"step": step, **line, "slowest": (0, 1.5)}))
     assert "slowest" not in "".join(shown(panel, 80)), "replicas that take turns are not named"

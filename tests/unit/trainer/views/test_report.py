@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from journals import complete
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
@@ -42,7 +43,9 @@ def failure(at: float, number: int, generation: int) -> dict[str, Any]:
 def write(run_dir: Path, journal: Entries, steps: Entries) -> None:
     run_dir.mkdir(exist_ok=True)
     for name, entries in ("journal.jsonl", journal), ("steps.jsonl", steps):
-        (run_dir / name).write_text("".join(json.dumps(entry) + "\n" for entry in entries))
+        (run_dir / name).write_text(
+            "".join(json.dumps(complete(entry)) + "\n" for entry in entries)
+        )
 
 
 def steps(number: int) -> Entries:

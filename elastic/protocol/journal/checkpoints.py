@@ -1,0 +1,163 @@
+"""Journal entries about checkpoints and the snapshots of Megatron's loop."""
+
+from msgspec import UNSET, UnsetType
+
+from everstep.elastic.protocol.journal.entry import JournalEntry
+
+
+class CheckpointEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint"):
+    """A checkpoint is complete."""
+
+    identified_by = ("step", "generation", "tier")
+
+    step: int
+    """The last step that the checkpoint includes."""
+    generation: int
+    """The generation that saved the checkpoint."""
+    tier: str = "shared"
+    """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
+    bytes: int
+    """The size of the checkpoint."""
+    seconds: float | UnsetType = UNSET
+    """The duration of the save. Absent if the leader did not see the save begin."""
+    stall_seconds: float | UnsetType = UNSET
+    """The time for which the save blocked training. Absent if `seconds` is."""
+
+
+class CheckpointIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_interval"):
+    """`checkpoint.every_seconds: auto` chose an interval between checkpoints."""
+
+    seconds: float
+    """The interval."""
+    reason: str
+    """The measurements that the interval follows from."""
+
+
+class CheckpointSkippedEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_skipped"):
+    """A save was skipped because an earlier one was still being written or copied."""
+
+    step: int
+    """The step of the skipped save, or of the earlier save if the skipped one was due by time."""
+    generation: int
+    """The generation of that save."""
+    tier: str = "shared"
+    """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
+    reason: str
+    """The state of the earlier save."""
+
+
+class CheckpointGivenUpEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_given_up"):
+    """A save failed, timed out or was interrupted by a failure, and was abandoned."""
+
+    identified_by = ("step", "generation", "tier", "failures")
+
+    step: int | None
+    """The step that was being saved, or null if no worker began to write."""
+    generation: int
+    """The generation that was saving."""
+    tier: str = "shared"
+    """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
+    failures: int
+    """The number of saves in a row that have failed."""
+    reason: str
+    """The reason why the save was abandoned."""
+
+
+class CheckpointAlarmEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_alarm"):
+    """`checkpoint.alarm_after` saves in a row have failed. Training continues."""
+
+    tier: str = "shared"
+    """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
+    failures: int
+    """The number of saves in a row that have failed."""
+    reason: str
+    """The reason why the last save failed."""
+
+
+class CheckpointLocationFailsEntry(
+    JournalEntry, frozen=True, kw_only=True, tag="checkpoint_location_fails"
+):
+    """An operation on `checkpoint.location` failed, and will be retried."""
+
+    problem: str
+    """The error."""
+
+
+class CheckpointRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_refused"):
+    """A checkpoint is damaged, missing, unreachable or from another model, so an older one is
+    used."""
+
+    identified_by = ("step", "generation", "tier")
+
+    step: int
+    """The step of the checkpoint."""
+    generation: int
+    """The generation that saved the checkpoint."""
+    tier: str = "shared"
+    """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
+    member: str | UnsetType = UNSET
+    """The worker that could not load the checkpoint. Absent if the controller found the damage."""
+    reason: str
+    """The problem, with the file, chunk and tensor if they are known."""
+
+
+class SnapshotIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_interval"):
+    """The interval between snapshots changed.
+
+    It is above one step while copies to the buddy nodes cannot keep up.
+    """
+
+    step: int
+    """The step from which the interval applies."""
+    steps: float
+    """The average number of steps between two snapshots."""
+
+
+class NoSnapshotsEntry(JournalEntry, frozen=True, kw_only=True, tag="no_snapshots"):
+    """The job takes no snapshots, so only Megatron's checkpoints survive a failure."""
+
+    identified_by = ("generation",)
+
+    generation: int
+    """The generation in which this was found."""
+    reason: str
+    """The reason why no snapshots are taken."""
+    saves: bool
+    """Whether the script saves checkpoints with `--save`."""
+
+
+class SnapshotDamagedEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_damaged"):
+    """A node's copy of one rank's snapshot is damaged, and is not used."""
+
+    node: int
+    """The number of the node."""
+    step: int
+    """The step of the snapshot."""
+    rank: int
+    """The rank that took the snapshot."""
+
+
+class SnapshotWrittenEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_written"):
+    """The agents wrote a snapshot from memory to disk."""
+
+    identified_by = ("generation", "step")
+
+    generation: int
+    """The generation that took the snapshot."""
+    step: int
+    """The step of the snapshot."""
+    folder: str
+    """The directory that holds the snapshot."""
+
+
+class SnapshotNotWrittenEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_not_written"):
+    """The agents could not write a snapshot from memory to disk."""
+
+    generation: int
+    """The generation that took the snapshot."""
+    step: int
+    """The step of the snapshot."""
+    folder: str
+    """The directory that was to hold the snapshot."""
+    reason: str
+    """The reason why the write failed."""

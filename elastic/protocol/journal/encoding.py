@@ -1,0 +1,53 @@
+"""Conversion between journal entries and the JSON lines of journal.jsonl."""
+
+from collections.abc import Mapping
+from functools import reduce
+from operator import or_
+from typing import Any, Final
+
+import msgspec
+
+from everstep.elastic.protocol.journal import (
+    checkpoints,
+    failures,
+    job,
+    recovery,
+    requests,
+    training,
+)
+from everstep.elastic.protocol.journal.entry import JournalEntry, UnknownEntry
+
+SUBJECTS: Final = (job, failures, recovery, checkpoints, training, requests)
+"""The modules that define the events of the journal."""
+EVENTS: Final[Mapping[str, type[JournalEntry]]] = {
+    str(kind.__struct_config__.tag): kind
+    for module in SUBJECTS
+    for kind in vars(module).values()
+    if kind in JournalEntry.__subclasses__()
+}
+"""The class of each event that a journal of this version may have, by the event's name."""
+ENTRY_DECODER: Final[msgspec.json.Decoder[JournalEntry]] = msgspec.json.Decoder(
+    reduce(or_, EVENTS.values())
+)
+"""A fast decoder for lines of known events. `entry_from_json` also accepts unknown events."""
+
+
+def entry_to_json(entry: JournalEntry) -> dict[str, Any]:
+    """Return the JSON object of an entry, which begins with `at` and `event`."""
+    return {"at": entry.at, **msgspec.to_builtins(entry)}
+
+
+def encode_entry(entry: JournalEntry) -> bytes:
+    """Return the line of an entry, with its line break."""
+    return msgspec.json.encode(entry_to_json(entry)) + b"\n"
+
+
+def entry_from_json(fields: Mapping[str, Any]) -> JournalEntry:
+    """Return the entry of a JSON object, ignoring unknown fields.
+
+    Raises msgspec.ValidationError if a field is missing or has the wrong type.
+    """
+    event = fields.get("event")
+    if isinstance(event, str) and event in EVENTS:
+        return msgspec.convert(fields, EVENTS[event])
+    return msgspec.convert({"at": fields.get("at"), "name": event}, UnknownEntry)

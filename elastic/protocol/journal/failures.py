@@ -1,0 +1,255 @@
+"""Journal entries about failures, hangs, stragglers and injected faults."""
+
+from collections.abc import Mapping, Sequence
+
+from msgspec import UNSET, Struct, UnsetType
+
+from everstep.elastic.protocol.journal.entry import JournalEntry
+
+
+class FailureEntry(JournalEntry, frozen=True, kw_only=True, tag="failure"):
+    """A worker, a GPU or a node failed.
+
+    A hardware failure has one entry, however many probes report it. A process that ends within 5
+    s of an error of its GPU belongs to the same failure.
+    """
+
+    identified_by = ("id",)
+
+    id: str
+    """The identifier of the failure, which is unique within one start of the job."""
+    kind: str
+    """`process_exit`, `heartbeat_lost`, `hang`, `straggler`, `sdc` or `loss_anomaly`, or for
+    hardware `xid`, `ecc`, `nvlink`, `thermal`, `nic_down`, `node_lost` or `host`."""
+    severity: str
+    """`transient` if the GPU can be used again at once, `degraded` if it is usable but impaired,
+    or `fatal` if it is unusable until it is found healthy."""
+    scope: str | UnsetType = UNSET
+    """The extent of the failure: `process`, `device`, `link`, `node`, `domain` (all GPUs behind
+    a switch) or `workload` (the program is at fault)."""
+    device: str | None
+    """The GPU or node that failed, or null if the program is at fault."""
+    member: str | None
+    """The worker that ended, or null if no worker ended."""
+    evidence: str
+    """A description of what was observed."""
+    signals: Sequence[str] | UnsetType = UNSET
+    """The names of the hardware signals that showed the failure."""
+    same_as: Sequence[str] | UnsetType = UNSET
+    """The identifiers of earlier entries that turned out to be the same failure."""
+    detected_at: float
+    """The time at which the failure was detected."""
+    fault: int | None
+    """The number of the injected fault that caused the failure, or null."""
+    fault_at: float | None
+    """The time at which that fault fired, or null."""
+    fault_phase: str | None
+    """The phase of the step in which that fault fired, or null."""
+    phase: str
+    """The job's phase at the time: `quiescing`, `rebuilding`, `resharding`, `resuming` or
+    `running`."""
+    at_step: int
+    """The step that was in progress."""
+    placed: bool
+    """Whether the job lost a worker that it was using. It is false for a spare."""
+    generation: int
+    """The generation of the latest plan, or 0 before the first plan."""
+    log: Sequence[str] | UnsetType = UNSET
+    """The lines of the worker's log that show the error."""
+
+
+class WorkerStack(Struct, frozen=True, kw_only=True):
+    """The stack snapshot of one worker during a hang."""
+
+    waits_in: str | None
+    """The collective in which the worker waits, or null."""
+    stack: Sequence[str]
+    """The frames of the worker's Python stack."""
+
+
+class HangEntry(JournalEntry, frozen=True, kw_only=True, tag="hang"):
+    """Training hangs, and the workers that cause the hang were identified.
+
+    On Megatron's loop, the ranks of guests are numbered after Megatron's ranks.
+    """
+
+    cause: str
+    """`mismatch`: workers are in different collectives or wait for each other in a circle, and
+    the worker that deviates from its previous step is blamed, or else the minority. `stuck`: a
+    worker did not arrive and waits for nobody. `silent`: a worker is stopped, or holds Python's
+    GIL, in which case its log has its stacks. `network`: all workers arrived, which on GPUs may
+    mean a hung kernel."""
+    devices: Sequence[str]
+    """The GPUs of the workers that are blamed."""
+    step: int
+    """The step that hangs."""
+    reason: str
+    """A description of the hang. It includes the findings of NCCL's flight recorder if that is
+    enabled."""
+    workers: Mapping[str, WorkerStack]
+    """The stack snapshots of the blamed workers and of some that wait for them, by GPU."""
+
+
+class StalledEntry(JournalEntry, frozen=True, kw_only=True, tag="stalled"):
+    """All workers wait for each other, so the controller aborts their communicators and starts a
+    new generation."""
+
+    generation: int
+    """The generation that stalled."""
+    reason: str
+    """A description of the stall."""
+
+
+class ConnectionLostEntry(JournalEntry, frozen=True, kw_only=True, tag="connection_lost"):
+    """A worker lost its connection to another worker."""
+
+    member: str
+    """The worker that reported the loss."""
+    detail: str
+    """The error that the worker got."""
+
+
+class ProbeEntry(JournalEntry, frozen=True, kw_only=True, tag="probe"):
+    """A hardware probe changed its state. A hung driver stops only the readings of its own GPUs."""
+
+    node: int
+    """The number of the node."""
+    probe: str
+    """The name of the probe."""
+    state: str
+    """`well`, `failing`, or `absent` if the node has nothing for the probe to read."""
+    reason: str
+    """The reason for the state."""
+
+
+class SignsDroppedEntry(JournalEntry, frozen=True, kw_only=True, tag="signs_dropped"):
+    """A node dropped hardware events because it reached its rate limit.
+
+    A node reports at most 40 hardware events an hour and 10 per GPU, apart from those of GPUs
+    that fail. This entry is written after 1, 10, 100 dropped events and so on.
+    """
+
+    node: int
+    """The number of the node."""
+    count: int
+    """The number of events dropped so far."""
+
+
+class QuarantinedEntry(JournalEntry, frozen=True, kw_only=True, tag="quarantined"):
+    """A GPU is not used for a while because it failed."""
+
+    device: str
+    """The GPU."""
+    release_at: float
+    """The time at which the GPU may be used again."""
+    reason: str
+    """The failures that led to the quarantine."""
+
+
+class QuarantineOverEntry(JournalEntry, frozen=True, kw_only=True, tag="quarantine_over"):
+    """A quarantined GPU may be used again."""
+
+    device: str
+    """The GPU."""
+
+
+class StragglerEntry(JournalEntry, frozen=True, kw_only=True, tag="straggler"):
+    """A GPU became slower than its peers, or is as fast as its peers again."""
+
+    identified_by = ("device", "step")
+
+    device: str
+    """The GPU."""
+    step: int
+    """The step in which the change was found."""
+    slowness: float
+    """The GPU's compute time divided by that of its peers, or 1.0 if the GPU has recovered."""
+    reason: str
+    """A description, with the hardware's reason if there is one: heat, power cap, clock, PCIe,
+    NVLink or network port."""
+
+
+class DeviceSpeedsEntry(JournalEntry, frozen=True, kw_only=True, tag="device_speeds"):
+    """The periodic ranking of the slowest GPUs."""
+
+    step: int
+    """The step at which the ranking was made."""
+    slowest: Mapping[str, float]
+    """The compute time of each of the slowest GPUs divided by that of its peers, slowest first."""
+
+
+class ForkServerLostEntry(JournalEntry, frozen=True, kw_only=True, tag="fork_server_lost"):
+    """A node's fork server ended.
+
+    Running workers continue, but the node cannot start new ones until it has a new fork server.
+    """
+
+    identified_by = ("node", "life", "number")
+
+    node: int
+    """The number of the node."""
+    life: int
+    """The number of times that the node's agent has been started."""
+    number: int
+    """The number that tells this loss from the agent's other losses of a fork server."""
+    reason: str
+    """A description of how the fork server ended."""
+
+
+class ForkServerReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="fork_server_ready"):
+    """A node has a new fork server, and can start workers again."""
+
+    node: int
+    """The number of the node."""
+
+
+class PodTroubleEntry(JournalEntry, frozen=True, kw_only=True, tag="pod_trouble"):
+    """A node has no agent because its Kubernetes pod is not running."""
+
+    node: int
+    """The number of the node."""
+    reason: str
+    """The reason that Kubernetes gives."""
+
+
+class FaultInjectedEntry(JournalEntry, frozen=True, kw_only=True, tag="fault_injected"):
+    """An injected fault fired. A fault of a whole node has an entry for each of its workers."""
+
+    identified_by = ("fault", "member", "component")
+
+    fault: int
+    """The number of the fault."""
+    member: str | UnsetType = UNSET
+    """The worker in which the fault fired. Absent for a fault of a component."""
+    component: str | UnsetType = UNSET
+    """The component of the runtime in which the fault fired. Absent for a fault of a worker."""
+    step: int
+    """The step in which the fault fired."""
+    phase: str | UnsetType = UNSET
+    """The phase of the step in which the fault fired in a worker."""
+    fired_at: float
+    """The time at which the fault fired."""
+
+
+class FaultNotInjectedEntry(JournalEntry, frozen=True, kw_only=True, tag="fault_not_injected"):
+    """The job ended before a fault of its faults file fired."""
+
+    fault: int
+    """The number of the fault."""
+
+
+class FaultRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="fault_refused"):
+    """A fault that was injected through the store was rejected, because the job was not started
+    with it."""
+
+    fault: int
+    """The number of the fault."""
+    component: str
+    """The component of the runtime that the fault was meant for."""
+
+
+class FaultHealedEntry(JournalEntry, frozen=True, kw_only=True, tag="fault_healed"):
+    """`everstep heal` ended an injected fault, so its GPUs may be used again."""
+
+    fault: int
+    """The number of the fault."""

@@ -1,0 +1,171 @@
+"""Journal entries about the lifecycle of a job, its files and its profiles."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from msgspec import UNSET, UnsetType
+
+from everstep.elastic.protocol.journal.entry import JournalEntry
+
+
+class StartEntry(JournalEntry, frozen=True, kw_only=True, tag="start"):
+    """The job started for the first time in this run directory."""
+
+    job: str = ""
+    """The name of the job."""
+    format: int = 1
+    """The version of the journal's format."""
+    workers: int = 0
+    """The number of workers when all GPUs are present."""
+    booted_at: float | UnsetType = UNSET
+    """The time at which the host that keeps the job's clock booted."""
+    loop: str | UnsetType = UNSET
+    """`megatron` on Megatron's loop. Absent on everstep's loop."""
+    settings: Mapping[str, Any] | UnsetType = UNSET
+    """The settings that determine the training result. A resumed job is compared with them."""
+    code: Mapping[str, str] | UnsetType = UNSET
+    """A digest of each of the user's source files, by file name."""
+
+
+class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
+    """The job was started again in the same run directory."""
+
+    format: int = 1
+    """The version of the journal's format."""
+    workers: int = 0
+    """The number of workers when all GPUs are present."""
+    booted_at: float | UnsetType = UNSET
+    """The time at which the host that keeps the job's clock booted."""
+    loop: str | UnsetType = UNSET
+    """`megatron` on Megatron's loop. Absent on everstep's loop."""
+    committed_steps: int | UnsetType = UNSET
+    """The number of steps that the run had committed before this start."""
+    checkpoint: str | UnsetType | None = UNSET
+    """The directory name of the checkpoint that the job resumes from, or null if there is none."""
+    changed: Mapping[str, Any] | UnsetType = UNSET
+    """The settings that changed since the last start, by their dotted names."""
+    code: Mapping[str, str] | UnsetType = UNSET
+    """A digest of each of the user's source files, by file name."""
+    changed_code: Sequence[str] | UnsetType = UNSET
+    """The user's source files that changed since the last start."""
+    update: Mapping[str, Any] | UnsetType = UNSET
+    """The `id` and `settings` of an earlier `everstep update` that still applies, on Megatron's
+    loop."""
+    stages: Mapping[str, Any] | UnsetType = UNSET
+    """The record of the run's training stages, on everstep's loop."""
+
+
+class WorkersReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="workers_ready"):
+    """The set of ready workers on a node changed."""
+
+    node: int
+    """The number of the node."""
+    ready: Sequence[str]
+    """All workers that are ready on the node."""
+
+
+class LateStartEntry(JournalEntry, frozen=True, kw_only=True, tag="late_start"):
+    """Some workers were not ready in time, and the job starts with spares or with fewer GPUs."""
+
+    reason: str
+    """The GPUs that were late, and how the job starts without them."""
+
+
+class TookOverEntry(JournalEntry, frozen=True, kw_only=True, tag="took_over"):
+    """Another controller became the leader of the running job."""
+
+    generation: int
+    """The job's generation at the time of the takeover."""
+    step: int
+    """The step that was in progress."""
+
+
+class StoreOutageEntry(JournalEntry, frozen=True, kw_only=True, tag="store_outage"):
+    """The store answers again after an outage. All deadlines were extended by the outage."""
+
+    seconds: float
+    """The duration of the outage."""
+
+
+class LastCheckpointAwaitedEntry(
+    JournalEntry, frozen=True, kw_only=True, tag="last_checkpoint_awaited"
+):
+    """The job is ending, and waits for its last checkpoint to be written."""
+
+    reason: str
+    """The reason why the job ends."""
+
+
+class HaltEntry(JournalEntry, frozen=True, kw_only=True, tag="halt"):
+    """The job cannot continue. A `finish` entry follows."""
+
+    reason: str
+    """The reason why the job cannot continue."""
+
+
+class FinishEntry(JournalEntry, frozen=True, kw_only=True, tag="finish"):
+    """The job ended."""
+
+    outcome: str
+    """`completed`, `saved`, `halted`, `failed`, `interrupted`, `resume_to_disambiguate` or
+    `failed_on_result_validation`."""
+    reason: str
+    """The reason why the job ended."""
+
+
+class FilesWrittenLateEntry(JournalEntry, frozen=True, kw_only=True, tag="files_written_late"):
+    """Lines that were buffered while the disk was full or broken have been written."""
+
+    seconds: float
+    """The time for which the run's files could not be written."""
+    dropped_steps: int
+    """The number of lines of steps.jsonl that were dropped because the buffer was full."""
+    dropped_entries: int
+    """The number of journal entries that were dropped because the buffer was full."""
+
+
+class DamagedFileEntry(JournalEntry, frozen=True, kw_only=True, tag="damaged_file"):
+    """A damaged line in one of the run's files was skipped."""
+
+    identified_by = ("problem",)
+
+    problem: str
+    """The file, the line number and the damage."""
+
+
+class WallClockSetEntry(JournalEntry, frozen=True, kw_only=True, tag="wall_clock_set"):
+    """The wall clock of the leader's host was changed during the job.
+
+    Times in the run's files do not follow the change.
+    """
+
+    ahead_seconds: float
+    """The seconds by which the wall clock is ahead of the times in the run's files. It is
+    negative if the wall clock is behind."""
+
+
+class ProfileEntry(JournalEntry, frozen=True, kw_only=True, tag="profile"):
+    """A rank reached a new state of a trace that `everstep profile` requested."""
+
+    identified_by = ("id", "rank", "state")
+
+    id: int
+    """The number of the request."""
+    generation: int
+    """The generation in which the trace is recorded."""
+    member: str
+    """The worker that records the trace."""
+    rank: int
+    """The worker's rank."""
+    state: str
+    """`starting`, `recording`, `stopping`, `writing`, `written` or `failed`."""
+    first_step: int
+    """The first step of the trace."""
+    steps: int
+    """The number of steps in the trace."""
+    host: str | UnsetType = UNSET
+    """The host on which the trace was written."""
+    path: str | UnsetType = UNSET
+    """The path of the trace on that host."""
+    problem: str | UnsetType = UNSET
+    """The reason why the profile failed, or the data that its trace lacks."""

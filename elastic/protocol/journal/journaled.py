@@ -1,0 +1,50 @@
+"""An index of the entries that a journal has only once.
+
+A leader writes to the store first and to the journal second, and may be lost between the two. Its
+successor therefore repeats the entries that may be missing, except for those in this index.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import TypeVar, cast
+
+from msgspec.structs import replace
+
+from everstep.elastic.protocol.journal.entry import EntryId, JournalEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry
+
+Kind = TypeVar("Kind", bound=JournalEntry)
+
+
+class Journaled:
+    """The entries of a journal that have an `identity`. Plans are kept without their layouts."""
+
+    def __init__(self, entries: Iterable[JournalEntry] = ()) -> None:
+        self._entries: defaultdict[type[JournalEntry], dict[EntryId, JournalEntry]] = defaultdict(
+            dict
+        )
+        for entry in entries:
+            self.add(entry)
+
+    def __contains__(self, entry: JournalEntry) -> bool:
+        """Return whether the journal has an entry with the same identity."""
+        return entry.identity in self._entries[type(entry)]
+
+    def of(self, kind: type[Kind]) -> list[Kind]:
+        """Return the entries of one event, in the order in which they were written."""
+        return cast("list[Kind]", list(self._entries[kind].values()))
+
+    def add(self, entry: JournalEntry) -> None:
+        """Add an entry if it has an identity."""
+        if isinstance(entry, PlanEntry):
+            # These grow with the cluster, and a run may have ten thousand plans.
+            entry = replace(
+                entry, degrees=(), batch_split=(), kept_replicas=(), slots={}, holders=()
+            )
+        if (identity := entry.identity) is not None:
+            self._entries[type(entry)][identity] = entry
+
+    def forget(self, entries: Iterable[JournalEntry]) -> None:
+        """Remove entries, so that others with the same identities can be written."""
+        for entry in entries:
+            self._entries[type(entry)].pop(entry.identity or (), None)

@@ -1,0 +1,19 @@
+"""Notices that listeners get like journal entries, but that are never written to the journal."""
+
+from everstep.elastic.protocol.journal.entry import JournalEntry
+
+
+class LauncherNotice(JournalEntry, frozen=True, kw_only=True, tag="launcher"):
+    """The launcher has a message for the user."""
+
+    says: str
+    """The message."""
+
+
+class FilesWaitNotice(JournalEntry, frozen=True, kw_only=True, tag="files_wait"):
+    """The run's files cannot be written, so their lines are buffered in memory."""
+
+    problem: str
+    """The error."""
+    lines: int
+    """The number of buffered lines."""

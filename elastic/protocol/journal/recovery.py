@@ -1,0 +1,270 @@
+"""Journal entries about recoveries and the plans that they lead to."""
+
+from collections.abc import Mapping, Sequence
+
+from msgspec import UNSET, Struct, UnsetType, field
+
+from everstep.elastic.protocol.journal.entry import JournalEntry
+
+
+class QuiesceEntry(JournalEntry, frozen=True, kw_only=True, tag="quiesce"):
+    """The controller told the workers to stop for a new generation."""
+
+    identified_by = ("generation",)
+
+    generation: int
+    """The new generation."""
+    urgent: bool
+    """Whether the workers stop at once. Otherwise they finish their step first."""
+    lost: Sequence[str]
+    """The workers that were lost."""
+    awaited: int
+    """The number of workers that must answer."""
+    reason: str
+    """The reason for the new generation."""
+
+
+class AlternativeAction(Struct, frozen=True, kw_only=True):
+    """An action that the planner considered and rejected."""
+
+    action: str
+    """The name of the action."""
+    throughput: float
+    """The estimated throughput, relative to the job with all its GPUs."""
+    why_not: str
+    """The reason why the action was rejected."""
+
+
+class PlannedGuest(Struct, frozen=True, kw_only=True):
+    """A replica, or a group of replicas, that trains at a reduced TP degree on Megatron's loop."""
+
+    replicas: Sequence[int]
+    """The numbers of the guest's replicas."""
+    degree: int
+    """The guest's TP degree."""
+    samples: int
+    """The number of samples that the guest computes in each step."""
+    batch: int
+    """The global batch size."""
+
+
+class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
+    """The controller published the plan of a generation, which gives each worker its position
+    and its work."""
+
+    identified_by = ("generation",)
+
+    generation: int
+    """The plan's generation."""
+    action: str
+    """`CONTINUE`, `REDUCE_TP`, `GROW_TP`, `SWAP_SPARE`, `DROP_REPLICA`, `RESIZE`, `RESTORE` or
+    `HALT`."""
+    reason: str
+    """The reason why the planner chose this plan."""
+    resume_step: int
+    """The first step of the generation."""
+    applies_vote: bool
+    """Whether some workers must first apply the update of a step that others have committed."""
+    redone: bool
+    """Whether a step was interrupted and is run again."""
+    kept_samples: int
+    """The number of samples of the interrupted step whose gradients are kept, on everstep's
+    loop."""
+    redone_samples: int
+    """The number of samples of the interrupted step that are computed again."""
+    lost_steps: int
+    """The number of committed steps that must be repeated."""
+    degrees: Sequence[Sequence[int]]
+    """The TP degree of each pipeline stage of each replica."""
+    batch_split: Sequence[int]
+    """The local batch size of each replica. With training stages, it is given for the largest
+    global batch of all stages, and smaller batches are split in the same proportions."""
+    first_sample: int | UnsetType | None = UNSET
+    """The index of the generation's first sample if steps may defer samples, or null if every
+    step has its exact batch."""
+    kept_replicas: Sequence[int]
+    """The replicas that keep their process groups."""
+    moves: int
+    """The number of shard transfers between workers."""
+    moved_elements: int
+    """The number of parameter elements that are transferred."""
+    slots: Mapping[str, str | None]
+    """The worker of each slot (TP rank) that changed since the previous plan, or null for a slot
+    that became vacant."""
+    throughput: float
+    """The estimated throughput, relative to the job with all its GPUs."""
+    alternatives: Sequence[AlternativeAction]
+    """The other actions that the planner considered."""
+    digest: str
+    """A digest of the whole plan."""
+    full_replicas: int | UnsetType = UNSET
+    """The job's size in replicas, if the job has a range of sizes or was scaled."""
+    holders: Sequence[Sequence[int]] | UnsetType = UNSET
+    """The replicas that hold each shard of the distributed optimizer, with the owner first."""
+    ep_groups: Sequence[int] | UnsetType = field(default=UNSET, name="teams")
+    """The number of active slots of each expert-parallel group in one pipeline stage."""
+    ep_group_slots: int | UnsetType = field(default=UNSET, name="team_slots")
+    """The number of slots of a full expert-parallel group."""
+    state_source: str | UnsetType = UNSET
+    """On Megatron's loop, the source of the training state: `initialize`, `peers` or
+    `checkpoint`."""
+    snapshot: int | UnsetType | None = UNSET
+    """On Megatron's loop, the step of the snapshot that the ranks load, or null."""
+    snapshot_folder: str | UnsetType | None = UNSET
+    """On Megatron's loop, the directory of that snapshot if it is loaded from disk, or null."""
+    snapshot_copies: int | UnsetType = UNSET
+    """On Megatron's loop, the number of nodes that keep each snapshot."""
+    saves_first: bool | UnsetType = UNSET
+    """On Megatron's loop, whether the ranks save a checkpoint before they train."""
+    guests: Sequence[PlannedGuest] | UnsetType = UNSET
+    """On Megatron's loop, the replicas that train at a reduced TP degree."""
+    why_no_guests: str | UnsetType | None = UNSET
+    """On Megatron's loop, the reason why replicas that lost a GPU must be dropped, or null."""
+
+
+class GroupsNotKeptEntry(JournalEntry, frozen=True, kw_only=True, tag="groups_not_kept"):
+    """Replicas that lost no worker must create their process groups again."""
+
+    identified_by = ("generation",)
+
+    generation: int
+    """The generation that creates the groups."""
+    workers: Sequence[str]
+    """Some workers whose groups were broken, each with the point at which it stopped."""
+
+
+class PhaseDoneEntry(JournalEntry, frozen=True, kw_only=True, tag="phase_done"):
+    """All workers finished a phase of a recovery."""
+
+    identified_by = ("generation", "phase")
+
+    generation: int
+    """The generation that is starting."""
+    phase: str
+    """`quiesce`, `rebuild`, `reshard` or `resume`."""
+    done_at: float
+    """The time at which the last worker finished the phase."""
+
+
+class RunningEntry(JournalEntry, frozen=True, kw_only=True, tag="running"):
+    """All workers are training in a new generation."""
+
+    identified_by = ("generation",)
+
+    generation: int
+    """The generation."""
+
+
+class ResumedEntry(JournalEntry, frozen=True, kw_only=True, tag="resumed"):
+    """A generation committed its first step. The entry has the time of that commit."""
+
+    identified_by = ("generation",)
+
+    generation: int
+    """The generation."""
+    step: int
+    """The step that was committed."""
+
+
+class RestoredEntry(JournalEntry, frozen=True, kw_only=True, tag="restored"):
+    """All workers resumed from a checkpoint, from an older snapshot, or from the beginning of
+    training."""
+
+    identified_by = ("generation",)
+
+    generation: int
+    """The generation that loaded the state."""
+    step: int
+    """The first step after the loaded state."""
+    checkpoint: str | None
+    """The directory name of the checkpoint or snapshot, or null if training began again."""
+    tier: str | UnsetType = UNSET
+    """`shared` or `local` for a checkpoint, `memory` for a snapshot in memory, or `initial` for
+    the beginning of training."""
+
+
+class TakenBackEntry(JournalEntry, frozen=True, kw_only=True, tag="taken_back"):
+    """The job rolled back, and repeats committed steps.
+
+    Their lines are removed from steps.jsonl.
+    """
+
+    identified_by = ("generation", "step")
+
+    generation: int
+    """The generation that repeats the steps."""
+    step: int
+    """The first step that is repeated."""
+    steps: int
+    """The number of committed steps that were discarded."""
+
+
+class CalibratedEntry(JournalEntry, frozen=True, kw_only=True, tag="calibrated"):
+    """Measured step times differed from the plan's estimate by over 5 %, and the estimate was
+    corrected.
+
+    On everstep's loop, a new leader measures again. On Megatron's loop, the median of 20 steps
+    with guests is compared with 20 earlier steps without guests, at the full batch size and
+    without stragglers, evaluations or saves. That correction survives a change of leader, ends
+    when all GPUs are back, and is withdrawn if the new plan is no faster.
+    """
+
+    generation: int
+    """The generation that was measured."""
+    paces: Mapping[str, float]
+    """The measured time per sample divided by the estimate, by TP degree (such as `TP3`) or for
+    `guests`."""
+    throughput: float | UnsetType = UNSET
+    """On everstep's loop, the corrected throughput of the running plan."""
+    step_seconds: float | UnsetType = UNSET
+    """On Megatron's loop, the measured time of a step."""
+    expected_seconds: float | UnsetType = UNSET
+    """On Megatron's loop, the estimated time of a step."""
+    reason: str | UnsetType = UNSET
+    """On Megatron's loop, a description of the correction."""
+
+
+class GuestsRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="guests_refused"):
+    """The job cannot run guests (reduced-TP replicas on Megatron's loop), so it drops replicas
+    that lose a GPU."""
+
+    identified_by = ("generation", "reason")
+
+    generation: int
+    """The generation in which this was found."""
+    member: str | None
+    """The worker that reported it, or null."""
+    reason: str
+    """The reason why guests cannot run."""
+
+
+class ReplacementAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="replacement_awaited"):
+    """The controller delays its plan for workers that are starting, because they allow a better
+    plan."""
+
+    devices: Sequence[str]
+    """Some of the GPUs on which workers are starting."""
+    seconds: float
+    """The longest time that the controller waits."""
+
+
+class WaitingForDevicesEntry(JournalEntry, frozen=True, kw_only=True, tag="waiting_for_devices"):
+    """A job on Megatron's loop can neither shrink nor find a spare, and waits for GPUs."""
+
+    step: int
+    """The step whose state the job keeps."""
+    reason: str
+    """The reason why the remaining GPUs are not enough."""
+    seconds: float
+    """The longest time that the job waits."""
+
+
+class DisksAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="disks_awaited"):
+    """The job waits for a missing node that holds shards of a node-local checkpoint."""
+
+    step: int
+    """The step of the node-local checkpoint."""
+    resume_step: int
+    """The step at which the job resumes if the node does not return."""
+    seconds: float
+    """The longest time that the job waits."""

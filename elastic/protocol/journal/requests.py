@@ -1,0 +1,184 @@
+"""Journal entries about requests to update, scale or drain a running job."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from everstep.elastic.protocol.journal.entry import JournalEntry
+
+
+class UpdateRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_requested"):
+    """`everstep update` asked for a change of the running job."""
+
+    identified_by = ("id",)
+
+    id: str
+    """The identifier of the request."""
+    arguments: Sequence[str]
+    """The new flags of the script."""
+    replaces_all: bool
+    """Whether the request replaces the script's whole command line, or the whole job file."""
+    overrides: Sequence[str]
+    """The new settings, in the form that `--set` takes."""
+    keeps_code: bool
+    """Whether the job keeps its code instead of reading the user's files again."""
+    is_dry_run: bool
+    """Whether the request is only checked."""
+
+
+class UpdateCheckedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_checked"):
+    """A worker checked an update and found what it changes."""
+
+    id: str
+    """The identifier of the request."""
+    changes: Sequence[str]
+    """A line for each flag, setting and file that changes."""
+    diff: str
+    """The beginning of the unified diff of the changed files."""
+
+
+class UpdateAppliedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_applied"):
+    """The job trains with an update."""
+
+    identified_by = ("id",)
+
+    id: str
+    """The identifier of the request."""
+    generation: int
+    """The first generation with the update."""
+    step: int
+    """The first step with the update."""
+    loop: str
+    """The job's training loop: `megatron` or `everstep`."""
+    settings: Mapping[str, Any]
+    """The settings that differ from those at the job's start, by their dotted names."""
+
+
+class UpdateRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_reverted"):
+    """The job failed with an update, and returned to its previous command or settings."""
+
+    identified_by = ("id",)
+
+    id: str
+    """The identifier of the request."""
+    generation: int
+    """The generation that tried the update."""
+    step: int
+    """The step at which the job continues without the update."""
+    loop: str
+    """The job's training loop: `megatron` or `everstep`."""
+    reason: str
+    """The reason why the update failed."""
+    traceback: str
+    """The traceback of the exception, or an empty string."""
+
+
+class UpdateRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_refused"):
+    """An update was rejected, and the job continues unchanged."""
+
+    identified_by = ("id",)
+
+    id: str
+    """The identifier of the request."""
+    reason: str
+    """The reason why the update was rejected."""
+
+
+class UpdateSkippedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_skipped"):
+    """An update was not applied because it changes nothing or was a dry run."""
+
+    identified_by = ("id",)
+
+    id: str
+    """The identifier of the request."""
+    reason: str
+    """The reason why the update was not applied."""
+
+
+class ScaleRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_requested"):
+    """The job accepted a request of `everstep scale`.
+
+    Each change of size also has a plan with the action `RESIZE`.
+    """
+
+    identified_by = ("request",)
+
+    request: str
+    """The identifier of the request."""
+    wanted: int
+    """The requested number of replicas, or 0 for as many as the job's nodes hold."""
+    reason: str
+    """The reason that the user gave."""
+
+
+class ScaleRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_refused"):
+    """The job rejected a request of `everstep scale`, and keeps its size."""
+
+    identified_by = ("request",)
+
+    request: str
+    """The identifier of the request."""
+    reason: str
+    """The reason why the request was rejected."""
+
+
+class ScaleRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_reverted"):
+    """The job could not train at a new size, and returns to its previous size."""
+
+    identified_by = ("generation",)
+
+    request: str
+    """The identifier of the latest request."""
+    wanted: int
+    """The number of replicas that the job returns to."""
+    reason: str
+    """The reason why the job could not train at the new size."""
+    generation: int
+    """The generation that returns to the previous size."""
+
+
+class ScaledEntry(JournalEntry, frozen=True, kw_only=True, tag="scaled"):
+    """The job trains at a new size."""
+
+    identified_by = ("request", "generation")
+
+    request: str
+    """The identifier of the latest request."""
+    wanted: int
+    """The requested number of replicas, or 0 for as many as the job's nodes hold."""
+    reason: str
+    """The reason for the request."""
+    generation: int
+    """The first generation at the new size."""
+    replicas: int
+    """The number of replicas that the job has reached."""
+    free: Sequence[int]
+    """The nodes that the job does not need at this size."""
+
+
+class DrainRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="drain_requested"):
+    """A node was asked to hand its work over to other nodes, or that request was withdrawn."""
+
+    node: int
+    """The number of the node."""
+    reason: str
+    """The reason for the request, or an empty string if the request was withdrawn."""
+
+
+class DrainWaitsEntry(JournalEntry, frozen=True, kw_only=True, tag="drain_waits"):
+    """Nodes that are being drained keep working, because the job cannot continue without them."""
+
+    nodes: Sequence[int]
+    """The numbers of the nodes."""
+    reason: str
+    """The reason why the job needs the nodes."""
+
+
+class DrainedEntry(JournalEntry, frozen=True, kw_only=True, tag="drained"):
+    """A drained node is not in use any more, and its agent may exit."""
+
+    identified_by = ("node", "life")
+
+    node: int
+    """The number of the node."""
+    life: int
+    """The number of times that the node's agent has been started."""

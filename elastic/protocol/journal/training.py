@@ -1,0 +1,149 @@
+"""Journal entries about numerical faults and the user's code."""
+
+from collections.abc import Mapping
+
+from everstep.elastic.protocol.journal.entry import JournalEntry
+
+
+class AnomalyEntry(JournalEntry, frozen=True, kw_only=True, tag="anomaly"):
+    """A step had a NaN, a spike, silent data corruption or an exception in user code."""
+
+    identified_by = ("id",)
+
+    id: str
+    """The identifier of the anomaly."""
+    step: int
+    """The step that had the anomaly."""
+    generation: int
+    """The generation that ran the step."""
+    kind: str
+    """`nan`, `inf`, `spike` (of the loss), `grad_norm`, `grad_sum`, `weights`, or `user_code`
+    for an exception in a data set, a loss function or a callback."""
+    diagnosis: str
+    """`transient` (a GPU erred once), `persistent` (a GPU keeps erring), `correct` (the data or
+    the model is the cause) or `undecided`."""
+    action: str
+    """`redo`, `fence`, `skip`, `continue`, `repair`, `rollback` or `halt`."""
+    device: str | None
+    """The suspected GPU, or null unless exactly one GPU is suspected."""
+    began_at: float
+    """The time at which the step began."""
+    diagnosed_at: float
+    """The time of the diagnosis."""
+    reason: str
+    """A description of the anomaly and its diagnosis."""
+
+
+class NonFiniteEntry(JournalEntry, frozen=True, kw_only=True, tag="non_finite"):
+    """A step's loss or gradients were not finite, so its optimizer update was skipped."""
+
+    identified_by = ("step",)
+
+    step: int
+    """The step."""
+    update: str = "skipped"
+    """Always `skipped`."""
+
+
+class ReplicasDifferEntry(JournalEntry, frozen=True, kw_only=True, tag="replicas_differ"):
+    """The replicas had different weights after a step."""
+
+    identified_by = ("step",)
+
+    step: int
+    """The step."""
+    digests: Mapping[str, str]
+    """The digest of each replica's weights, by the replica's number."""
+
+
+class RunsComparedEntry(JournalEntry, frozen=True, kw_only=True, tag="runs_compared"):
+    """A step was run twice to measure determinism."""
+
+    identified_by = ("step",)
+
+    step: int
+    """The step."""
+    difference: float | None
+    """The relative difference between the two results, or null if it is not finite."""
+
+
+class RollbackEntry(JournalEntry, frozen=True, kw_only=True, tag="rollback"):
+    """The job rolls back to a checkpoint, and skips the data that caused an anomaly."""
+
+    generation: int
+    """The generation that had the anomaly."""
+    step: int
+    """The step that had the anomaly."""
+    data: tuple[int, int]
+    """The first and the last global batch of the data order that are skipped."""
+    resume_step: int
+    """The step at which training resumes."""
+
+
+class StepsCorruptEntry(JournalEntry, frozen=True, kw_only=True, tag="steps_corrupt"):
+    """A rollback discarded steps as corrupt.
+
+    everstep never loads a checkpoint of these steps, even if Megatron's tracker file names one.
+    """
+
+    identified_by = ("generation", "step", "last_step")
+
+    generation: int
+    """The generation in which the corruption was found."""
+    step: int
+    """The first corrupt step."""
+    last_step: int
+    """The last corrupt step."""
+
+
+class ScriptErrorEntry(JournalEntry, frozen=True, kw_only=True, tag="script_error"):
+    """The training script raised an exception on Megatron's loop.
+
+    An error that repeats has one entry.
+    """
+
+    identified_by = ("generation", "step", "error")
+
+    step: int
+    """The step that was in progress."""
+    generation: int
+    """The generation that ran the step."""
+    member: str
+    """The worker that raised the exception."""
+    error: str
+    """The type and message of the exception."""
+    traceback: str
+    """The traceback of the exception."""
+
+
+class UserCodeSlowEntry(JournalEntry, frozen=True, kw_only=True, tag="user_code_slow"):
+    """A data set or a callback has kept a worker waiting for 10 s."""
+
+    step: int
+    """The step that waits."""
+    activity: str
+    """`waiting_for_data` or `running_callback`."""
+    began_at: float
+    """The time at which the wait began."""
+    limit_seconds: float
+    """The longest wait that is allowed before the worker counts as hung."""
+    reason: str
+    """A description of the wait and its limit."""
+
+
+class UserCodeReturnedEntry(JournalEntry, frozen=True, kw_only=True, tag="user_code_returned"):
+    """The slow data set or callback of the last `user_code_slow` entry has returned."""
+
+    step: int
+    """The step that waited."""
+    ended_at: float
+    """The time at which a worker last reported that it was waiting."""
+
+
+class CallbackOutputEntry(JournalEntry, frozen=True, kw_only=True, tag="callback_output"):
+    """A callback, its loggers or its child processes wrote to stdout or stderr."""
+
+    step: int
+    """The step after which the callback ran."""
+    text: str
+    """The output, up to 4,096 bytes per call. The worker's log has the rest."""
