@@ -1,17 +1,17 @@
-"""The agent of a node, between the store and the node's workers.
+"""The agent of a node, which connects the node's workers to the store.
 
-One event loop, no policy: `elastic.agent.machine` decides, and this shell performs. Towards the
-store an agent keeps a record under its lease, reports failures, and answers each announcement once
-for all of its workers; towards its workers it passes the leader's commands on.
+This module runs one event loop and performs what `elastic.agent.machine` decides. In the store, the
+agent keeps a record under its lease, reports failures, and answers each announcement once for all
+of its workers. It passes the leader's commands on to the workers.
 
-An agent's life ends with its record. If that is gone, because the lease ended while the store was
-out of reach or because the leader gave the node up, others go on without this node: the agent kills
-its workers, and begins a new life with new ones. It never adopts processes that it did not start in
-this life, and they end with it (see `elastic.agent.spawn`). So do the snapshots in its memory.
+An agent's *life* ends when its record disappears, either because the lease expired while the store
+was unreachable or because the leader removed the node. The job then continues without the node. The
+agent kills its workers and starts a new life with new workers. It never adopts processes from an
+earlier life. Workers and in-memory snapshots both die with the life (`elastic.agent.spawn`).
 
-An agent that is asked to leave drains: its record says so, and it starts no more processes. Its
-workers go on, and hand over what they hold, until the leader dismisses the node, which nobody uses
-any more, or until `drain_timeout_seconds` are over.
+An agent that is asked to leave drains. It marks its record as draining and starts no more workers.
+Its workers keep running and hand over their state, until the leader dismisses the unused node or
+`drain_timeout_seconds` have passed.
 """
 
 from __future__ import annotations
@@ -66,23 +66,24 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class AgentStats:
-    """An agent at a moment. `state` is None while it has no record in the store, and
-    `lease_seconds` is how long its record surely lasts. `failures` are counted by device and kind.
-    `refused` are the clients that its life refused at its ports. `was_struck`: an injected fault
-    has struck in it.
-    """
+    """The current statistics of an agent."""
 
     node: int
     state: State | None
+    """The phase of the agent's life, or None while the agent has no record in the store."""
     devices: Mapping[DeviceId, DeviceState]
     failures: Mapping[tuple[DeviceId, FaultKind], int]
+    """The number of failures by device and kind."""
     lease_seconds: float
+    """The time for which the agent's record is guaranteed to last."""
     refused: int = 0
+    """The number of clients that were rejected at the agent's ports in this life."""
     was_struck: bool = False
+    """Whether an injected fault has fired on the node in this life."""
 
 
 class Agent:
-    """One node's agent. `run` returns when it is not needed any more and no process is left.
+    """The agent of one node. `run` returns once the agent is not needed and has no workers left.
 
     `drain` may be called at any time from the event loop.
     """
@@ -111,7 +112,7 @@ class Agent:
         self._failures: Counter[tuple[DeviceId, FaultKind]] = Counter()
 
     def figures(self) -> AgentStats:
-        """The agent now; any thread may ask."""
+        """Return the agent's current statistics. Any thread may call this method."""
         node, life = self._spec.node, self._life
         if life is None or life.lease is None:
             empty = dict.fromkeys(self._spec.devices, DeviceState.EMPTY)
@@ -127,14 +128,14 @@ class Agent:
         )
 
     def drain(self) -> None:
-        """Hand the node's work over, and leave."""
+        """Ask the agent to hand over the node's work and exit."""
         self._asked_to_leave.set()
 
     async def run(self) -> Departure:
-        """Serve the node, life after life, until the leader ends the job or it is to leave."""
+        """Serve the node, in as many lives as needed, until the job ends or the agent leaves."""
         hardware: HardwareHealth | None = None
         while not self._asked_to_leave.is_set():
-            # The job may have been started anew since the last life, with another token.
+            # The job may have been restarted with another token since the last life.
             token = await join_token(self._store, self._spec.job)
             spec = replace(self._spec, token=token)
             disk = self._make_disk(spec.checkpoints, token)
@@ -144,13 +145,13 @@ class Agent:
             self._life = life
             departure = await life.run(self._asked_to_leave, hardware)
             self._life = None
-            # A device that failed is no better for it.
+            # A failed device stays failed in the next life.
             hardware = life.machine.hardware
             if departure is not None:
                 return departure
             _log.warning(
-                "node %d was given up by the others, while the last step that its own workers had "
-                "committed was %d",
+                "The job continued without node %d, so its agent killed the node's workers. "
+                "The last step that they committed was %d.",
                 self._spec.node,
                 life.machine.committed,
             )
@@ -158,7 +159,7 @@ class Agent:
 
 
 class _Life:
-    """An agent from its registration to the end of its record."""
+    """One life of an agent, from its registration until its record disappears."""
 
     def __init__(
         self,
@@ -193,21 +194,21 @@ class _Life:
 
     @property
     def lease_seconds(self) -> float:
-        """How long the node's record surely lasts."""
+        """The time for which the agent's record is guaranteed to last."""
         return self.lease.lasts_until - self._loop.time() if self.lease is not None else 0.0
 
     @property
     def refused(self) -> int:
-        """How many clients were refused at the node's ports."""
+        """The number of clients that were rejected at the node's ports."""
         return self._rendezvous.refused + self._disk.refused + self._snapshots.refused
 
     async def run(
         self, asked_to_leave: asyncio.Event, hardware: HardwareHealth | None
     ) -> Departure | None:
-        """Serve until the life ends; None: the node was given up. `hardware` is what the life
-        before knew of it.
+        """Serve until the life ends. Return None if the job continues without this node.
 
-        No process is left, however it ends.
+        `hardware` is the hardware state from the previous life. No worker survives this call,
+        however it ends.
         """
         store, spec = self._store, self._spec
         self.machine = AgentMachine(
@@ -234,7 +235,7 @@ class _Life:
             prefix = job_prefix(spec.job)
             commands = await store.get_prefix(f"{prefix}commands/")
             plans = await store.get_prefix(f"{prefix}plan/")
-            # Read after the changes, so that none of those that follow it is missing.
+            # The complete plan is read last, so that none of the changes after it are missing.
             whole = await store.get(whole_plan_key(spec.job))
             found = {**commands.values, **plans.values}
             if whole is not None:
@@ -244,8 +245,8 @@ class _Life:
             if self.machine.devices.needs_progress:
                 watched.append(f"{prefix}progress/")
                 self._follows_progress = True
-            for each in watched:
-                self._start(self._read(store.watch(each, after=commands.revision)))
+            for watched_prefix in watched:
+                self._start(self._read(store.watch(watched_prefix, after=commands.revision)))
             self._start(self._write(lease))
             self._start(self._look_at_disk())
             self._start(self._after(lease.wait_lost, Notice.RECORD_GONE))
@@ -280,7 +281,7 @@ class _Life:
             and not self._follows_progress
             and self.machine.devices.awaits_healing
         ):
-            # Only where one has struck: thousands of agents cannot all read each other.
+            # Only nodes with a fired fault watch, because thousands of agents cannot all do so.
             self._follows_progress = True
             self._start(self._read(self._store.watch(f"{job_prefix(self._spec.job)}progress/")))
 
@@ -299,7 +300,7 @@ class _Life:
                         self._add_fault(fault, message)
             elif change.key == agent_key(self._spec.job, self._spec.node):
                 self._deliver(Notice.RECORD_GONE)
-        raise AssertionError("a watch of an agent ended")
+        raise AssertionError("A store watch of the agent ended unexpectedly.")
 
     def _add_fault(self, fault: Fault, order: NewFault) -> None:
         self._has_new_faults = True
@@ -311,7 +312,7 @@ class _Life:
         self._call(self._deliver, event)
 
     async def _after(self, happens: Callable[[], Awaitable[Any]], event: Event) -> None:
-        # Called here, as a task may be cancelled before it runs for the first time.
+        # The coroutine is created here, because a task may be canceled before it first runs.
         await happens()
         self._deliver(event)
 
@@ -379,7 +380,7 @@ class _Life:
                 under = lease if isinstance(message, AgentRecord) else None
                 await self._store.put(key_of(self._spec.job, message), encode(message), under)
 
-    # Errors of tasks and of callbacks, which the event loop would only log, end the agent.
+    # Errors in tasks and callbacks end the agent. The event loop would only log them.
 
     def _start(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)
@@ -410,13 +411,13 @@ def _injected(fault: Fault) -> InjectedFault:
 
 
 async def _next_life(store: Store, job: str, node: int) -> int:
-    """A number that no agent of this node had before."""
+    """Claim and return a life number that no agent of this node has had before."""
     while True:
         prefix = f"{life_key(job, node)}/"
         known = (await store.get_prefix(prefix)).values
         number = max((int(key.removeprefix(prefix)) for key in known), default=0) + 1
         try:
-            # Nobody else writes the same, so a repeated attempt knows its own work.
+            # The value is unique, so a retried request can recognize its own earlier write.
             await store.create(f"{prefix}{number}", uuid4().bytes)
         except AlreadyExists:
             continue

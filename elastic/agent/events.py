@@ -206,8 +206,7 @@ Event: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Write a message to the store after all earlier ones. An `AgentRecord` goes under the
-    lease."""
+    """Write a message to the store after all earlier ones, an `AgentRecord` under the lease."""
 
     message: StoreMessage
 

@@ -38,8 +38,7 @@ MANAGERS_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
 
 def leave_signals_to_parent() -> None:
-    """Ignore `MANAGERS_SIGNALS` in this process and its children, so that the job can still
-    save."""
+    """Ignore `MANAGERS_SIGNALS` here and in all children, so that the job can still save."""
     for number in MANAGERS_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
@@ -138,9 +137,7 @@ def _be_worker(connection: Connection, between: int, agent: int) -> NoReturn:
 
 
 def _run(connection: Connection) -> int:
-    """Receive `main` and its arguments, run ``main(connection, *arguments)``, and return the exit
-    code.
-    """
+    """Run the function that the agent sends over `connection`, and return the exit code."""
     # The terminal's Ctrl-C is for the launcher, which stops its workers itself.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:

@@ -47,8 +47,7 @@ class NodeDisk:
         return await self._server.start(host) if self._server is not None else ""
 
     async def list(self) -> tuple[LocalCheckpoint, ...]:
-        """Return the checkpoints on the disk, or the previous listing if the disk does not
-        answer."""
+        """Return the checkpoints on the disk, or the previous listing if the disk fails."""
         directory = self._directory
         if directory is not None:
             listing = await self._done(lambda: list_parts(directory))

@@ -93,8 +93,7 @@ class PendingProgress:
         return not self._stall_is_reported
 
     def flush(self) -> NodeProgress | None:
-        """Return all pending reports as one message and clear them. Return None if there are
-        none."""
+        """Remove and return all pending reports as one message, or None if there are none."""
         if self.is_empty:
             return None
         reports, self._reports, self._stall_is_reported = tuple(self._reports), [], True

@@ -70,8 +70,7 @@ class Child:
             os.killpg(self.pid, signal.SIGKILL)
 
     def join(self) -> int:
-        """Wait for the process, and return its exit code or negated signal number. Call only
-        once."""
+        """Wait for the process, once only, and return its exit code or negated signal number."""
         _, status = os.waitpid(self.pid, 0)
         os.close(self.sentinel)
         return os.waitstatus_to_exitcode(status)
@@ -129,8 +128,7 @@ class ForkServer:
         return self._process.pid
 
     def fork(self) -> Connection:
-        """Request a process, and return this end of its connection, from which to create a
-        `Child`."""
+        """Request a process, and return the connection from which to create its `Child`."""
         ours, theirs = Pipe()
         # If the server is dead, the connection closes, as if the server had died a moment later.
         with theirs, contextlib.suppress(OSError):
@@ -172,8 +170,7 @@ class Spawner:
         await asyncio.gather(self._keeping, return_exceptions=True)
 
     def add_listener(self, listener: Callable[[ServerEvent], None]) -> None:
-        """Call `listener` whenever a fork server becomes ready or exits, and now if one is
-        ready."""
+        """Call `listener` when a fork server becomes ready or exits, and now if one is ready."""
         self._listeners.append(listener)
         if self._is_ready:
             listener(Notice.FORK_SERVER_READY)

@@ -369,8 +369,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @cached_property
     def whole_placement(self) -> tuple[Assignment, ...]:
-        """The workers of Megatron's world. The first and last entries are its first and last
-        rank."""
+        """The workers of Megatron's world, with its first rank first and its last rank last."""
         if not self.guests:
             return self.placement
         return tuple(chain.from_iterable(self.rows[replica] for replica in self.whole_replicas))
@@ -385,8 +384,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return len(self.whole_placement) + others + self.rank_in_world(place)
 
     def rank_in_world(self, place: Coordinate) -> int:
-        """Return a position's torch.distributed rank in Megatron's world or in its guest's
-        world."""
+        """Return a position's torch.distributed rank in Megatron's or its guest's world."""
         assert self.snapshots is not None
         guest = self.guest_of(place.replica)
         replicas = guest.replicas if guest else self.whole_replicas

@@ -83,7 +83,7 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
         return None
     rows, old_rows = plan.rows, base.rows
     layouts = {replica.replica: replica for replica in base.layout.replicas}
-    shares, old_shares = _shares(plan), _shares(base)
+    shares, old_shares = _batch_sizes(plan), _batch_sizes(base)
     kept = set(plan.kept_replicas)
     return PlanChange(
         **plan.decision_fields(),
@@ -119,7 +119,7 @@ def changed(base: Plan, change: PlanChange) -> Plan:
     layouts |= {replica.replica: replica for replica in change.layouts}
     numbers = sorted(layouts.keys() - set(change.dropped))
     rows = {**base.rows, **dict(change.rows)}
-    shares = _shares(base) | dict(change.shares)
+    shares = _batch_sizes(base) | dict(change.shares)
     rebuilt = set(change.rebuilt)
     plan = Plan(
         **change.decision_fields(),
@@ -193,6 +193,6 @@ def _kept_of_base(base: Plan, step: int) -> dict[int, Kept]:
     }
 
 
-def _shares(plan: Plan) -> dict[int, int]:
+def _batch_sizes(plan: Plan) -> dict[int, int]:
     numbers = (replica.replica for replica in plan.layout.replicas)
     return dict(zip(numbers, plan.batch_split, strict=True))

@@ -199,11 +199,11 @@ def decide_resume(step_progresses: Sequence[StepProgress], counts: Sequence[int]
         )
     decided = max(max(s.committed, s.voted) for s, _ in survivors)
     redone = max(s.begun for s, _ in survivors) > decided
-    behind = [(s, n) for s, n in survivors if s.committed < decided]
-    if not behind:
+    uncommitted = [(s, n) for s, n in survivors if s.committed < decided]
+    if not uncommitted:
         reason = f"step {decided + 1} is redone" if redone else f"step {decided + 1} follows"
         return Resume(decided + 1, None, redone, layout, reason)
-    unprepared = [s.slot for s, _ in behind if s.prepared != decided]
+    unprepared = [s.slot for s, _ in uncommitted if s.prepared != decided]
     if unprepared:
         raise UnrecoverableStep(
             f"step {decided} was decided, but {unprepared} hold no reduced gradients for it"
@@ -216,8 +216,8 @@ def decide_resume(step_progresses: Sequence[StepProgress], counts: Sequence[int]
         vote,
         redone,
         layout,
-        f"step {decided} was decided: {_count(behind)} of {_count(survivors)} survivors apply it "
-        "with the vote that others hold",
+        f"step {decided} was decided: {_count(uncommitted)} of {_count(survivors)} survivors "
+        "apply it with the vote that others hold",
     )
 
 

@@ -175,8 +175,7 @@ class WorkerMachine:
         return min(limit, LEAST_SECONDS_TO_STOP + 2 * self.compute_seconds)
 
     def wants_save(self, tier: Tier) -> bool:
-        """Return whether the controller has requested a checkpoint of `tier` that is not yet
-        saved."""
+        """Return whether the controller's request for a checkpoint of `tier` is still open."""
         request = self.save_requests.get(tier)
         return (
             request is not None
@@ -282,8 +281,7 @@ class WorkerMachine:
         return self._settle(plan)
 
     def may_adopt(self, plan: Plan) -> bool:
-        """Return whether the plan is not superseded by an announcement that this worker
-        answered."""
+        """Return whether the plan is as new as every announcement that this worker answered."""
         return plan.generation >= self._answered
 
     def _ignore(self, event: Event, now: float) -> list[Effect]:
@@ -472,8 +470,7 @@ class WorkerMachine:
         ]
 
     def _save_last(self, request: SaveRequested, now: float) -> list[Effect]:
-        """Save the final checkpoint without a vote, because all ranks stopped after the same
-        step."""
+        """Save the final checkpoint without a vote, as all ranks stopped after the same step."""
         is_current = request.generation == self._answered == self.layout_generation
         saved = self._saved.get(request.tier, -1)
         if not request.last or not is_current or saved > request.after:

@@ -103,8 +103,7 @@ class Worker:
         self._at = at
 
     def start(self, accelerator: str = "", defect: str = "") -> None:
-        """Start listening, and report that this worker is ready or that its device has a
-        `defect`."""
+        """Start listening, and report that the worker is ready or its device has a `defect`."""
         self._link.start(self._receive)
         self._heartbeats.start(
             partial(stack_snapshot, self.member.device, self.groups, FlightRecorder()), self._clock
@@ -193,21 +192,19 @@ class Worker:
             raise StepAborted(effect.reason)
 
     def run_ahead(self, of: StableGroup) -> bool:
-        """Continue without waiting for a group if it queues operations, and return whether it
-        does."""
+        """Skip the wait for a group if it queues its operations, and return whether it does."""
         if of.queues:
             self.groups.collective_log.run_ahead(of.newest, self.groups.communicators)
         return of.queues
 
     def _wait_for(self, *groups: StableGroup | None) -> None:
-        """Wait for the queued operations of these groups. Raises if a group was aborted first."""
+        """Wait for the queued operations of these groups. Raises GroupAborted after an abort."""
         for group in groups:
             if group is not None:
                 group.settle(self._device)
 
     def hold_gradients(self) -> None:
-        """Record that the gradients are reduced. Waits for the GPU unless a later result was
-        read."""
+        """Record that the gradients are reduced, and wait for the GPU if the host is ahead."""
         collective_log = self.groups.collective_log
         if collective_log.ahead:
             self._wait_for(self.groups.stage)
@@ -226,8 +223,7 @@ class Worker:
         self._compute_began, self._user_seconds = time.perf_counter(), 0.0
 
     def give_up_step(self, anomaly: Anomaly) -> None:
-        """Abandon the step together with all other ranks, and leave the anomaly to the
-        controller."""
+        """Abandon the step, as all ranks do, and leave the anomaly to the controller."""
         self.handle(events.StepGivenUp(anomaly))
 
     def report(self, anomaly: Anomaly) -> None:
@@ -247,8 +243,7 @@ class Worker:
         self.handle(events.VoteHeld(vote, pause, save, writing))
 
     def interrupted(self, error: Exception) -> None:
-        """Handle an `error` in a step or an adoption, and unblock the ranks that wait for this
-        one."""
+        """Handle an `error` in a step or an adoption, and unblock the waiting ranks."""
         self.groups.collective_log.clock.end()
         # The replica's groups count as intact only once backward has left them.
         self.groups.tensor.catch_up()

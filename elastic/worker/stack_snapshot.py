@@ -36,10 +36,10 @@ def stack_snapshot(
         groups.collective_log.waits_in,
         {group: group.begun.copy() for group in groups.communicators},
     )
-    if behind := next(
+    if pending := next(
         (marker for marker in groups.collective_log.awaited if not marker.is_reached()), None
     ):
-        operation, begun = behind.operation, behind.begun
+        operation, begun = pending.operation, pending.begun
     if operation is not None:
         within, channel, number, name, elements = operation
         ends = {_device(within, rank) for rank in channel or ()} - {str(device)}

@@ -198,8 +198,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag="NodeReport", array_like=True)
 
 
 class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
-    """A summary of a worker's reports, for the generation that the worker is adopting or
-    running."""
+    """A summary of a worker's reports, for the generation that it is adopting or running."""
 
     member: Member
     generation: int

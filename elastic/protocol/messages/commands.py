@@ -71,8 +71,7 @@ class Leave(msgspec.Struct, frozen=True, tag="Leave", array_like=True):
 
 
 class Stop(msgspec.Struct, frozen=True, tag="Stop", array_like=True):
-    """The notice that the job is over, with the `outcome` of summary.json. Key
-    ``commands/stop``."""
+    """The notice that the job has ended, with summary.json's `outcome`. Key ``commands/stop``."""
 
     reason: str
     outcome: str

@@ -86,7 +86,7 @@ def test_a_lost_device_is_used_again_from_the_step_at_which_it_heals(
     assert again == ([] if heals_at is None else [heals_at])
 
 
-def test_a_fault_that_struck_may_strike_again_only_elsewhere_and_if_it_strikes_several() -> None:
+def test_a_fault_that_fired_may_fire_again_only_elsewhere_and_if_it_targets_several() -> None:
     machine = serving()
     machine.handle(FaultFiredNotice(1))
     machine.handle(FaultFiredNotice(2))

@@ -142,16 +142,16 @@ def test_a_change_without_its_base_is_refused() -> None:
     first, second = two_plans()
     change = difference(first, second)
     assert change is not None
-    with pytest.raises(ValueError, match="plan 2 changes plan 1, not plan 2"):
+    with pytest.raises(ValueError, match="Plan 2 changes plan 1, not plan 2"):
         changed(second, change)
     history = PlanHistory()
     history.add(change)
-    with pytest.raises(ValueError, match="plan 2 changes plan 1: unknown"):
+    with pytest.raises(ValueError, match="Plan 2 changes plan 1, which this process never"):
         history.newest()
-    with pytest.raises(ValueError, match="plan 2 changes plan 1, which nobody wrote"):
+    with pytest.raises(ValueError, match="Plan 2 changes plan 1, which is not in the store"):
         rebuilt(None, [change])
     late = structs.replace(change, generation=4, base=3)
-    with pytest.raises(ValueError, match="plan 4 changes plan 3, which nobody wrote"):
+    with pytest.raises(ValueError, match="Plan 4 changes plan 3, which is not in the store"):
         rebuilt(WholePlan(first), [change, late])
 
 
@@ -162,9 +162,9 @@ def test_another_base_of_the_same_generation_is_refused() -> None:
     member = first.placement[-1].member
     another = first.placement[-1]._replace(member=Member(member.device, 7))
     other = structs.replace(first, placement=(*first.placement[:-1], another))
-    with pytest.raises(ValueError, match="the bases differ"):
+    with pytest.raises(ValueError, match="a different base plan"):
         changed(other, change)
-    with pytest.raises(ValueError, match="the bases differ"):
+    with pytest.raises(ValueError, match="a different base plan"):
         changed(first, structs.replace(change, digest="0" * 64))
 
 
@@ -176,9 +176,7 @@ def test_a_field_added_to_the_decision_is_published_by_itself(
     package.mkdir()
     for name in ("plan", "plan_delta"):
         text = (PROTOCOL / f"{name}.py").read_text()
-        text = text.replace(
-            "    reason: str\n    unbroken", "    reason: str\n    budget: int\n    unbroken"
-        )
+        text = text.replace("    unbroken: bool", "    budget: int\n    unbroken: bool")
         text = text.replace("everstep.elastic.protocol.plan import", "longer.plan import")
         (package / f"{name}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
@@ -189,7 +187,7 @@ def test_a_field_added_to_the_decision_is_published_by_itself(
     assert len(value) == len(encode(publication({1: two_plans()[0]}, two_plans()[1]))) + 1
     found = plan_delta.changed(first, msgspec.msgpack.decode(value, type=plan_delta.PlanChange))
     assert (found.digest, found.budget) == (second.digest, 7)
-    with pytest.raises(ValueError, match="the bases differ"):
+    with pytest.raises(ValueError, match="a different base plan"):
         plan_delta.changed(first, structs.replace(change, budget=8))
 
 

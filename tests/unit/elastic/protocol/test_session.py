@@ -90,7 +90,7 @@ def test_a_dropped_step_is_redone_and_forgets_nothing(point: StepPoint) -> None:
     assert replace(dropped, point=session.point) == session
 
 
-def test_gradients_are_kept_from_behind_backward_to_the_next_attempt() -> None:
+def test_gradients_are_kept_from_after_backward_to_the_next_attempt() -> None:
     stopped = at(StepPoint.COMPUTING, committed=2).keep(7)
     assert step_progress(SlotRef(1, 0), stopped, 7, 0).kept == 7
     salvaged = stopped.drop(salvaged=True)

@@ -1,4 +1,4 @@
-"""Over NCCL, a rank that does not stop in time severs the groups of its healthy replica too."""
+"""Over NCCL, a rank that does not stop in time aborts the groups of its healthy replica too."""
 
 from types import SimpleNamespace
 
@@ -52,7 +52,7 @@ class Rank:
 
 
 @pytest.mark.parametrize(("steps_before", "seconds"), [([], LIMIT), ([2.0], 7.0), ([20.0], LIMIT)])
-def test_a_rank_that_still_computes_severs_all_groups(monkeypatch, steps_before, seconds):
+def test_a_rank_that_still_computes_aborts_all_groups(monkeypatch, steps_before, seconds):
     rank = Rank(monkeypatch, steps_before=steps_before)
     (timer,) = rank.timers
     timer.fire()

@@ -82,7 +82,7 @@ def test_a_request_counts_until_a_later_step_is_saved() -> None:
     assert worker.wants_save(Tier.SHARED)
 
 
-def test_the_ranks_stop_behind_the_checkpoint_with_which_the_job_ends() -> None:
+def test_the_ranks_stop_after_the_checkpoint_with_which_the_job_ends() -> None:
     worker = machine(running())
     worker.receive(SaveRequested(1, -1, "the interval is over"))
     assert not worker.wants_pause
