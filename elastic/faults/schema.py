@@ -113,12 +113,19 @@ DAMAGES: Final = (FaultInjection.TORN_FILE, FaultInjection.BITFLIP)
 """What is done to the stored bytes of a checkpoint."""
 NUMERICAL_FAULTS: Final = (FaultInjection.NAN_LOSS, FaultInjection.SPIKE)
 """What a device, or bad samples, make of a loss and its gradient."""
+HARDWARE_FAULTS: Final = (
+    FaultInjection.XID,
+    FaultInjection.ECC,
+    FaultInjection.NVLINK,
+    FaultInjection.THERMAL,
+    FaultInjection.NIC_DOWN,
+)
 HARMLESS: Final = (FaultInjection.SLOW, FaultInjection.SKIP_COLLECTIVE, FaultInjection.DISK_FULL)
 PHASES, NAMES = ", ".join(FaultPhase), ", ".join(FaultInjection)
 NO_OTHERS: Final = ConfigDict(extra="forbid")
 
 
-def _or(remedy: str) -> WrapValidator:
+def or_explain(remedy: str) -> WrapValidator:
     """The message about a value that is refused: what was given, and `remedy`.
 
     A number is one in quotes too, as in a job.
@@ -135,7 +142,10 @@ def _or(remedy: str) -> WrapValidator:
 
 # Strict, as YAML's true is an int to Python, but not to whoever wrote it.
 Whole = Annotated[
-    int, Strict(), Field(ge=0, le=10**9), _or("must be a whole number from 0 to 1,000,000,000")
+    int,
+    Strict(),
+    Field(ge=0, le=10**9),
+    or_explain("must be a whole number from 0 to 1,000,000,000"),
 ]
 Number = Annotated[float, Strict(), Field(allow_inf_nan=False, le=LONGEST_SECONDS)]
 SECONDS: Final = "must be a number of seconds"
@@ -162,7 +172,7 @@ class SampleTarget:
     """These samples of the global batch, whoever computes them: bad data."""
 
     samples: Annotated[
-        tuple[Whole, ...], Field(min_length=1), _or("must be a list of samples, as [3]")
+        tuple[Whole, ...], Field(min_length=1), or_explain("must be a list of samples, as [3]")
     ]
 
 
@@ -185,7 +195,7 @@ class Component(StrEnum):
 class ComponentTarget:
     """The component; of several agents that of `node`."""
 
-    component: Annotated[Component, _or(f"allowed: {', '.join(Component)}")]
+    component: Annotated[Component, or_explain(f"allowed: {', '.join(Component)}")]
     node: Whole | None = None
 
     def __str__(self) -> str:
@@ -245,11 +255,12 @@ class Fault:
     id: int
     at_step: Whole | None
     at_seconds: (
-        Annotated[Number, Field(ge=0), _or(f"{SECONDS} from 0 to {LONGEST_SECONDS:,.0f}")] | None
+        Annotated[Number, Field(ge=0), or_explain(f"{SECONDS} from 0 to {LONGEST_SECONDS:,.0f}")]
+        | None
     )
-    phase: Annotated[FaultPhase, _or(f"allowed: {PHASES}")] | None
+    phase: Annotated[FaultPhase, or_explain(f"allowed: {PHASES}")] | None
     target: Target
-    kind: Annotated[FaultInjection, _or(f"allowed: {NAMES}")]
+    kind: Annotated[FaultInjection, or_explain(f"allowed: {NAMES}")]
     heal_at_step: Whole | None
     args: tuple[tuple[str, int | float | str], ...] = ()
 
@@ -311,7 +322,7 @@ class Fault:
     @property
     def is_of_hardware(self) -> bool:
         """Whether the probes of the node report it; what follows is up to the rules for that."""
-        return KINDS[self.kind].check is _check_hardware
+        return self.kind in HARDWARE_FAULTS
 
     @property
     def moment(self) -> SaveMoment:
@@ -382,25 +393,34 @@ ENTRY_FIELDS: Final = tuple(field.name for field in fields(Fault) if field.name 
 
 
 def _text(pattern: str, remedy: str) -> TypeAdapter[str]:
-    return TypeAdapter(Annotated[str, Field(pattern=f"^({pattern})$"), _or(remedy)])
+    return TypeAdapter(Annotated[str, Field(pattern=f"^({pattern})$"), or_explain(remedy)])
 
 
 ARGUMENTS: Final[Mapping[str, TypeAdapter[Any]]] = {
-    "seconds": TypeAdapter(Annotated[Number, Field(gt=0), _or(f"{SECONDS} above 0")]),
-    "run": TypeAdapter(Annotated[int, Strict(), Field(ge=1, le=9), _or("must be a run in 1..9")]),
+    "seconds": TypeAdapter(Annotated[Number, Field(gt=0), or_explain(f"{SECONDS} above 0")]),
+    "run": TypeAdapter(
+        Annotated[int, Strict(), Field(ge=1, le=9), or_explain("must be a run in 1..9")]
+    ),
     # Status 0 says that nothing is wrong, and the system keeps a byte.
-    "code": TypeAdapter(Annotated[int, Strict(), Field(ge=1, le=255), _or(CODES)]),
+    "code": TypeAdapter(Annotated[int, Strict(), Field(ge=1, le=255), or_explain(CODES)]),
     "xid.code": TypeAdapter(
         Annotated[
-            int, Strict(), Field(ge=1, le=999_999), _or("must be a whole number in 1..999,999")
+            int,
+            Strict(),
+            Field(ge=1, le=999_999),
+            or_explain("must be a whole number in 1..999,999"),
         ]
     ),
     "during": _text("|".join(SaveMoment), f"allowed: {', '.join(SaveMoment)}"),
-    "factor": TypeAdapter(Annotated[Number, Field(gt=0), _or("must be a number above 0")]),
-    "slow.factor": TypeAdapter(Annotated[Number, Field(gt=1), _or("must be a number above 1")]),
-    "persistent": TypeAdapter(Annotated[bool, _or("must be true or false")]),
+    "factor": TypeAdapter(Annotated[Number, Field(gt=0), or_explain("must be a number above 0")]),
+    "slow.factor": TypeAdapter(
+        Annotated[Number, Field(gt=1), or_explain("must be a number above 1")]
+    ),
+    "persistent": TypeAdapter(Annotated[bool, or_explain("must be true or false")]),
     "state": _text("|".join(IN_MEMORY), f"allowed: {', '.join(IN_MEMORY)}"),
-    "bit": TypeAdapter(Annotated[int, Strict(), Field(ge=0, le=31), _or("must be a bit in 0..31")]),
+    "bit": TypeAdapter(
+        Annotated[int, Strict(), Field(ge=0, le=31), or_explain("must be a bit in 0..31")]
+    ),
     "file": _text(
         r"manifest\.json|\.metadata|s\d+-r\d+-t\d+\.(distcp|json)",
         "must be a file of a checkpoint, as manifest.json, .metadata, s0-r0-t0.distcp, "
