@@ -14,7 +14,9 @@ from pathlib import Path
 from uuid import uuid4
 
 from everstep.elastic.config.yaml_file import YamlRefused, parse_yaml, yaml_text
-from everstep.elastic.faults.schema import Fault, FaultsError, dump_faults, fault_of
+from everstep.elastic.faults.faults_file import dump_faults
+from everstep.elastic.faults.parsing import fault_of
+from everstep.elastic.faults.schema import Fault, FaultsError
 from everstep.elastic.protocol.messages import FIRST_INJECTED, NewFault
 
 FOLDER, WAITS = "injected", ".waits"

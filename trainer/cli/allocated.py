@@ -37,7 +37,8 @@ from everstep.elastic.allocation.node_rendezvous import StartFolder, current_sta
 from everstep.elastic.allocation.slurm import end_if_script_is_lost, missing_options, step_nodes
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.store import StoreConfig
-from everstep.elastic.faults.schema import Fault, dump_faults
+from everstep.elastic.faults.faults_file import dump_faults
+from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.addresses import interfaces, own_address
 from everstep.elastic.launch.process_keeper import ProcessRefused
 from everstep.elastic.launch.signals import outlive_terminal

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import typer
 
+from everstep.elastic.faults.faults_file import load_faults
 from everstep.elastic.faults.injection import FOLDER
-from everstep.elastic.faults.schema import Fault, load_faults
+from everstep.elastic.faults.schema import Fault
 from everstep.elastic.protocol.journal.failures import FaultHealedEntry, FaultInjectedEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.messages import FIRST_INJECTED, HealRequested

@@ -69,7 +69,7 @@ def read_job(
     """The job of these options, and its faults. With a `use`, the job file of a dry run may fall
     back to everstep's loop. Raises ValueError."""
     from everstep.elastic.faults.checks import check_allowed, check_faults
-    from everstep.elastic.faults.schema import load_faults
+    from everstep.elastic.faults.faults_file import load_faults
     from everstep.trainer.config.file import load
     from everstep.trainer.launch.script_job import use_checkout
     from everstep.trainer.launch.written_job import load_for

@@ -13,7 +13,8 @@ import typer
 from everstep.elastic.faults.campaign import LACKS
 from everstep.elastic.faults.checks import check_faults
 from everstep.elastic.faults.injection import hand_in
-from everstep.elastic.faults.schema import Component, ComponentTarget, fault_of
+from everstep.elastic.faults.parsing import fault_of
+from everstep.elastic.faults.schema import Component, ComponentTarget
 from everstep.elastic.launch import requests
 from everstep.elastic.launch.component_faults import launcher_faults
 from everstep.elastic.protocol.messages import HandedIn

@@ -16,7 +16,8 @@ from typing import Final, NamedTuple
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.faults.checks import check_faults
-from everstep.elastic.faults.schema import Fault, FaultsError, load_faults
+from everstep.elastic.faults.faults_file import load_faults
+from everstep.elastic.faults.schema import Fault, FaultsError
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import ConfigError, overridden
 from everstep.trainer.config.megatron_checks import is_of_own_loop

@@ -21,7 +21,8 @@ from msgspec import structs
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.cluster import nodes_for
-from everstep.elastic.faults.schema import Fault, dump_faults
+from everstep.elastic.faults.faults_file import dump_faults
+from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.memory import (

@@ -9,8 +9,8 @@ import yaml
 from typer.testing import CliRunner
 
 from everstep.elastic.faults.campaign import KINDS, LEFT_OUT
+from everstep.elastic.faults.faults_file import load_faults
 from everstep.elastic.faults.network import NetworkRefused, check_network
-from everstep.elastic.faults.schema import load_faults
 from everstep.trainer.cli.main import app
 from tests.e2e.jobs.launcher import EVERSTEP, launch
 from tests.e2e.jobs.paced import PACED

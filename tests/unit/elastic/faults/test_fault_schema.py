@@ -18,9 +18,10 @@ from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 from everstep.elastic.config.faults import FaultsConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.checks import check_allowed, check_faults, check_launcher
+from everstep.elastic.faults.faults_file import dump_faults, load_faults
 from everstep.elastic.faults.network import NetworkRefused
+from everstep.elastic.faults.parsing import KINDS
 from everstep.elastic.faults.schema import (
-    KINDS,
     Component,
     ComponentTarget,
     Fault,
@@ -29,8 +30,6 @@ from everstep.elastic.faults.schema import (
     FaultsError,
     NodeTarget,
     SlotTarget,
-    dump_faults,
-    load_faults,
 )
 
 GOOD = {"at_step": 3, "kind": "sigkill", "target": {"replica": 1, "slot": 2}}

@@ -16,7 +16,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from everstep.elastic.config.yaml_file import YamlRefused, parse_yaml, read_yaml, shown
-from everstep.elastic.faults.schema import FaultsError, load_faults
+from everstep.elastic.faults.faults_file import load_faults
+from everstep.elastic.faults.schema import FaultsError
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.schema import all_settings
 from everstep.trainer.model.job_shape import job_shape

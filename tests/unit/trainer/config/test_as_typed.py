@@ -13,7 +13,8 @@ from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.device_rules import load_rules
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.config.yaml_file import read_yaml
-from everstep.elastic.faults.schema import FaultsError, load_faults
+from everstep.elastic.faults.faults_file import load_faults
+from everstep.elastic.faults.schema import FaultsError
 from everstep.trainer.config.file import ConfigError, load
 
 FAULT = "- {at_step: %s, target: {node: '0'}, kind: slow, args: {seconds: 1e-1}}"

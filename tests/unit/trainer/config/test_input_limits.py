@@ -23,7 +23,8 @@ from everstep.elastic.config import limits, yaml_file
 from everstep.elastic.config.device_rules import RulesRefused, load_rules
 from everstep.elastic.config.limits import LimitExceeded, parse_json, read_limited
 from everstep.elastic.config.yaml_file import YamlTooLarge, parse_yaml, read_yaml
-from everstep.elastic.faults.schema import FaultsError, load_faults
+from everstep.elastic.faults.faults_file import load_faults
+from everstep.elastic.faults.schema import FaultsError
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.families.table import FAMILIES
