@@ -14,6 +14,7 @@ from typing import Final
 from everstep.elastic.config.differences import differing
 from everstep.elastic.planning.command_shape import command_shape
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
+from everstep.trainer.config.aliases import name_in
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.megatron_checks import FROM_FLAGS
 from everstep.trainer.config.run import RunConfig
@@ -36,7 +37,7 @@ MOST_CODE_BYTES: Final = 400_000
 RESTART: Final = "Stop the job, which saves a checkpoint, and start it with the new command."
 _OF_SCHEDULE: Final = re.compile(r"--(lr|min-lr|decoupled|adam|(\w+-)?weight-decay)")
 _SCHEDULE_OF_CHECKPOINT: Final = re.compile(r"--use-checkpoint-opt.param-scheduler")
-_OF_A_START: Final = re.compile(r"--(load|finetune|ckpt-step|pretrained-checkpoint)[ :]")
+_OF_A_START: Final = ("--load", "--finetune", "--ckpt-step", "--pretrained-checkpoint")
 _SHAPES_NO_WEIGHT: Final = ("experts_per_token", "sequence_parallel", "gradient_bytes")
 """The fields of `ModelSizesConfig` that may change."""
 
@@ -69,7 +70,7 @@ def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
     settings = json.dumps(changed_settings(started_with, new_config))
     update = Update(request.id, settings, command_shape(job_shape(new_config)), files)
     changes = (
-        *command_line.differences(config.script.arguments, asked.script.arguments),
+        *map(str, command_line.differences(config.script.arguments, asked.script.arguments)),
         *(
             f"{name}: {value_of(config, name)} -> {value}"
             for name, value in changed_settings(config, asked).items()
@@ -86,7 +87,7 @@ def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
     Raises ValueError.
     """
     for override in request.overrides:
-        if (name := override.partition("=")[0].strip()) not in BY_USER:
+        if (name := name_in(override)) not in BY_USER:
             source = FROM_FLAGS.get(name)
             remedy = f"This setting follows from {source}." if source else RESTART
             raise ValueError(
@@ -96,16 +97,15 @@ def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
     arguments = request.arguments
     if not request.replaces_all:
         arguments = command_line.amended(before, request.arguments)
-    flags = {word.partition("=")[0] for word in arguments}
+    keeps_schedule = any(map(_SCHEDULE_OF_CHECKPOINT.fullmatch, arguments))
     for change in command_line.differences(before, arguments):
         # Removing such a flag is harmless.
-        if (match := _OF_A_START.match(change)) and f"--{match[1]}" in flags:
+        if change.name in _OF_A_START and change.new is not None:
             raise ValueError(
                 f"The change '{change}' would have no effect, because the job continues from its "
                 "current state. To load a checkpoint, start a new run with another --save."
             )
-    if any(map(_SCHEDULE_OF_CHECKPOINT.fullmatch, arguments)):
-        for change in filter(_OF_SCHEDULE.match, command_line.differences(before, arguments)):
+        if keeps_schedule and _OF_SCHEDULE.match(change.name):
             raise ValueError(
                 f"The change '{change}' would have no effect with "
                 "--use-checkpoint-opt-param-scheduler. Use --replace, and give all arguments "

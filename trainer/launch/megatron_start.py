@@ -174,7 +174,7 @@ def _with_update(
             f"updated arguments instead: {error}"
         ) from None
     update = Update(last["id"], json.dumps(settings), command_shape(job_shape(new)))
-    changes = ", ".join(differences(config.script.arguments, new.script.arguments))
+    changes = ", ".join(map(str, differences(config.script.arguments, new.script.arguments)))
     note = f"it keeps update {update.id}" + f" ({changes})" * bool(changes)
     return replace(found, update=update, notes=(*found.notes, note))
 

@@ -147,7 +147,7 @@ def _measured(request: bytes, check: bool) -> Answer:
 
 def _entries(request: bytes) -> list[Path]:
     """Return the candidate paths of a request's cache entry. The first writable one is used."""
-    packages = ("ntp/model", "trainer/inspection", "trainer/model", "trainer/script")
+    packages = ("ntp/layout", "ntp/model", "trainer/inspection", "trainer/model", "trainer/script")
     code = sorted(
         file for package in packages for file in Path(__file__).parents[2].glob(f"{package}/*.py")
     )

@@ -23,6 +23,21 @@ class _Option(NamedTuple):
     words: list[str]
 
 
+class Change(NamedTuple):
+    """The values of one option on two command lines. None means that the option is absent."""
+
+    name: str
+    old: str | None
+    new: str | None
+
+    def __str__(self) -> str:
+        if self.old is None:
+            return f"{self.name} {self.new}".strip() + " is added"
+        if self.new is None:
+            return f"{self.name} {self.old}".strip() + " is removed"
+        return f"{self.name or 'the first arguments'}: {self.old} -> {self.new}"
+
+
 def amended(arguments: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
     """Return `arguments` with each `given` option added, or replacing the options of the same name.
 
@@ -45,16 +60,12 @@ def amended(arguments: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
     return (*words, *(word for option in new for word in option.words))
 
 
-def differences(before: Sequence[str], after: Sequence[str]) -> Iterator[str]:
-    """Yield a line for each option that was added, removed or changed."""
+def differences(before: Sequence[str], after: Sequence[str]) -> Iterator[Change]:
+    """Yield each option that was added, removed or changed."""
     old, new = _values(before), _values(after)
     for name in old | new:
-        if name not in old:
-            yield f"{name} {new[name]}".strip() + " is added"
-        elif name not in new:
-            yield f"{name} {old[name]}".strip() + " is removed"
-        elif old[name] != new[name]:
-            yield f"{name or 'the first arguments'}: {old[name]} -> {new[name]}"
+        if old.get(name) != new.get(name):
+            yield Change(name, old.get(name), new.get(name))
 
 
 def _values(arguments: Sequence[str]) -> dict[str, str]:

@@ -24,7 +24,7 @@ LINE = "config.yaml --lr=1e-3 --bf16 --data-path 0.5 a 0.5 b --eps -1e-3 optimiz
 )
 def test_a_flag_takes_the_place_of_the_one_of_its_name(given_, changes):
     new = amended(LINE.split(), given_.split())
-    assert [*differences(LINE.split(), new)] == changes
+    assert [*map(str, differences(LINE.split(), new))] == changes
     assert new[0] == "config.yaml" and len(set(new) & {"--lr", "--lr=1e-3"}) == 1
 
 
@@ -42,7 +42,7 @@ def test_other_options_stay_in_their_places(line, given_, new):
 
 
 def test_a_whole_new_line_shows_what_it_leaves_out():
-    assert [*differences(["--bf16", "--lr", "1"], ["--lr", "1"])] == ["--bf16 is removed"]
+    assert [*map(str, differences(["--bf16", "--lr", "1"], ["--lr", "1"]))] == ["--bf16 is removed"]
 
 
 def test_a_value_without_a_flag_is_refused():
