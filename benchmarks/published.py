@@ -25,8 +25,8 @@ from everstep.elastic.simulation.engine import simulate
 from everstep.elastic.simulation.failures import DAY, Cause, Failure, Poisson, Scope
 from everstep.elastic.simulation.policies import layout_after
 from everstep.elastic.simulation.scenario import Batch, Policy, Scenario
-from everstep.trainer.cli.simulate_job import scenario_of
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.operations.simulation_scenario import scenario_of
 
 Rows = Iterator[tuple[str, ...]]
 

@@ -28,8 +28,8 @@ from benchmarks.lib.replay import record, replay
 from everstep.elastic.simulation.engine import simulate
 from everstep.elastic.simulation.scenario import Scenario
 from everstep.elastic.simulation.verify import verify
-from everstep.trainer.cli.simulate_job import scenario_of
 from everstep.trainer.config.file import load
+from everstep.trainer.operations.simulation_scenario import scenario_of
 from everstep.trainer.views.simulate_text import verdict
 
 TARGETS = {100_000: "10 s", 1_000_000: "60 s, 2 GB"}

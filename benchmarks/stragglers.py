@@ -30,7 +30,7 @@ from everstep.elastic.faults.campaign import InjectedFault
 from everstep.elastic.protocol.journal.encoding import entry_from_json
 from everstep.health.events import DeviceId
 from everstep.health.stragglers import Stragglers
-from everstep.trainer.cli.chaos import FORGIVING
+from everstep.trainer.operations.chaos import FORGIVING
 
 Row = tuple[str, str, str, bool]
 SMALL = (

@@ -14,9 +14,9 @@ from benchmarks.gpu_check.session import Row, Session, is_emulated, measured, ne
 from benchmarks.lib.common import DEMO_CONFIG, BenchmarkError, EverstepRun, run_everstep
 from everstep.elastic.planning.forecast import Forecast, forecast
 from everstep.elastic.run_files.speed import speed_of
-from everstep.trainer.cli.demo import TOLERANCE
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
+from everstep.trainer.operations.demo import TOLERANCE
 from everstep.trainer.views.compare import compare_runs
 
 MEGABYTE = 1e6

@@ -21,9 +21,9 @@ from everstep.elastic.run_files.time_breakdown import State, time_breakdown_of
 from everstep.elastic.simulation.engine import simulate
 from everstep.elastic.simulation.failures import DAY, Failure
 from everstep.elastic.simulation.scenario import Policy, Scenario
-from everstep.trainer.cli.simulate_runs import calibrate
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape
+from everstep.trainer.operations.simulation_costs import calibrate
 
 SETTINGS = (
     *("cluster.devices_per_node=2", "cluster.tensor_across_nodes=false", "parallel.tensor=2"),

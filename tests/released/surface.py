@@ -19,9 +19,9 @@ import yaml
 import everstep
 from docs.reference.metrics import series
 from everstep.ntp.layout import compat
-from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.schema import all_settings
+from everstep.trainer.launch.exit_codes import ExitCode
 
 
 def surface() -> dict[str, list[str]]:

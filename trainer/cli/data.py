@@ -11,7 +11,8 @@ from typing import Annotated
 import typer
 
 from everstep.elastic.config.paths import located
-from everstep.trainer.cli.exit_codes import ExitCode, refuse
+from everstep.trainer.cli.options import refuse
+from everstep.trainer.launch.exit_codes import ExitCode
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
 SHOWN_TOKENS = 100

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from everstep.trainer.cli.exit_codes import ExitCode, refuse
-from everstep.trainer.cli.options import Overrides, load_job, refusing, run_dir_or_new
+from everstep.trainer.cli.options import Overrides, load_job, refuse, refusing, run_dir_or_new
+from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.views.console import console
 
 if TYPE_CHECKING:
-    from everstep.trainer.cli.running_job import RunningJob
+    from everstep.trainer.operations.running_job import RunningJob
 
 Yes = Annotated[bool, typer.Option("--yes", help="Also if the job lacks faults.allowed.")]
 
@@ -68,7 +68,7 @@ def inject(
             refuse(f"--slot {slot}: write REPLICA.SLOT, as 1.2, or REPLICA.STAGE.SLOT")
         target = place.groupdict("0")
     if kind == "heal":
-        from everstep.trainer.cli.heal import heal
+        from everstep.trainer.operations.heal import heal
 
         with refusing(ValueError, OSError):
             code = heal(run_dir, {name: int(value) for name, value in target.items()})
@@ -114,7 +114,8 @@ def chaos(
     lost, a process left over, or the job did not recover; 2 refused.
     """
     from everstep.elastic.faults.campaign import PRESETS
-    from everstep.trainer.cli.chaos import Campaign, notes, started, table
+    from everstep.trainer.operations.chaos import FORGIVING, Campaign, started
+    from everstep.trainer.views.chaos_report import notes, table
 
     names = [name for word in kinds.split(",") for name in PRESETS.get(word, [word])]
     if unknown := [name for name in names if name not in PRESETS["everything"]]:
@@ -145,12 +146,12 @@ def chaos(
     report = campaign.report()
     if not as_json:
         console().print(table(report))
-    typer.echo(json.dumps(report) if as_json else "\n".join(notes(report)))
+    typer.echo(json.dumps(report) if as_json else "\n".join(notes(report, FORGIVING)))
     raise typer.Exit(ExitCode.COMPLETED if report["passed"] else ExitCode.DIFFERENT)
 
 
 def _willing(run_dir: Path, *, yes: bool) -> RunningJob:
-    from everstep.trainer.cli.running_job import RunningJob
+    from everstep.trainer.operations.running_job import RunningJob
 
     job = RunningJob(run_dir)
     if not (yes or job.config.faults.allowed):

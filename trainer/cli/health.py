@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from everstep.trainer.cli.exit_codes import refuse
+from everstep.trainer.cli.options import refuse
 from everstep.trainer.views.console import console
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
@@ -51,14 +51,14 @@ def check(
     from rich.table import Table
 
     from everstep.trainer.burn_in.findings import Finding
-    from everstep.trainer.cli.node_checks import (
+    from everstep.trainer.config.file import ConfigError, load
+    from everstep.trainer.operations.node_checks import (
         check_node,
         check_store,
         compare_speeds,
         diagnose,
         exit_code,
     )
-    from everstep.trainer.config.file import ConfigError, load
 
     found: list[Finding] = []
 

@@ -12,7 +12,6 @@ from typing import Annotated
 
 import typer
 
-from everstep.trainer.cli.exit_codes import ExitCode, refuse
 from everstep.trainer.cli.options import (
     ConfigFile,
     FaultsFile,
@@ -21,10 +20,11 @@ from everstep.trainer.cli.options import (
     Slurm,
     load_job,
     own_allocation,
-    read_job,
+    refuse,
     refusing,
     with_new_stage,
 )
+from everstep.trainer.launch.exit_codes import ExitCode
 
 Linger = Annotated[
     bool,
@@ -55,7 +55,7 @@ def controller(
     Needs store.endpoints. SIGTERM and SIGINT give the lead up, and the job goes on. Exit codes:
     those of run, once the job is over; 0 if it was asked to end before.
     """
-    from everstep.trainer.cli.parts import run_controller
+    from everstep.trainer.launch.roles import run_controller
 
     loaded, injected = load_job(config, with_new_stage(overrides, new_stage), faults)
     with refusing(ValueError, RuntimeError, OSError):
@@ -123,14 +123,15 @@ def agent(
     import socket
 
     from everstep.elastic.agent.events import Departure
-    from everstep.trainer.cli.parts import node_number, run_agent
+    from everstep.trainer.launch.roles import node_number, run_agent
 
     run_dir = run_dir or Path("runs", config.stem)
     overrides = with_new_stage(overrides, new_stage)
     if node is not None and (slurm or torchrun):
         refuse("--node: the nodes of an allocation have their numbers; leave it out")
     if node is None:
-        from everstep.trainer.cli.allocated import run_node
+        from everstep.trainer.launch.allocation_node import run_node
+        from everstep.trainer.launch.read_job import read_job
         from everstep.trainer.launch.written_job import Use
 
         if (allocation := own_allocation(slurm=slurm, torchrun=torchrun)) is None:
@@ -175,7 +176,7 @@ def stop(
     refused, as there is no such job; 6 its processes did not answer.
     """
     from everstep.elastic.launch.stored_job import Unanswered
-    from everstep.trainer.cli.parts import stop_job
+    from everstep.trainer.launch.roles import stop_job
 
     loaded, _ = load_job(config, overrides or [], None)
     try:
@@ -202,7 +203,7 @@ def drain(
     workers stay ready. If the job cannot do without the node, it goes on there, and its journal
     says why. Exit codes: 0 it was asked for; 2 refused.
     """
-    from everstep.trainer.cli.parts import drain_node
+    from everstep.trainer.launch.roles import drain_node
 
     loaded, _ = load_job(config, overrides or [], None)
     with refusing(ValueError, RuntimeError, OSError):
@@ -230,7 +231,7 @@ def slurm(
 
     Nodes beyond those that the job needs are spares. The job reads CONFIG at each start.
     """
-    from everstep.trainer.cli.batch_script import batch_script, planned
+    from everstep.trainer.launch.batch_script import batch_script, planned
 
     command = [sys.executable, "-m", "everstep", "agent", "--slurm", str(config)]
     command += [f"--set={each}" for each in with_new_stage(overrides, new_stage)]

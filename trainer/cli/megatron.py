@@ -127,8 +127,8 @@ def megatron(
 
 def _run_node(launch: Launch, allocation: Allocation) -> int:
     """Serve one node of a job on many hosts; returns the exit code."""
-    from everstep.trainer.cli.allocated import run_node
-    from everstep.trainer.cli.script import read_fitted
+    from everstep.trainer.launch.allocation_node import run_node
+    from everstep.trainer.launch.script_job_file import read_fitted
 
     run_dir = launch.run_dir or Path("runs", launch.path.stem)
     launch = replace(launch, per_node=launch.per_node or allocation.devices or 0, run_dir=run_dir)
@@ -136,7 +136,7 @@ def _run_node(launch: Launch, allocation: Allocation) -> int:
 
 
 def _run_here(launch: Launch) -> None:
-    from everstep.trainer.cli.script import job_file
+    from everstep.trainer.launch.script_job_file import job_file
 
     with refusing(ValueError), job_file(launch) as job:
         if launch.is_dry_run:

@@ -7,11 +7,11 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from everstep.trainer.cli.exit_codes import refuse
+from everstep.trainer.launch.exit_codes import ExitCode
 
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
@@ -55,46 +55,10 @@ def load_job(
     config: Path, overrides: list[str], faults: Path | None, use: Use | None = None
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
     """`read_job`, or refuse the command."""
+    from everstep.trainer.launch.read_job import read_job
+
     with refusing(ValueError):
         return read_job(config, overrides, faults, use=use)
-
-
-def read_job(
-    config: Path,
-    overrides: list[str],
-    faults: Path | None,
-    allocation: Allocation | None = None,
-    use: Use | None = None,
-) -> tuple[RunConfig, tuple[Fault, ...]]:
-    """The job of these options, and its faults. With a `use`, the job file of a dry run may fall
-    back to everstep's loop. Raises ValueError."""
-    from everstep.elastic.faults.checks import check_allowed, check_faults
-    from everstep.elastic.faults.faults_file import load_faults
-    from everstep.trainer.config.file import load
-    from everstep.trainer.launch.script_job import use_checkout
-    from everstep.trainer.launch.written_job import load_for
-
-    if use is None:
-        loaded = load(config, overrides, allocation)
-    else:
-        loaded = load_for(use, config, overrides, faults, allocation)
-    if loaded.script.path:
-        use_checkout(loaded.script.path, any_version=loaded.on_megatron_loop)
-    injected = load_faults(faults) if faults is not None else ()
-    if injected and allocation and not loaded.faults.allowed:
-        raise ValueError("--faults: a job on many hosts takes them only with faults.allowed: true")
-    check_allowed(injected, loaded.faults, loaded.store)
-    check_faults(
-        injected,
-        loaded.parallel,
-        loaded.cluster,
-        loaded.train.steps,
-        loaded.train.global_batch_size,
-        loaded.store,
-        loaded.checkpoint,
-        on_megatron_loop=loaded.on_megatron_loop,
-    )
-    return loaded, injected
 
 
 def run_dir_or_new(run_dir: Path | None, name: str) -> AbstractContextManager[Path]:
@@ -122,6 +86,12 @@ def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:
         raise typer.Exit
     forget_pty_port(os.environ)
     return found
+
+
+def refuse(problem: str) -> NoReturn:
+    """End a command that cannot do what it was asked to, and say why."""
+    typer.echo(f"refused: {problem}", err=True)
+    raise typer.Exit(ExitCode.REFUSED)
 
 
 @contextmanager

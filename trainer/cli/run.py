@@ -7,16 +7,17 @@ from typing import Annotated
 
 import typer
 
-from everstep.trainer.cli.exit_codes import ExitCode, refuse
 from everstep.trainer.cli.options import (
     ConfigFile,
     FaultsFile,
     NewStage,
     Overrides,
     load_job,
+    refuse,
     run_dir_or_new,
     with_new_stage,
 )
+from everstep.trainer.launch.exit_codes import ExitCode
 
 
 def run(
@@ -53,9 +54,9 @@ def run(
     terminal does not end it. Exit codes: 0 completed, 2 refused, 3 halted, 4 failed, 18 saved
     before the end, 130 interrupted without that.
     """
-    from everstep.trainer.cli.launch import run_job
-    from everstep.trainer.cli.script import with_arguments
+    from everstep.trainer.launch.local import run_job
     from everstep.trainer.launch.prepare import Existing, RunRefused
+    from everstep.trainer.launch.script_job_file import with_arguments
     from everstep.trainer.launch.written_job import Use
 
     back = [] if from_step is None else [f"checkpoint.from_step={from_step}"]

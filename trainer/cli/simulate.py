@@ -10,8 +10,8 @@ from typing import Annotated, Literal
 import typer
 from typer import Option
 
-from everstep.trainer.cli.exit_codes import ExitCode, refuse
-from everstep.trainer.cli.options import ConfigFile, Overrides, load_job, refusing
+from everstep.trainer.cli.options import ConfigFile, Overrides, load_job, refuse, refusing
+from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.views.console import console
 
 
@@ -75,8 +75,8 @@ def simulate(
     from everstep.elastic.simulation import verify as verification
     from everstep.elastic.simulation.answers import answer
     from everstep.elastic.simulation.scenario import Batch
-    from everstep.trainer.cli import simulate_runs
-    from everstep.trainer.cli.simulate_job import failures_of, scenario_of
+    from everstep.trainer.operations import simulation_costs
+    from everstep.trainer.operations.simulation_scenario import failures_of, scenario_of
     from everstep.trainer.views.simulate_text import assumptions, draw, render, verdict
 
     if plot and (plot.suffix not in (".svg", ".png", ".pdf") or not plot.parent.is_dir()):
@@ -86,7 +86,7 @@ def simulate(
     if plot and not find_spec("matplotlib"):
         refuse("--plot needs matplotlib: pip install 'everstep[plot]'")
     with refusing(ValueError):
-        given = simulate_runs.calibrate(calibrate) if calibrate else {}
+        given = simulation_costs.calibrate(calibrate) if calibrate else {}
     sources = dict.fromkeys(given, f"measured in {calibrate}")
     for name, _, value in (each.partition("=") for each in cost or ()):
         try:

@@ -9,8 +9,8 @@ from uuid import uuid4
 
 import typer
 
-from everstep.trainer.cli.exit_codes import ExitCode, refuse
-from everstep.trainer.cli.options import refusing
+from everstep.trainer.cli.options import refuse, refusing
+from everstep.trainer.launch.exit_codes import ExitCode
 
 
 def update(
@@ -72,8 +72,8 @@ def update(
         UpdateSkippedEntry,
     )
     from everstep.elastic.protocol.updates import UpdateRequested
-    from everstep.trainer.cli.running_job import RunningJob
-    from everstep.trainer.cli.update_file import overrides_of
+    from everstep.trainer.operations.running_job import RunningJob
+    from everstep.trainer.operations.update_file import overrides_of
     from everstep.trainer.views.update_text import sentence_of
 
     id, settings = uuid4().hex[:8], tuple(overrides or ())

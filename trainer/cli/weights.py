@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from everstep.elastic.config.limits import MOST_SAMPLED_TOKENS, read_limited
-from everstep.trainer.cli.exit_codes import refuse
+from everstep.trainer.cli.options import refuse
 
 Format = StrEnum("Format", ["hf", "torch_dist", "peft"])
 Precision = StrEnum("Precision", ["bfloat16", "float16", "float32", "float64"])

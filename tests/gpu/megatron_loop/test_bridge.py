@@ -7,7 +7,7 @@ import pytest
 import torch
 import yaml
 
-from everstep.trainer.cli.exit_codes import ExitCode
+from everstep.trainer.launch.exit_codes import ExitCode
 from tests.gpu.megatron_loop.bridge_jobs import EXACT, RECIPE, STOCK, run_recipe
 from tests.gpu.megatron_loop.disturbances import lose_memory_with_workers, signal_the_job
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill

@@ -10,8 +10,8 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
-from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.main import app
+from everstep.trainer.launch.exit_codes import ExitCode
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.megatron_loop.disturbances import signal_the_job, wait_for_growth
 from tests.gpu.megatron_loop.guests import FLAGS, check_like_stock, degrees, run_with_guests

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from everstep.trainer.cli.exit_codes import ExitCode
+from everstep.trainer.launch.exit_codes import ExitCode
 from tests.gpu.megatron_loop.disturbances import signal_the_job
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED

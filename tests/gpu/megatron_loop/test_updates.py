@@ -11,8 +11,8 @@ from importlib import import_module
 import pytest
 from typer.testing import CliRunner
 
-from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.main import app
+from everstep.trainer.launch.exit_codes import ExitCode
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.megatron_loop.disturbances import wait_for_updates
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job

@@ -29,7 +29,7 @@ from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.protocol.keys import agent_key, protocol_key, settings_key
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.node_signals import NodeState
-from everstep.trainer.cli.batch_script import planned
+from everstep.trainer.launch.batch_script import planned
 
 GIVEN = Allocation("job 7", 34, 0, "gpu-0123", 8, "127.0.0.1", is_slurm=True)
 

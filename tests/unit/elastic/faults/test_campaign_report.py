@@ -3,7 +3,7 @@
 from journals import entry_of
 
 from everstep.elastic.faults.campaign import InjectedFault
-from everstep.trainer.cli.chaos import Campaign
+from everstep.trainer.operations.chaos import Campaign
 
 
 def report(*entries):

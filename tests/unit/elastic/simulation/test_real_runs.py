@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.lib.common import read_lines
 from benchmarks.lib.replay import record, replay
-from everstep.trainer.cli.simulate_runs import calibrate
+from everstep.trainer.operations.simulation_costs import calibrate
 
 RECORDED = Path(__file__).with_name("chaos_run")
 RELEASED = Path(__file__).parents[3] / "released"

@@ -14,8 +14,8 @@ from builders import CONFIGS, DEMO
 from typer.main import get_command
 from typer.testing import CliRunner
 
-from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.main import app
+from everstep.trainer.launch.exit_codes import ExitCode
 
 COMMANDS = get_command(app).commands  # type: ignore[attr-defined]
 
@@ -65,7 +65,7 @@ def test_faults_for_a_job_on_an_etcd_of_others_are_refused(
 
 
 @pytest.mark.parametrize(
-    ("command", "starts"), [("run", "launch.run_job"), ("chaos", "chaos.started")]
+    ("command", "starts"), [("run", "launch.local.run_job"), ("chaos", "operations.chaos.started")]
 )
 def test_jobs_that_start_in_the_same_second_have_their_own_directories(
     command: str, starts: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -80,6 +80,6 @@ def test_jobs_that_start_in_the_same_second_have_their_own_directories(
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("time.strftime", lambda _: "NOW")
-    monkeypatch.setattr(f"everstep.trainer.cli.{starts}", start)
+    monkeypatch.setattr(f"everstep.trainer.{starts}", start)
     CliRunner().invoke(app, [command, str(DEMO)])
     assert used[0].endswith("-NOW") and used[1] == f"{used[0]}-2"

@@ -8,7 +8,6 @@ import yaml
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
 from everstep.health.events import DeviceId
-from everstep.trainer.cli.update_file import overrides_of
 from everstep.trainer.config.changes import blend_at, first_difference
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.ramp import batch_size
@@ -16,6 +15,7 @@ from everstep.trainer.config.restaging import restaged
 from everstep.trainer.config.schedule import rates_of
 from everstep.trainer.config.stages import stages_of
 from everstep.trainer.config.updated import with_update
+from everstep.trainer.operations.update_file import overrides_of
 
 JOB = {
     "job": "updated",

@@ -29,12 +29,11 @@ from everstep.elastic.launch.local import RunResult
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate
 from everstep.elastic.store.memory import MemoryStore
 from everstep.ntp.layout.geometry import full_layout
-from everstep.trainer.cli import launch
-from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.data.corpus import load_corpus
-from everstep.trainer.launch import prepare
+from everstep.trainer.launch import local, prepare
+from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.model.resume_invariants import resume_invariants, softmax_rows
 
 CONFIG = load(DEMO, ["model.num_layers=1", "model.hidden_size=64", "model.ffn_hidden_size=8"])
@@ -89,7 +88,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[RunSpec]:
         specs.append(run)
         return RunResult("completed", "it did", {})
 
-    monkeypatch.setattr(launch, "run_local", run_local)
+    monkeypatch.setattr(local, "run_local", run_local)
     return specs
 
 
@@ -351,7 +350,7 @@ def test_a_job_that_ends_too_early_says_how_it_goes_on(
     is_told: bool,
 ) -> None:
     ended = RunResult(outcome, "SIGTERM", {})
-    monkeypatch.setattr(launch, "run_local", lambda _run, _listener: ended)
+    monkeypatch.setattr(local, "run_local", lambda _run, _listener: ended)
     result = everstep_run("checkpoint.every_seconds=null", f"checkpoint.every_steps={interval}")
     assert result.exit_code == ExitCode.of(outcome)
     hint = f"to resume it, call the same command with --run-dir {run_dir}"
@@ -363,7 +362,7 @@ def test_a_new_run_goes_on_without_the_option_that_refuses_it(
 ) -> None:
     shutil.rmtree(run_dir)
     ended = RunResult("saved", "SIGTERM", {})
-    monkeypatch.setattr(launch, "run_local", lambda _run, _listener: ended)
+    monkeypatch.setattr(local, "run_local", lambda _run, _listener: ended)
     output = everstep_run(options=["--new"]).output
     assert f"the same command with --run-dir {run_dir} and without --new\n" in output
 

@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 
 from everstep.elastic.config.store import StoreConfig
 from everstep.trainer.burn_in.findings import Finding, Outcome
-from everstep.trainer.cli import node_checks
 from everstep.trainer.cli.main import app
+from everstep.trainer.operations import node_checks
 
 
 def run(*arguments: str) -> tuple[int, dict[str, object]]:

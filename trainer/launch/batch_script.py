@@ -10,8 +10,8 @@ from pathlib import Path
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.slurm import SRUN_OPTIONS, SRUN_VARIABLES
-from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.written_job import Use, load_for
 
 RETRIES = 3

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from journals import entry_of
 
 from everstep.elastic.run_files.job_stats import JobStats
-from everstep.trainer.cli.profile import _request
+from everstep.trainer.operations.profile import profile_request
 
 
 def test_ranks_begin_after_the_steps_that_megatrons_loop_has_not_committed_yet():
@@ -14,5 +14,5 @@ def test_ranks_begin_after_the_steps_that_megatrons_loop_has_not_committed_yet()
     )
     figures.time_breakdown.add(entry_of("snapshot_interval", {"steps": 10}))
     job = SimpleNamespace(figures=figures, step=100)
-    assert _request(job, ["all"], 3).first_step > 100 + 2 * 10
-    assert _request(job, ["1"], 3).first_step == 100
+    assert profile_request(job, ["all"], 3).first_step > 100 + 2 * 10
+    assert profile_request(job, ["1"], 3).first_step == 100

@@ -17,8 +17,8 @@ from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.messages import FIRST_INJECTED, HealRequested
 from everstep.elastic.run_files.lines import read_journal
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.cli.exit_codes import ExitCode
-from everstep.trainer.cli.running_job import PROGRESS_SECONDS, RunningJob
+from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.operations.running_job import PROGRESS_SECONDS, RunningJob
 
 CHECKS_SECONDS = 90.0
 """For the long burn-in, which a GPU has to pass after a failure."""

@@ -13,9 +13,9 @@ import yaml
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.faults.schema import Fault
-from everstep.trainer.cli.options import read_job
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loop_choice import NO_GPUS, ScriptJob
+from everstep.trainer.launch.read_job import read_job
 from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.views.plan_formatting import after_a_loss

@@ -34,8 +34,8 @@ from everstep.elastic.run_files.run_dir import (
 )
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
-from everstep.trainer.cli.exit_codes import ExitCode
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.prepare import Existing, Role, RunRefused, prepare
 from everstep.trainer.launch.resume import (
     Resumable,

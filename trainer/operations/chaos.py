@@ -15,8 +15,6 @@ from random import Random
 from typing import Any
 
 import psutil
-import yaml
-from rich.table import Table
 
 from everstep.elastic.faults.campaign import (
     KINDS,
@@ -35,7 +33,7 @@ from everstep.elastic.run_files.output import open_log
 from everstep.elastic.run_files.run_dir import STEPS, check_free
 from everstep.health.stragglers import LEARNED
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.cli.running_job import LOOK_SECONDS, RunningJob
+from everstep.trainer.operations.running_job import LOOK_SECONDS, RunningJob
 
 FORGIVING = (
     "health.quarantine_seconds=0.1",
@@ -249,25 +247,3 @@ def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], fro
         steps += math.ceil(seconds / _step_seconds(job))
         entry["heal_at_step"] = steps and job.step + steps
     return entry | ({"args": dict(kind.args)} if kind.args else {}), frozenset(devices)
-
-
-def table(report: dict[str, Any]) -> Table:
-    """A report for a terminal."""
-    heads = ("struck", "found", "miss", "wrong", "false", "detect", "recover", "lost", "redo")
-    legend = "wrong: device blamed; false: alarms; seconds: median/worst; lost, redo: steps"
-    shown = Table("", *heads, box=None, padding=(0, 1, 0, 0), caption=legend)
-    for name, row in (report["kinds"] | {"all": report["all"]}).items():
-        cells = ("{:.1f}/{:.1f}".format(*c) if isinstance(c, list) else c for c in row.values())
-        shown.add_row(name, *("" if each is None else str(each) for each in cells))
-    return shown
-
-
-def notes(report: dict[str, Any]) -> Iterator[str]:
-    """The rest of a report, line by line."""
-    yield from (f"{name}: {why}" for name, why in report["left_out"].items())
-    yield from (f"LEFT OVER: {command}" for command in report["left_over"])
-    if report["ended"]:
-        yield f"it ended early: {report['ended']}"
-    yield f"# To repeat it: everstep run CONFIG --faults FILE --set {' --set '.join(FORGIVING)}"
-    for entry in report["faults"]:
-        yield "- " + yaml.safe_dump(entry, default_flow_style=True, width=1000).strip()

@@ -55,13 +55,13 @@ from everstep.elastic.store.etcd_members import EtcdMembers, check_programs, res
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import PrivateEtcd, find_etcd
 from everstep.health.node_signals import NodeState
-from everstep.trainer.cli.exit_codes import ExitCode
-from everstep.trainer.cli.launch import PASSWORD
-from everstep.trainer.cli.parts import KUBE_NODE
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.job_code import join_allocation
+from everstep.trainer.launch.local import PASSWORD
 from everstep.trainer.launch.new_stage import as_asked
 from everstep.trainer.launch.prepare import Prepared, Role, all_settings, newest_saved, prepare
+from everstep.trainer.launch.roles import KUBE_NODE
 from everstep.trainer.views.job_output import shown_job, shown_node
 
 END_FILE = "EVERSTEP_END_FILE"

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import NoReturn
-
-import typer
 
 
 class ExitCode(IntEnum):
@@ -38,9 +35,3 @@ class ExitCode(IntEnum):
     def of(cls, outcome: str) -> ExitCode:
         """The code of a job's outcome, as in its summary.json."""
         return cls[outcome.upper()]
-
-
-def refuse(problem: str) -> NoReturn:
-    """End a command that cannot do what it was asked to, and say why."""
-    typer.echo(f"refused: {problem}", err=True)
-    raise typer.Exit(ExitCode.REFUSED)

@@ -1,0 +1,47 @@
+"""Reading of a job file, with its overrides and its faults file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.faults.checks import check_allowed, check_faults
+from everstep.elastic.faults.faults_file import load_faults
+from everstep.elastic.faults.schema import Fault
+from everstep.trainer.config.file import load
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.script_job import use_checkout
+from everstep.trainer.launch.written_job import Use, load_for
+
+
+def read_job(
+    config: Path,
+    overrides: list[str],
+    faults: Path | None,
+    allocation: Allocation | None = None,
+    use: Use | None = None,
+) -> tuple[RunConfig, tuple[Fault, ...]]:
+    """The job of these options, and its faults. With a `use`, the job file of a dry run may fall
+    back to everstep's loop. Raises ValueError."""
+
+    if use is None:
+        loaded = load(config, overrides, allocation)
+    else:
+        loaded = load_for(use, config, overrides, faults, allocation)
+    if loaded.script.path:
+        use_checkout(loaded.script.path, any_version=loaded.on_megatron_loop)
+    injected = load_faults(faults) if faults is not None else ()
+    if injected and allocation and not loaded.faults.allowed:
+        raise ValueError("--faults: a job on many hosts takes them only with faults.allowed: true")
+    check_allowed(injected, loaded.faults, loaded.store)
+    check_faults(
+        injected,
+        loaded.parallel,
+        loaded.cluster,
+        loaded.train.steps,
+        loaded.train.global_batch_size,
+        loaded.store,
+        loaded.checkpoint,
+        on_megatron_loop=loaded.on_megatron_loop,
+    )
+    return loaded, injected

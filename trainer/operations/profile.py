@@ -1,0 +1,153 @@
+"""``everstep profile``: requests profiler traces from a running job, and shows where they are."""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from uuid import uuid4
+
+import typer
+from msgspec.structs import replace
+
+from everstep.elastic.protocol.journal.job import ProfileEntry
+from everstep.elastic.protocol.profiles import ProfileRequested
+from everstep.elastic.run_files.job_stats import Condition
+from everstep.health.formatting import counted
+from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.operations.running_job import RunningJob
+from everstep.trainer.views.status import status_now
+
+LEAD_STEPS, LEAD_SECONDS = 3, 3.0
+"""Several ranks begin so much later, so that all have the request before the same step."""
+
+
+PROGRESS_SECONDS = 5.0
+
+
+def profile_request(job: RunningJob, words: list[str], steps: int) -> ProfileRequested:
+
+    figures, ranks = job.figures, set[int]()
+    for word in ",".join(words).split(","):
+        spelled = f"0-{figures.active - 1}" if word == "all" else word.strip()
+        if not (found := re.fullmatch(r"(\d{1,9})(?:-(\d{1,9}))?", spelled)):
+            raise ValueError(f"--rank {word}: write ranks as 4, 0,4, 0-7 or all")
+        first, last = sorted((int(found[1]), int(found[2] or found[1])))
+        if last >= figures.active:
+            raise ValueError(f"--rank {word}: the job now has the ranks 0 to {figures.active - 1}")
+        ranks.update(range(first, last + 1))
+    assert figures.plan is not None and figures.line is not None
+    seconds = max(figures.time_breakdown.usual_seconds or figures.line["seconds"], 1e-3)
+    # On Megatron's loop the ranks are ahead of the newest committed step.
+    ahead = LEAD_SECONDS / seconds + figures.time_breakdown.late_steps
+    lead = LEAD_STEPS + math.ceil(ahead) if len(ranks) > 1 else 0
+    generation, ordered = figures.plan.generation, tuple(sorted(ranks))
+    return ProfileRequested(uuid4().int % 10**6, generation, ordered, job.step + lead, steps)
+
+
+class ProfileProgress:
+    """Follows a profile in the journal of `job`, for at most so many `seconds`."""
+
+    _request: ProfileRequested
+
+    def __init__(self, job: RunningJob, seconds: float) -> None:
+        self._job, self._seconds, self._began = job, seconds, time.monotonic()
+        self._ranks: dict[int, ProfileEntry] = {}
+        """The newest entry of each rank."""
+
+    def ask(self, request: ProfileRequested) -> None:
+        """Send the request, and wait until each of its ranks has a trace or has failed."""
+
+        self._request, self._job.listener = request, self._listen
+        what = f"{counted(request.steps, 'step')} of {counted(len(request.ranks), 'rank')}"
+        typer.echo(f"asking job {self._job.config.job} for a trace of {what}", err=True)
+        self._job.request(request)
+        for rank in request.ranks:
+            waiting = ProfileEntry(
+                id=request.id,
+                generation=request.generation,
+                member="",
+                rank=rank,
+                state="waiting",
+                first_step=request.first_step,
+                steps=request.steps,
+            )
+            self._ranks.setdefault(rank, waiting)
+        self.wait(self._is_done)
+
+    def wait(self, happened: Callable[[], object]) -> None:
+        """Wait with progress; ends the command if that is in vain."""
+
+        job, until = self._job, self._began + self._seconds
+        while not job.wait(happened, min(PROGRESS_SECONDS, until - time.monotonic())):
+            status = status_now(job.figures, job.run_dir)
+            states = Counter(each.state for each in self._ranks.values())
+            how = f"the job is {status.condition} in step {job.step}"
+            how += "".join(f"; ranks {state}: {count}" for state, count in states.items())
+            if job.is_over:
+                how = f"the job ended first; {status.condition}: {status.reason}"
+            elif status.condition is Condition.SILENT and not states["stopping"]:
+                how = f"the job does not train; see everstep status {job.run_dir}"
+            elif time.monotonic() >= until:
+                how = f"--timeout {self._seconds:g} is over, which cancels no profile; {how}"
+            else:
+                typer.echo(f"waiting for {time.monotonic() - self._began:.0f} s; {how}", err=True)
+                continue
+            self.conclude()
+            typer.echo(how, err=True)
+            raise typer.Exit(ExitCode.UNANSWERED)
+
+    def _listen(self, entry: object) -> None:
+
+        if not isinstance(entry, ProfileEntry) or entry.id != self._request.id:
+            return
+        states = {each.state for each in self._ranks.values()}
+        if entry.state == "recording" and states <= {"waiting", "starting"}:
+            typer.echo(f"recording {_steps(entry)}", err=True)
+        self._ranks[entry.rank] = entry
+
+    def _is_done(self) -> bool:
+
+        job, plan = self._job, self._job.figures.plan
+        if plan is not None and plan.generation != self._request.generation:
+            # Only on everstep's loop does a process outlive its generation, and finish its file.
+            ready = () if job.config.on_megatron_loop else job.figures.ready.values()
+            alive = {member for members in ready for member in members}
+            problem = f"a new generation interrupted it ({plan.reason}); run the command again"
+            for rank, each in self._ranks.items():
+                is_writing = each.state == "writing" and each.member in alive
+                if each.state != "written" and not is_writing:
+                    self._ranks[rank] = replace(each, state="failed", problem=problem)
+        return all(each.state in ("written", "failed") for each in self._ranks.values())
+
+    def conclude(self) -> ExitCode:
+        """Say where the traces are, and why others are missing."""
+        problems: dict[str, list[str]] = {}
+        for rank, each in sorted(self._ranks.items()):
+            if each.state == "written":
+                typer.echo(f"rank {rank} ({each.member}), {_steps(each)}: {self._place(each)}")
+            if each.problem:
+                what = "WARNING about the trace" if each.state == "written" else "no trace"
+                problems.setdefault(f"{what} of RANKS: {each.problem}", []).append(str(rank))
+        for problem, ranks in problems.items():
+            named = f"rank{'s' * (len(ranks) > 1)} {', '.join(ranks)}"
+            typer.echo(problem.replace("RANKS", named, 1), err=True)
+        states = {each.state for each in self._ranks.values()}
+        if "written" in states:
+            typer.echo("open a trace as it is in https://ui.perfetto.dev or chrome://tracing")
+        return ExitCode.FAILED if "failed" in states else ExitCode.COMPLETED
+
+    def _place(self, written: ProfileEntry) -> str:
+        """Hosts may mount the run directory elsewhere, or each have their own."""
+        here = self._job.run_dir.joinpath(*Path(written.path or "").parts[-3:])
+        if here.exists():
+            return f"{here} ({here.stat().st_size / 1e6:.1f} MB)"
+        return f"{written.host}:{written.path} (not visible here; copy it from that host)"
+
+
+def _steps(entry: ProfileEntry) -> str:
+    first, last = entry.first_step, entry.first_step + entry.steps - 1
+    return f"steps {first} to {last}" if last > first else f"step {first}"
