@@ -34,21 +34,22 @@ class Box(NamedTuple):
 
 
 BOXES: Mapping[str, Box] = {
-    "trainer.cli": Box(0.9, 0, "commands"),
-    "trainer.views": Box(0, 0.5, "status, reports"),
-    "trainer.inspection": Box(2.7, 0, "checks of a script"),
-    "trainer.launch": Box(0.4, 1, "preparing a run"),
-    "trainer.step": Box(1.8, 1, "one training step"),
-    "trainer.megatron_loop": Box(3.2, 1, "Megatron's own loop"),
-    "trainer.rerun": Box(0.4, 2, "reruns of steps"),
-    "trainer.weights": Box(1.8, 2, "import and export"),
-    "trainer.burn_in": Box(3.2, 2, "GPU tests"),
-    "trainer.checkpoint": Box(1.8, 3, "asynchronous saves"),
-    "trainer.process": Box(3.2, 3, "GPU and errors"),
-    "trainer.model": Box(1.8, 4, "providers, metadata"),
-    "trainer.script": Box(1.8, 5, "user scripts"),
-    "trainer.data": Box(1.8, 6, "corpus, samples"),
-    "trainer.config": Box(1.1, 7, "a run's settings"),
+    "trainer.cli": Box(1.2, 0, "commands"),
+    "trainer.operations": Box(1.2, 1, "scale, chaos, profile"),
+    "trainer.views": Box(1.1, 3, "status, reports"),
+    "trainer.inspection": Box(2.6, 1, "checks of a script"),
+    "trainer.launch": Box(1.8, 2, "preparing a run"),
+    "trainer.step": Box(2.5, 3, "one training step"),
+    "trainer.megatron_loop": Box(2.5, 5, "Megatron's own loop"),
+    "trainer.rerun": Box(3.2, 4, "reruns of steps"),
+    "trainer.weights": Box(1.8, 4, "import and export"),
+    "trainer.burn_in": Box(2.2, 6, "GPU tests"),
+    "trainer.checkpoint": Box(1.1, 5, "asynchronous saves"),
+    "trainer.process": Box(3.4, 6, "GPU and errors"),
+    "trainer.model": Box(1.6, 7, "providers, metadata"),
+    "trainer.script": Box(1.6, 8, "user scripts"),
+    "trainer.data": Box(1.6, 9, "corpus, samples"),
+    "trainer.config": Box(2.5, 10, "a run's settings"),
     "elastic.allocation": Box(1.6, 0, "Slurm, torchrun"),
     "elastic.launch": Box(1.6, 1, "a run's processes"),
     "elastic.metrics": Box(1.6, 2, "Prometheus, W&B"),
@@ -106,11 +107,11 @@ def _height(rows: float) -> float:
 
 _FULL = WIDTH - 2 * MARGIN
 _TOP = 84
-_MIDDLE = _TOP + _height(8) + GAP
+_MIDDLE = _TOP + _height(11) + GAP
 _BOTTOM = _MIDDLE + _height(10) + GAP
 _HEALTH = BOX_WIDTH + 2 * PADDING
 PANELS = {
-    "trainer": Panel(MARGIN, _TOP, _FULL, _height(8), False, 40),
+    "trainer": Panel(MARGIN, _TOP, _FULL, _height(11), False, 40),
     "elastic": Panel(MARGIN, _MIDDLE, _FULL, _height(10), False, 40),
     "health": Panel(MARGIN, _BOTTOM, _HEALTH, _height(2), False, 40),
     "ntp": Panel(MARGIN + _HEALTH + 12, _BOTTOM, _FULL - _HEALTH - 12, _height(2), True, 540),
