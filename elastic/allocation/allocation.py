@@ -1,4 +1,4 @@
-"""The nodes that a cluster manager gave to a job, and how the job fits into them. Pure."""
+"""The nodes that a cluster manager allocated to a job, and how the job fits onto them."""
 
 from __future__ import annotations
 
@@ -9,65 +9,69 @@ from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 
 @dataclass(frozen=True, slots=True)
 class Allocation:
-    """What one node knows of it.
-
-    `name` is the same on all nodes. This one has the number `node`, and people know it as
-    `node_name`. `devices` are those of each node, if the manager says so. `peer` is a host that all
-    reach, and `host` this one's address, if it was given. `is_elastic`: the user allowed fewer
-    nodes than the job needs. `problem` is why no job can run as it was started.
-    """
+    """The allocation of a job, as one of its nodes sees it."""
 
     name: str
+    """The allocation's name, which is the same on all nodes."""
     nodes: int
     node: int
+    """The number of this node."""
     node_name: str
+    """The name under which users know this node."""
     devices: int | None
+    """The number of GPUs per node, if the cluster manager reports it."""
     peer: str
+    """A host that all nodes can reach."""
     host: str | None = None
+    """This node's address, if the user gave one."""
     is_elastic: bool = False
+    """Whether the user allowed the job to run on fewer nodes than it needs."""
     is_slurm: bool = False
     problem: str = ""
+    """An error in the way the job was launched, which prevents it from running."""
 
     def fit(
         self, cluster: ClusterConfig, parallel: ParallelConfig, *, keeps_replicas: bool = False
     ) -> dict[str, dict[str, int]]:
-        """The settings that give a job these nodes, by section: what it does not need is spare, and
-        on fewer it has fewer replicas, in whole teams. Raises ValueError if it does not fit.
+        """Return the settings, by section, that fit a job onto these nodes.
 
-        `keeps_replicas`: the samples of the job follow its full number of replicas, as they do on
-        Megatron's loop. On fewer nodes it starts as a job does that has lost the others.
+        Surplus GPUs become spares. On too few nodes, the job gets fewer replicas, in whole
+        expert-parallel groups. Raises ValueError if the job does not fit.
+
+        `keeps_replicas` means that the data order depends on the full number of replicas, as on
+        Megatron's loop. On too few nodes, such a job starts as if it had lost the missing nodes.
         """
         given = cluster.model_fields_set | parallel.model_fields_set
-        each = cluster.devices_per_node if "devices_per_node" in given else self.devices
-        if self.devices not in (None, each):
+        per_node = cluster.devices_per_node if "devices_per_node" in given else self.devices
+        if self.devices not in (None, per_node):
             option = "--gpus-per-node" if self.is_slurm else "--nproc-per-node"
             raise ValueError(
-                f"cluster.devices_per_node is {each}, and {self.name} has {self.devices} devices a "
-                f"node; give {option} {each}, or leave the setting out"
+                f"cluster.devices_per_node is {per_node}, but {self.name} has {self.devices} GPUs "
+                f"per node. Pass {option} {per_node}, or remove the setting."
             )
         planned = cluster.nodes if "nodes" in given else self.nodes
         slots, replicas = parallel.tensor * parallel.pipeline, parallel.replicas
         ep_group = parallel.ep_group
-        if each is None:
-            each = -(-(parallel.devices + cluster.spare_devices) // planned)
+        if per_node is None:
+            per_node = -(-(parallel.devices + cluster.spare_devices) // planned)
         elif "replicas" not in given:
             replicas = (
-                max(1, (planned * each - cluster.spare_devices) // slots // ep_group) * ep_group
+                max(1, (planned * per_node - cluster.spare_devices) // slots // ep_group) * ep_group
             )
-        fitting = min(replicas, self.nodes * each // slots // ep_group * ep_group)
+        fitting = min(replicas, self.nodes * per_node // slots // ep_group * ep_group)
         may_shrink = (
             self.is_elastic and not keeps_replicas
         ) or cluster.start_timeout_seconds is not None
         if fitting < (1 if may_shrink else replicas):
-            fewer = ", or set cluster.start_timeout_seconds to begin with fewer" if fitting else ""
+            fewer = ", or set cluster.start_timeout_seconds to start with fewer" if fitting else ""
             raise ValueError(
-                f"the job needs {-(-replicas * slots // each)} nodes of {each} devices, and "
-                f"{self.name} has {self.nodes}; ask for more{fewer}"
+                f"The job needs {-(-replicas * slots // per_node)} nodes with {per_node} GPUs "
+                f"each, but {self.name} has {self.nodes}. Request more nodes{fewer}."
             )
         fitting = replicas if keeps_replicas else fitting
-        nodes = max(self.nodes, -(-fitting * slots // each))
-        spare = nodes * each - fitting * slots
+        nodes = max(self.nodes, -(-fitting * slots // per_node))
+        spare = nodes * per_node - fitting * slots
         return {
-            "cluster": {"nodes": nodes, "devices_per_node": each, "spare_devices": spare},
+            "cluster": {"nodes": nodes, "devices_per_node": per_node, "spare_devices": spare},
             "parallel": {"replicas": fitting},
         }

@@ -1,9 +1,9 @@
-"""A rendezvous backend for torchrun, for scripts that know nothing of everstep.
+"""A torchrun rendezvous backend on etcd, for scripts that do not use everstep.
 
-Each agent keeps its seat in etcd under a lease, and follows all keys in a thread of its own, so
-that torchrun's ten questions a second cost nothing. Any agent that sees that a round is due
-(`elastic.allocation.rounds`) creates its key, and the first one counts. Nothing is ever closed for
-those who come later: the same ``--rdzv-id`` serves again.
+Each torchrun agent registers a `Seat` in etcd under a lease. A background thread watches all keys,
+so torchrun's ten polls per second cost nothing. Any agent that sees that a rendezvous round is due
+(`elastic.allocation.rounds`) tries to create the round's key, and the first one wins. A rendezvous
+is never closed to agents that arrive later, so the same ``--rdzv-id`` can be reused.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from everstep.elastic.store.port import AlreadyExists, Lease, LeaseLost
 Result = TypeVar("Result")
 LOOK_SECONDS = 0.1
 OF_TORCHRUN = ("timeout", "rank")
-"""What torchrun adds to --rdzv-conf by itself."""
+"""The options that torchrun itself adds to --rdzv-conf."""
 
 _log = logging.getLogger(__name__)
 
@@ -53,7 +53,10 @@ class _Options(StoreConfig):
 
 
 class EtcdRounds(rendezvous.RendezvousHandler):
-    """Raises ValueError for options that it cannot use, and what opening the store raises."""
+    """The rendezvous handler for ``torchrun --rdzv-backend everstep``.
+
+    The constructor raises ValueError for invalid options, and any error from opening the store.
+    """
 
     def __init__(self, parameters: rendezvous.RendezvousParameters) -> None:
         self._parameters = parameters
@@ -74,18 +77,18 @@ class EtcdRounds(rendezvous.RendezvousHandler):
         self._following = self._call(self._follow())
 
     def get_backend(self) -> str:
-        """Its name."""
+        """Return the backend's name."""
         return "everstep"
 
     def get_run_id(self) -> str:
-        """That of --rdzv-id."""
+        """Return the value of --rdzv-id."""
         return self._parameters.run_id
 
     def next_rendezvous(self) -> rendezvous.RendezvousInfo:
-        """Wait for a round with this agent."""
+        """Wait for a rendezvous round that includes this agent."""
         timeout = timedelta(seconds=self._options.read_timeout)
         while True:
-            # A new one each time, so that no round finds the keys of another.
+            # Each round gets a new TCPStore, so that it never sees another round's keys.
             server = TCPStore(self._host, 0, None, True, timeout, wait_for_workers=False)
             self._own = Seat(uuid4().hex, self._host, server.port)
             seats = self._call(self._join(self._own))
@@ -94,28 +97,31 @@ class EtcdRounds(rendezvous.RendezvousHandler):
                 store = TCPStore(first.host, first.port, timeout=timeout) if rank else server
                 where = rendezvous.RendezvousStoreInfo.build(rank, store, self._host)
             except DistError as error:
-                _log.warning("rank 0 was lost as the round began: %s", error)
+                _log.warning("Rank 0 was lost at the start of the rendezvous round: %s", error)
             else:
                 return rendezvous.RendezvousInfo(store, rank, len(seats), where)
 
     def num_nodes_waiting(self) -> int:
-        """Above 0 if this agent is to stop its workers for the next round."""
+        """Return a positive number if this agent must stop its workers for the next round."""
         last, seats = self._round, self._seats.copy()
         if seats.get(self._name) != self._own:
-            # Its lease has ended, and the others count without it.
+            # This agent's lease has ended, so the other agents do not count it.
             return 1
         return waiting(last, seats, self._parameters.max_nodes)
 
     def is_closed(self) -> bool:
-        """Whether the script was completed since this agent came."""
+        """Return whether the script has completed since this agent joined."""
         return self._is_closed
 
     def set_closed(self) -> None:
-        """Send those away who wait now."""
+        """Close the rendezvous for the agents that are currently waiting."""
         self._call(self._store.put(f"{self._prefix}closed", b""), self._options.lease_seconds)
 
     def shutdown(self) -> bool:
-        """Leave. torchrun calls this while it raises, unless the script was completed."""
+        """Leave the rendezvous, and close it if the script has completed.
+
+        In every other case, torchrun calls this method while an exception is propagating.
+        """
         with suppress(TimeoutError):
             if sys.exception() is None and self._own is not None:
                 self.set_closed()
@@ -153,7 +159,7 @@ class EtcdRounds(rendezvous.RendezvousHandler):
                 self._is_closed = True
 
     async def _join(self, own: Seat) -> list[Seat]:
-        """The seats of the first round that has `own`."""
+        """Wait for the first round that includes `own`, and return its seats in rank order."""
         least, most = self._parameters.min_nodes, self._parameters.max_nodes
         options, clock = self._options, self._loop.time
         try:
@@ -162,7 +168,9 @@ class EtcdRounds(rendezvous.RendezvousHandler):
                     if self._following.done():
                         self._following.result()
                     if self._is_closed:
-                        raise rendezvous.RendezvousClosedError("the others completed the script")
+                        raise rendezvous.RendezvousClosedError(
+                            "The other nodes have already completed the script."
+                        )
                     due = next_round(self._round, self._seats, least, most)
                     is_quiet = clock() > self._came_at + options.last_call_timeout
                     if self._seats.get(self._name) != own:
@@ -172,14 +180,14 @@ class EtcdRounds(rendezvous.RendezvousHandler):
                             key = f"{self._prefix}rounds/{due.number}"
                             await self._store.create(key, msgspec.json.encode(due))
                     elif working(self._round, self._seats) == most:
-                        # A spare waits for as long as it takes.
+                        # A spare node waits without a time limit.
                         deadline.reschedule(clock() + options.join_timeout)
                     await asyncio.sleep(LOOK_SECONDS)
         except TimeoutError:
             raise rendezvous.RendezvousTimeoutError(
-                f"no round of {self.get_run_id()} began within {options.join_timeout:g} s: "
-                f"{len(self._seats)} agents are there, and {least} are needed; start more, or "
-                "raise join_timeout in --rdzv-conf"
+                f"The rendezvous {self.get_run_id()} did not start within "
+                f"{options.join_timeout:g} s. {len(self._seats)} agents have joined, and {least} "
+                "are needed. Start more agents, or raise join_timeout in --rdzv-conf."
             ) from None
         return list(self._round.seats.values())
 
@@ -202,13 +210,16 @@ class EtcdRounds(rendezvous.RendezvousHandler):
 def _options(parameters: rendezvous.RendezvousParameters) -> _Options:
     given = {name: value for name, value in parameters.config.items() if name not in OF_TORCHRUN}
     if "password" in given:
-        raise ValueError("--rdzv-conf: anybody here can read a password there; give password_env")
+        raise ValueError(
+            "--rdzv-conf: Other users can read a password on the command line. Use password_env "
+            "instead."
+        )
     try:
         return _Options.model_validate({**given, "endpoints": parameters.endpoint.split(",")})
     except ValidationError as error:
         found = "; ".join(" ".join(map(str, (*e["loc"][:1], e["msg"]))) for e in error.errors())
         known = _Options.model_fields.keys() - {"kind", "controllers", "endpoints", "password"}
         raise ValueError(
-            f"{found}. --rdzv-endpoint is host:port of etcd, and --rdzv-conf takes "
-            + ", ".join(sorted(known))
+            f"{found}. --rdzv-endpoint must be etcd's host:port, and --rdzv-conf accepts "
+            f"{', '.join(sorted(known))}."
         ) from None

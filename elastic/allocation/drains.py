@@ -1,7 +1,7 @@
-"""Which of the nodes that Slurm drains the job leaves. Pure.
+"""The rules for when a job leaves a node that Slurm is draining.
 
 Slurm lets a running job finish on a draining node, and the node stays allocated to the job either
-way. So the job leaves it only if spares can take over all of its work, or if the node is faulty.
+way. So the job leaves the node only if spares can take over all of its work, or if it is faulty.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.node_signals import NodeState
 
 OF_OTHER_JOBS = ("kill task failed", "batch job complete failure", "prolog error", "epilog error")
-"""Slurm's own drain reasons after it failed to start or to clean up a job."""
+"""The drain reasons that Slurm itself sets after it failed to start or clean up a job."""
 
 
 class SlurmNode(NodeState, frozen=True):
-    """A node as sinfo shows it. `is_failing`: its state is FAIL or FAILING, not DRAIN."""
+    """A node as sinfo reports it. `is_failing` is set for the states FAIL and FAILING."""
 
     is_failing: bool = False
 
     def is_faulty(self, fault_words: Sequence[str]) -> bool:
-        """Whether its state, or one of these whole words in its drain reason, tells of a fault."""
+        """Return whether the node is failing, or its drain reason has one of the whole words."""
         reason = self.reason.lower()
         if self.is_failing or reason.startswith(OF_OTHER_JOBS):
             return self.is_failing
@@ -34,7 +34,7 @@ class SlurmNode(NodeState, frozen=True):
 
 
 class Spares:
-    """Decides which draining nodes the spares can replace, in a job of `needed` workers."""
+    """The decision of which draining nodes the spares can replace, in a job of `needed` workers."""
 
     def __init__(self, needed: int) -> None:
         self._needed = needed
@@ -43,11 +43,14 @@ class Spares:
     def can_replace(
         self, draining: Collection[int], usable: Set[Member], working: Collection[Member]
     ) -> set[int]:
-        """The `draining` nodes without which the job keeps its full size. `usable` are the ready
-        workers that it may use, and `working` those of its newest plan."""
+        """Return the `draining` nodes that the job can leave without shrinking.
+
+        `usable` are the ready workers that the job may use. `working` are the workers in its latest
+        plan.
+        """
         if len(working) < self._needed:
-            # The planner may reject spares, such as quarantined or slow ones. To count on the same
-            # workers again would move the work away and back without end.
+            # The planner may reject spares, such as quarantined or slow ones. Counting on the same
+            # workers again would move the work away and back forever.
             self._insufficient = usable
         if usable == self._insufficient:
             return set()

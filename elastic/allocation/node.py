@@ -1,12 +1,14 @@
-"""All that runs on one node of an allocation: its agent and, on a server, a controller and a member
-of the job's private etcd.
+"""The processes on one node of an allocation.
 
-Slurm signals all processes of a job, so there a signal saves and ends the job. Elsewhere it may be
-for one node, which drains, unless the store cannot do without it. Controllers ignore signals. etcd
-cannot, and is started again at once.
+Every node runs an agent. The first few nodes, called servers, also run a controller and a member of
+the job's private etcd.
 
-A node that comes late runs no etcd: a member that has forgotten its votes must not vote again. A
-private etcd that has lost its majority never answers again, and the job ends without it.
+Slurm signals all processes of a job, so under Slurm a signal saves a checkpoint and ends the job.
+Elsewhere, a signal may be meant for one node, so that node drains, unless etcd needs it for a
+quorum. Controllers ignore signals. etcd cannot ignore them, so it is restarted immediately.
+
+A node that joins late runs no etcd, because a member that has forgotten its votes must not vote
+again. A private etcd that has lost its quorum never responds again, and the job ends without it.
 """
 
 from __future__ import annotations
@@ -43,13 +45,12 @@ from everstep.elastic.store.private_etcd import PrivateEtcd
 
 LOOK_SECONDS = 1.0
 READER_SECONDS = 70.0
-"""A controller may wait so long for Prometheus to read its last figures."""
+"""The longest time that a controller waits for Prometheus to scrape its final metrics."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeWork:
-    """What a node runs. `controller` is the command of its own, but for the name; empty: it has
-    none. `is_private`: the store is on the members of the roll, and `etcd` is this node's."""
+    """The description of what one node of an allocation runs."""
 
     run: RunSpec
     allocation: Allocation
@@ -59,16 +60,20 @@ class NodeWork:
     store: StoreConfig
     slurm: SlurmConfig
     controller: tuple[str, ...]
+    """The command of this node's controller without --name, or empty if it runs none."""
     is_private: bool
+    """Whether the store is a private etcd that runs on nodes of the allocation."""
     is_late: bool
     etcd: PrivateEtcd | None
+    """This node's member of the private etcd, if it runs one."""
     kube_node: str
 
 
 async def serve_node(work: NodeWork, notify: Notify) -> Stop | End | None:
-    """Serve until the job is over, or cannot go on in this allocation; None: the node has left.
+    """Run this node until the job is over or cannot continue in this allocation.
 
-    Raises what keeps its agent, controller or etcd from taking part.
+    Returns None if the node has left the job. Raises any error that prevents the node's agent,
+    controller or etcd from joining.
     """
     return await _Node(work, notify).run()
 
@@ -85,19 +90,23 @@ class _Node:
         self._held = AsyncExitStack()
         self._is_over = threading.Event()
         self._has_store = True
-        # Servers judge first, so that not thousands do.
+        # Servers time out first, so that thousands of nodes do not all try to end the job.
         self._patience = work.run.health.spawn_timeout_seconds + (0 if work.controller else 20)
 
     async def run(self) -> Stop | End | None:
         work, requests = self._work, StopSignals(self._asked)
         for number in stop_signals():
             self._loop.add_signal_handler(number, self._signalled, requests, number)
-        # Nothing waits for it, as a file system may not answer.
+        # This thread is never joined, because the file system may hang.
         threading.Thread(target=self._watch_folder, daemon=True).start()
         async with init_duties(), self._held:
             if work.etcd is not None:
                 self._held.push_async_callback(work.etcd.stop)
-                self._start(work.etcd.serve(lambda how: self._notify(f"etcd starts again ({how})")))
+                self._start(
+                    work.etcd.serve(
+                        lambda how: self._notify(f"etcd exited ({how}). Restarting it.")
+                    )
+                )
             self._start(self._serve())
             try:
                 result = await self._result
@@ -133,23 +142,26 @@ class _Node:
             departure = await agent.run()
             metrics.job_is_over = departure in (Departure.JOB_OVER, Departure.SAVED)
         if not metrics.job_is_over and work.controller:
-            # The others may have got the signal too, and need a leader and a store to be saved.
+            # Other nodes may have received the signal too, and need a leader and etcd to save.
             drained = self._start(until_drained(store, self._job))
             await asyncio.wait([over, drained], return_when=asyncio.FIRST_COMPLETED)
         if not metrics.job_is_over and not over.done():
             self._end(None)
             return
         with suppress(TimeoutError, NoJob):
-            # The leader writes the last files meanwhile. Other nodes leave it to the servers.
+            # Wait for the leader to write the last files. Other nodes outwait the servers.
             async with asyncio.timeout(END_SECONDS if work.controller else 2 * END_SECONDS):
                 while not work.controller or (await read_job(store, self._job))[0].is_held:
                     await asyncio.sleep(LOOK_SECONDS / 4)
-        # The first node has the job's output, so it comes first in telling of the end.
+        # The first node prints the job's output, so it gets to report the end first.
         await asyncio.sleep(2 * LOOK_SECONDS if node else 0.0)
         self._end(await over)
 
     async def _await_start(self, store: Store) -> None:
-        """Return once the store has nothing of an earlier start. Raises OtherJob if that lives."""
+        """Wait until the store is cleared of earlier launches.
+
+        Raises OtherJob if an earlier launch is still running.
+        """
         work, run = self._work, self._work.run
         start = f"{work.roll.allocation} {work.folder.path} {work.roll.cards[0].ports}".encode()
         if work.allocation.node == work.roll.caller and not work.is_late:
@@ -175,7 +187,7 @@ class _Node:
     def _signalled(self, requests: Callable[[int], None], number: int) -> None:
         work = self._work
         if work.etcd is not None and work.allocation.is_slurm and number == signal.SIGTERM:
-            # It has got that too, and would take seconds to end in good order.
+            # etcd received SIGTERM too, and would take seconds to shut down gracefully.
             work.etcd.send(signal.SIGKILL)
         requests(number)
 
@@ -198,7 +210,7 @@ class _Node:
         if work.etcd is None:
             return True
         try:
-            # Two that are asked at once still see each other.
+            # Only one member may leave. Two that are signaled together would still see each other.
             await store.create(f"{start_key(self._job)}/left", b"%d" % work.allocation.node)
         except AlreadyExists:
             return False
@@ -216,8 +228,12 @@ class _Node:
                 self._loop.call_soon_threadsafe(self._end, end)
 
     async def _watch_store(self, store: Store) -> None:
-        """A node that is cut off cannot tell that from the loss of the store, and ends the job only
-        if no server shows life either; these do while they have the store."""
+        """End the job if the private etcd is lost.
+
+        A partitioned node cannot tell its own isolation from the loss of etcd. It therefore ends
+        the job only if the servers have also stopped touching their heartbeat file, which they do
+        as long as they reach etcd.
+        """
         while True:
             asking = self._start(store.get(start_key(self._job)))
             while not (await asyncio.wait([asking], timeout=self._patience / 4))[0]:
@@ -229,18 +245,18 @@ class _Node:
             await asyncio.sleep(self._patience / 20)
 
     async def _watch_leader(self, store: Store) -> None:
-        """End the job once all servers are gone: nobody else would start a controller."""
+        """End the job once all servers are gone, because no other node would start a controller."""
         while True:
             await asyncio.sleep(self._patience / 4)
             is_led = await store.get(leader_key(self._job))
             if not is_led and not await asyncio.to_thread(self._work.folder.lives):
-                self._end(End(NODES_LOST, "failed: all nodes with a controller are lost"))
+                self._end(End(NODES_LOST, "failed: All nodes that ran a controller were lost."))
 
     def _lose_store(self) -> None:
         work = self._work
-        where = ", ".join(each.name for each in work.roll.members) if work.is_private else ""
-        says = f"failed: the job's etcd on {where or work.store.endpoints[0]} does not answer"
-        self._end(End(NODES_LOST, f"{says}; see {work.run.logs}"))
+        where = ", ".join(member.name for member in work.roll.members) if work.is_private else ""
+        says = f"failed: The job's etcd on {where or work.store.endpoints[0]} is not responding."
+        self._end(End(NODES_LOST, f"{says} See the logs in {work.run.logs}."))
 
     def _end(self, result: Stop | End | None) -> None:
         if not self._result.done():

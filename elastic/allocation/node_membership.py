@@ -1,4 +1,4 @@
-"""From what the nodes of an allocation say of themselves, whether a job begins there. Pure."""
+"""The rules that decide, from the nodes' own reports, whether a job starts in an allocation."""
 
 from __future__ import annotations
 
@@ -16,31 +16,32 @@ from everstep.health.node_signals import NodeState
 SERVERS = 3
 MOST_SKEW_SECONDS = 10.0
 REFUSED, NODES_LOST = 2, 5
-"""Exit codes."""
+"""The exit codes of a job that was refused, and of a job that lost too many nodes."""
 
 
 class NodeInfo(msgspec.Struct, frozen=True):
-    """What a node says of itself.
-
-    Others reach it at `host`, one of its `addresses`, where two `ports` are free. `settings` is a
-    digest of its job. `ahead` are the seconds by which its clock is ahead of the file server's.
-    `problem` is why it cannot take part. `saved` is the step of the newest checkpoint.
-    """
+    """The information that a node publishes about itself during the rendezvous."""
 
     node: int
     name: str
     version: str
     host: str = ""
+    """The address at which other nodes reach this node, which is one of `addresses`."""
     addresses: tuple[str, ...] = ()
     ports: tuple[int, ...] = ()
+    """Two free ports on `host`."""
     settings: str = ""
+    """A digest of the job as this node sees it."""
     ahead: float = 0.0
+    """The seconds by which this node's clock is ahead of the file server's clock."""
     problem: str = ""
+    """The reason why this node cannot join, if any."""
     saved: int = -1
+    """The step of the latest checkpoint, or -1 if there is none."""
 
 
 class End(msgspec.Struct, frozen=True):
-    """How the job ended in an allocation. `again`: in another one it would come further."""
+    """The result of a job in an allocation. `again` means that requeuing it would make progress."""
 
     exit_code: int
     says: str
@@ -48,8 +49,10 @@ class End(msgspec.Struct, frozen=True):
 
 
 class NodeMembership(msgspec.Struct, frozen=True):
-    """The nodes that came to `allocation`, in order, as the node `caller` found them. With an `end`
-    no job begins."""
+    """The nodes that joined `allocation`, in order, as the node `caller` found them.
+
+    If `end` is set, the job does not start.
+    """
 
     allocation: str
     caller: int
@@ -58,87 +61,99 @@ class NodeMembership(msgspec.Struct, frozen=True):
 
     @property
     def servers(self) -> tuple[NodeInfo, ...]:
-        """Those that run a controller."""
+        """The nodes that run a controller."""
         return self.cards[:SERVERS]
 
     @property
     def members(self) -> tuple[NodeInfo, ...]:
-        """Those that run a private etcd. Two would fail with either one."""
+        """The nodes that run the private etcd: three or one, because two tolerate no failure."""
         return self.servers if len(self.cards) >= SERVERS else self.cards[:1]
 
 
 def verdict(
-    cards: Sequence[NodeInfo], missing: Sequence[NodeState], needed: int | None, where: str
+    infos: Sequence[NodeInfo], missing: Sequence[NodeState], needed: int | None, where: str
 ) -> End | None:
-    """Why no job begins; None: it does. It has `needed` nodes without its spares; None: it may
-    begin with fewer. `where` the `missing` nodes did not come."""
-    if problems := list(_problems(cards)):
+    """Return why the job does not start, or None if it does.
+
+    `needed` is the number of nodes without spares, or None if the job may start with fewer.
+    `where` says where the `missing` nodes were expected, for the error message.
+    """
+    if problems := list(_problems(infos)):
         return End(REFUSED, "refused: " + "\n".join(few(problems)))
-    # Only a majority may begin: the others may see another directory, and think the same.
-    is_enough = len(cards) > len(missing) and len(cards) >= (needed or 0)
-    are_lost = all(each.is_unreachable for each in missing)
-    if is_enough and (are_lost or needed is None or _has_run(cards)):
+    # Only a majority may start, because the missing nodes may be meeting in another directory.
+    is_enough = len(infos) > len(missing) and len(infos) >= (needed or 0)
+    are_lost = all(node.is_unreachable for node in missing)
+    if is_enough and (are_lost or needed is None or _has_run(infos)):
         return None
-    names = ", ".join(few(each.name for each in missing))
+    names = ", ".join(few(node.name for node in missing))
     if are_lost:
-        return End(NODES_LOST, f"{names}: lost before the job began", again=True)
+        return End(NODES_LOST, f"Nodes were lost before the job started: {names}.", again=True)
     return End(
         REFUSED,
-        f"refused: {names}: no sign {where}; all nodes must see that directory. If they are only "
-        "late, raise health.spawn_timeout_seconds",
+        f"refused: {names} did not register {where}. All nodes must see that directory. If the "
+        "nodes are only late, raise health.spawn_timeout_seconds.",
     )
 
 
-def without_unfit(cards: Sequence[NodeInfo], nodes: int, needed: int | None) -> Sequence[NodeInfo]:
-    """The cards without those that have a problem, if the job has run before and can do without."""
-    fit = [card for card in cards if not card.problem]
-    return fit if _has_run(fit) and len(fit) >= max(needed or 0, nodes // 2 + 1) else cards
+def without_unfit(infos: Sequence[NodeInfo], nodes: int, needed: int | None) -> Sequence[NodeInfo]:
+    """Drop the nodes that report a problem, if the job has run before and does not need them."""
+    fit = [info for info in infos if not info.problem]
+    return fit if _has_run(fit) and len(fit) >= max(needed or 0, nodes // 2 + 1) else infos
 
 
-def _has_run(cards: Sequence[NodeInfo]) -> bool:
-    """Then its settings are right, and one bad node is no reason to end months of training."""
-    return any(card.saved >= 0 for card in cards)
+def _has_run(infos: Sequence[NodeInfo]) -> bool:
+    """Return whether the job has saved a checkpoint.
+
+    If so, its settings are valid, and one bad node is no reason to end months of training.
+    """
+    return any(info.saved >= 0 for info in infos)
 
 
-def reachable(cards: Sequence[NodeInfo]) -> tuple[NodeInfo, ...]:
-    """The cards with addresses that the others reach: a node that went by the way to itself may
-    have found loopback, and gets its address in their subnet."""
-    others = [ip_address(each.host) for each in cards if each.host and not _is_loopback(each)]
+def reachable(infos: Sequence[NodeInfo]) -> tuple[NodeInfo, ...]:
+    """Replace loopback addresses with addresses that the other nodes can reach.
+
+    A node that derived its address from the route to itself may have found loopback. It gets its
+    address in the other nodes' subnet instead.
+    """
+    others = [ip_address(peer.host) for peer in infos if peer.host and not _is_loopback(peer)]
     found = []
-    for card in cards:
-        own = map(ip_interface, card.addresses if _is_loopback(card) else ())
-        near = (str(each.ip) for each in own if any(other in each.network for other in others))
-        found.append(replace(card, host=next(near, card.host)))
+    for info in infos:
+        own = map(ip_interface, info.addresses if _is_loopback(info) else ())
+        near = (str(nic.ip) for nic in own if any(other in nic.network for other in others))
+        found.append(replace(info, host=next(near, info.host)))
     return tuple(found)
 
 
-def _problems(cards: Sequence[NodeInfo]) -> Iterator[str]:
-    if len(versions := _by("version", cards)) > 1:
+def _problems(infos: Sequence[NodeInfo]) -> Iterator[str]:
+    if len(versions := _by("version", infos)) > 1:
         listed = "; ".join(f"{version} on {names}" for version, names in versions.items())
-        yield f"the nodes have different versions of everstep: {listed}; install one on all"
-    elif problems := _by("problem", (each for each in cards if each.problem)):
-        yield from (f"on {names}: {problem}" for problem, names in problems.items())
-    elif len(jobs := _by("settings", cards)) > 1:
         yield (
-            f"settings, devices or data differ between {' and '.join(few(jobs.values()))}; give "
-            "all nodes the same files and the same number of devices"
+            f"The nodes have different versions of everstep: {listed}. Install the same version "
+            "on all nodes."
         )
-    elif 0 < len(alone := [each.name for each in cards if _is_loopback(each)]) < len(cards):
-        yield f"{', '.join(few(alone))}: only loopback was found as address; set cluster.network"
-    behind, ahead = (pick(cards, key=attrgetter("ahead")) for pick in (min, max))
+    elif problems := _by("problem", (info for info in infos if info.problem)):
+        yield from (f"On {names}: {problem}" for problem, names in problems.items())
+    elif len(jobs := _by("settings", infos)) > 1:
+        yield (
+            f"The settings, GPUs or data differ between {' and '.join(few(jobs.values()))}. Give "
+            "all nodes the same files and the same number of GPUs."
+        )
+    elif 0 < len(alone := [info.name for info in infos if _is_loopback(info)]) < len(infos):
+        yield f"Only a loopback address was found on {', '.join(few(alone))}. Set cluster.network."
+    behind, ahead = (pick(infos, key=attrgetter("ahead")) for pick in (min, max))
     if (skew := ahead.ahead - behind.ahead) > MOST_SKEW_SECONDS:
         yield (
-            f"the clock of {ahead.name} is {skew:.0f} s ahead of that of {behind.name}, and "
-            f"{MOST_SKEW_SECONDS:g} s are allowed; have both follow NTP"
+            f"The clock of {ahead.name} is {skew:.0f} s ahead of the clock of {behind.name}, but "
+            f"at most {MOST_SKEW_SECONDS:g} s are allowed. Synchronize both with NTP."
         )
 
 
-def _by(field: str, cards: Iterable[NodeInfo]) -> dict[str, str]:
+def _by(field: str, infos: Iterable[NodeInfo]) -> dict[str, str]:
     names = defaultdict(list)
-    for card in cards:
-        names[getattr(card, field)].append(card.name)
-    return {value: ", ".join(few(each)) for value, each in names.items()}
+    for info in infos:
+        names[getattr(info, field)].append(info.name)
+    return {value: ", ".join(few(nodes)) for value, nodes in names.items()}
 
 
-def _is_loopback(card: NodeInfo) -> bool:
-    return bool(card.host) and ip_address(card.host).is_loopback
+def _is_loopback(info: NodeInfo) -> bool:
+    return bool(info.host) and ip_address(info.host).is_loopback

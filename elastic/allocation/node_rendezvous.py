@@ -1,11 +1,14 @@
-"""The nodes of an allocation find each other in the directory of the run, before there is a store.
+"""The file-based rendezvous of an allocation's nodes, which takes place before a store exists.
 
-Each start of the job has a folder, ``allocations/NUMBER``. Every node keeps its card fresh there,
-and the first few read them all. Who has seen all nodes, or has waited long enough, writes the roll.
-That and the end are written once, by a hard link, so whoever is first decides, and tells the user.
+Each launch of the job has a directory ``allocations/NUMBER`` in the run directory. Every node keeps
+rewriting its `NodeInfo` there, and the first few nodes read them all. A node that has seen all
+nodes, or has waited long enough, writes the membership (roll.json). The membership and the job's
+result (end.json) are each written once, by a hard link. The first writer therefore decides, and
+reports to the user.
 
-While the job lives, its servers touch a file there. A node that finds this joins late if it is of
-the same allocation, and is refused otherwise. Ages of files are told by the file server's clock.
+While the job runs, its servers touch roll.json as a heartbeat. A node that sees the heartbeat joins
+late if it belongs to the same allocation, and is rejected otherwise. The ages of files are measured
+with the file server's clock.
 """
 
 from __future__ import annotations
@@ -37,20 +40,23 @@ STALE_SECONDS = 12.0
 
 @dataclass(frozen=True, slots=True)
 class StartFolder:
-    """The folder of one start of a job."""
+    """The rendezvous directory of one launch of a job."""
 
     path: Path
 
     def read(self, kind: type[Record]) -> Record | None:
-        """Its roll or its end; None: there is none yet, or it cannot be read now."""
+        """Return the membership or the result, or None if it is missing or currently unreadable."""
         with suppress(OSError, msgspec.DecodeError):
-            # NFS remembers that a file is missing, until its folder is opened.
+            # NFS caches that a file is missing until its directory is opened.
             os.close(os.open(self.path, os.O_RDONLY))
             return msgspec.json.decode(self._file(kind).read_bytes(), type=kind)
         return None
 
     def decide(self, record: NodeMembership | End) -> bool:
-        """Write its roll or its end; returns whether nobody did before. Raises OSError."""
+        """Write the membership or the result, and return whether this node was the first.
+
+        Raises OSError.
+        """
         own = self.path / f"{uuid4().hex}.partial"
         try:
             own.write_bytes(msgspec.json.encode(record))
@@ -62,12 +68,12 @@ class StartFolder:
         return True
 
     def show_life(self) -> None:
-        """Say that its job lives."""
+        """Touch the heartbeat file to show that the job is running."""
         with suppress(OSError):
             os.utime(self._file(NodeMembership))
 
     def lives(self) -> bool:
-        """Whether its job lives; for one that was just killed this takes `STALE_SECONDS`."""
+        """Return whether the job is running. This takes `STALE_SECONDS` if it was just killed."""
         before = _changed_at(self._file(NodeMembership))
         while self.read(End) is None and self._now() - before < STALE_SECONDS:
             time.sleep(LOOK_SECONDS)
@@ -78,39 +84,42 @@ class StartFolder:
     def attend(
         self,
         allocation: Allocation,
-        card: NodeInfo,
+        info: NodeInfo,
         seconds: float,
         call: Callable[[Sequence[NodeInfo]], NodeMembership],
     ) -> NodeMembership:
-        """The roll; this node may `call` it, from the cards that came within `seconds`.
+        """Join the rendezvous, and return the membership.
 
-        Raises OSError.
+        If this node decides the membership, it passes `call` the nodes that registered within
+        `seconds`. Raises OSError.
         """
-        cards = self.path / f"cards-{xxh3_64_hexdigest(allocation.name.encode())}"
-        cards.mkdir(parents=True, exist_ok=True)
+        directory = self.path / f"cards-{xxh3_64_hexdigest(allocation.name.encode())}"
+        directory.mkdir(parents=True, exist_ok=True)
         wall = HostClocks("").wall
-        # A file server may take long for one answer.
-        card = replace(card, ahead=max(wall() - self._now() for _ in range(3)))
-        # The others step in only where the first ones are missing.
-        until = time.monotonic() + seconds + (STALE_SECONDS if card.node >= SERVERS else 0.0)
+        # A slow response from the file server skews one sample, so take the best of three.
+        info = replace(info, ahead=max(wall() - self._now() for _ in range(3)))
+        # Later nodes wait longer, so they decide only if the first nodes are missing.
+        until = time.monotonic() + seconds + (STALE_SECONDS if info.node >= SERVERS else 0.0)
         while (roll := self.read(NodeMembership)) is None:
-            with suppress(FileNotFoundError):  # The roll was called meanwhile.
-                replace_file(cards / f"{card.node}.json", msgspec.json.encode(card))
+            with suppress(FileNotFoundError):  # The membership was decided in the meantime.
+                replace_file(directory / f"{info.node}.json", msgspec.json.encode(info))
             is_late = time.monotonic() > until
-            found = self._fresh(cards, allocation.nodes) if is_late or card.node < SERVERS else {}
-            # One with a problem does not know whether the job can do without it.
-            defers = card.problem and any(n < SERVERS and not found[n].problem for n in found)
+            found = (
+                self._fresh(directory, allocation.nodes) if is_late or info.node < SERVERS else {}
+            )
+            # A node with a problem cannot tell whether the job can run without it.
+            defers = info.problem and any(n < SERVERS and not found[n].problem for n in found)
             if (is_late or len(found) == allocation.nodes) and not defers:
-                found[card.node] = card
+                found[info.node] = info
                 if self.decide(roll := call([found[node] for node in sorted(found)])):
-                    shutil.rmtree(cards, ignore_errors=True)
+                    shutil.rmtree(directory, ignore_errors=True)
                     break
             time.sleep(min(STALE_SECONDS / 4, LOOK_SECONDS * (1 + allocation.nodes / 200)))
         return roll
 
-    def _fresh(self, cards: Path, nodes: int) -> dict[int, NodeInfo]:
+    def _fresh(self, directory: Path, nodes: int) -> dict[int, NodeInfo]:
         found, since = {}, self._now() - STALE_SECONDS
-        for path in cards.glob("*.json"):
+        for path in directory.glob("*.json"):
             with suppress(OSError, ValueError):
                 if _changed_at(path) > since and (node := int(path.stem)) < nodes:
                     found[node] = msgspec.json.decode(path.read_bytes(), type=NodeInfo)
@@ -125,12 +134,13 @@ class StartFolder:
 
 
 def current_start(run_dir: Path) -> StartFolder:
-    """The folder of the start that lives, or else of the next one. Raises OSError."""
+    """Return the directory of the running launch, or else of the next one. Raises OSError."""
     parent = run_dir.absolute() / "allocations"
-    numbers = sorted(int(each.parent.name) for each in parent.glob("[0-9]*/roll.json"))
+    numbers = sorted(int(path.parent.name) for path in parent.glob("[0-9]*/roll.json"))
     folders = (StartFolder(parent / str(number)) for number in reversed(numbers))
     begun = next(
-        (each for each in folders if (roll := each.read(NodeMembership)) and not roll.end), None
+        (folder for folder in folders if (roll := folder.read(NodeMembership)) and not roll.end),
+        None,
     )
     if begun is not None and begun.lives():
         return begun
@@ -138,6 +148,6 @@ def current_start(run_dir: Path) -> StartFolder:
 
 
 def _changed_at(path: Path) -> float:
-    # Opened, as NFS would answer from its cache otherwise.
+    # Open the file, because NFS would answer a plain stat from its cache.
     with path.open("rb") as file:
         return os.fstat(file.fileno()).st_mtime

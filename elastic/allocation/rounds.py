@@ -1,8 +1,8 @@
-"""Rounds of torchrun's agents: when one begins, and who has which rank. Pure.
+"""The rules for when a rendezvous round of torchrun's agents starts, and for assigning ranks.
 
-An agent is known by its host's name. It keeps its rank from round to round, so that what it has
-cached stays of use, unless the round is too small for that rank. No round begins while an agent of
-the last one still works.
+An agent is identified by its host name. It keeps its rank from round to round so that its caches
+stay useful, unless the new round is too small for that rank. No round starts while an agent of the
+previous round is still running its workers.
 """
 
 from __future__ import annotations
@@ -13,8 +13,11 @@ import msgspec
 
 
 class Seat(msgspec.Struct, frozen=True):
-    """An agent that lives. Unless the newest round has this very seat, it waits for the next. It
-    serves a store at `host` and `port`; `id` is new each time that it comes."""
+    """The registration of a live torchrun agent, which serves a TCPStore at `host` and `port`.
+
+    `id` changes each time the agent joins. The agent waits for the next round unless the latest
+    round contains this exact seat.
+    """
 
     id: str
     host: str
@@ -22,14 +25,14 @@ class Seat(msgspec.Struct, frozen=True):
 
 
 class Round(msgspec.Struct, frozen=True):
-    """`seats` are in the order of ranks, by name."""
+    """One rendezvous round. `seats` maps the agents' names to their seats, in rank order."""
 
     number: int = 0
     seats: dict[str, Seat] = {}
 
 
 def next_round(last: Round, seats: Mapping[str, Seat], least: int, most: int) -> Round | None:
-    """The round of those who are there; None: they are too few, or some still work."""
+    """Return the next round, or None if too few agents have joined or some are still working."""
     if len(seats) < least or working(last, seats):
         return None
     names = [*(name for name in last.seats if name in seats), *sorted({*seats} - {*last.seats})]
@@ -42,10 +45,13 @@ def next_round(last: Round, seats: Mapping[str, Seat], least: int, most: int) ->
 
 
 def working(last: Round, seats: Mapping[str, Seat]) -> int:
-    """How many agents work in the newest round."""
+    """Return the number of agents that are still working in the latest round."""
     return sum(seats.get(name) == seat for name, seat in last.seats.items())
 
 
 def waiting(last: Round, seats: Mapping[str, Seat], most: int) -> int:
-    """How many wait, and would have a place in the next round: a spare interrupts nobody."""
+    """Return the number of waiting agents that would get a rank in the next round.
+
+    Spares do not count, so they never interrupt the running round.
+    """
     return min(len(seats), most) - working(last, seats)

@@ -1,6 +1,6 @@
-"""What Slurm says of an allocation and its nodes, and what it is told.
+"""Queries to Slurm about an allocation and its nodes, and requests to drain or requeue.
 
-Its commands may be missing, as in a container, or fail: training needs none of them.
+Slurm's commands may fail, or be missing as in a container. Training does not depend on them.
 """
 
 from __future__ import annotations
@@ -28,27 +28,33 @@ from everstep.elastic.store.port import Store
 from everstep.health.node_signals import NodeState
 
 SRUN_OPTIONS = ("--no-kill", "--kill-on-bad-exit=0", "--wait=0")
-"""With these, the other tasks go on when one ends or its node is lost."""
+"""The srun options that keep the other tasks running when one task exits or its node is lost."""
 SRUN_VARIABLES = {"SLURM_PTY_PORT": "0", "SLURM_OOM_KILL_STEP": "0"}
-"""srun kills the whole step when its connection to one node is reset, in spite of --no-kill, unless
-SLURM_PTY_PORT is set (step_launch.c, Slurm 22.05 to 26.05). Without --pty the port is not used.
-The second overrules TaskPluginParam=OOMKillStep; unlike --oom-kill-step=0, Slurm before 24.11
-accepts it."""
+"""The environment variables that keep srun from killing the whole step.
+
+Despite --no-kill, srun kills the step when its connection to one node is reset, unless
+SLURM_PTY_PORT is set (step_launch.c, Slurm 22.05 to 26.05). Without --pty, the port is not used.
+SLURM_OOM_KILL_STEP overrides TaskPluginParam=OOMKillStep. Unlike --oom-kill-step=0, it is also
+accepted by Slurm before 24.11."""
 OURS = "Slurm: "
-"""Begins the reason of the drain requests that are made and taken back here."""
+"""The prefix of the reasons of drain requests that this module makes and withdraws."""
 REPORTED = "everstep: "
-"""Begins the reason of a node that a job had drained. The job keeps its other devices."""
+"""The prefix of the drain reason that a job sets in Slurm. The job keeps using the node's other
+GPUs."""
 COMMAND_SECONDS = 20.0
 
 _log = logging.getLogger(__name__)
 
 
 def slurm_allocation(environment: Mapping[str, str]) -> Allocation | None:
-    """That of a task of srun; None for all of its node but the first. Raises ValueError."""
+    """Return this srun task's allocation, or None unless it is the first task on its node.
+
+    Raises ValueError if srun did not start this process.
+    """
     if "SLURM_STEP_NUM_NODES" not in environment:
         raise ValueError(
-            "--slurm: srun has not started this process; put srun before the command, or have "
-            "everstep slurm write the batch script"
+            "--slurm: This process was not started by srun. Put srun before the command, or let "
+            "`everstep slurm` write the batch script."
         )
     if environment["SLURM_LOCALID"] != "0":
         return None
@@ -65,14 +71,17 @@ def slurm_allocation(environment: Mapping[str, str]) -> Allocation | None:
 
 
 def forget_pty_port(environment: MutableMapping[str, str]) -> None:
-    """Keep the SLURM_PTY_PORT that was set for srun from workers and from the user's code: programs
-    take it for the sign of an interactive job, and an srun of theirs would ignore I/O errors."""
+    """Hide the SLURM_PTY_PORT that was set for srun from the workers and the user's code.
+
+    Programs take the variable as a sign of an interactive job, and a nested srun would ignore I/O
+    errors.
+    """
     if environment.get("SLURM_PTY_PORT") == SRUN_VARIABLES["SLURM_PTY_PORT"]:
         del environment["SLURM_PTY_PORT"]
 
 
 def step_nodes(environment: Mapping[str, str]) -> list[NodeState]:
-    """The nodes of this step by their numbers; none if Slurm does not say."""
+    """Return this job step's nodes in order, or an empty list if Slurm does not respond."""
     names = (
         _ask("scontrol", "show", "hostnames", environment["SLURM_STEP_NODELIST"]) or ""
     ).split()
@@ -81,7 +90,7 @@ def step_nodes(environment: Mapping[str, str]) -> list[NodeState]:
 
 
 def node_states() -> dict[str, SlurmNode] | None:
-    """Those of all nodes by name; None if Slurm does not say."""
+    """Return the state of every Slurm node by name, or None if sinfo fails."""
     if (listed := _ask("sinfo", "--all", "--Node", "--noheader", "--format=%N|%T|%E")) is None:
         return None
     states = {}
@@ -93,8 +102,11 @@ def node_states() -> dict[str, SlurmNode] | None:
 
 
 def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
-    """Warnings of what the job will not survive, as far as the node with srun can tell. Slurm shows
-    these options nowhere, so they are looked for where people write them."""
+    """Yield a warning for each missing Slurm option that the job needs to survive failures.
+
+    Slurm does not report these options, so this function searches the batch script and srun's
+    command line. It must run on the node that runs srun.
+    """
     job = environment["SLURM_JOB_ID"]
     if script := _ask("scontrol", "write", "batch_script", job, "-"):
         for option, pattern, loss in (
@@ -106,9 +118,15 @@ def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
             ),
         ):
             if not re.search(rf"^#SBATCH.*\s{pattern}", script, re.M):
-                yield f"the batch script lacks #SBATCH {option}: unless sbatch got it, {loss}"
+                yield (
+                    f"The batch script lacks #SBATCH {option}. Unless you passed that option to "
+                    f"sbatch, {loss}."
+                )
     if environment.get("SLURM_OOM_KILL_STEP") == "1":
-        yield "one worker that runs out of host memory ends the job: give srun --oom-kill-step=0"
+        yield (
+            "One worker that runs out of host memory will end the job. Pass --oom-kill-step=0 to "
+            "srun."
+        )
     step = _ask("scontrol", "show", "step", f"{job}.{environment['SLURM_STEP_ID']}") or ""
     for pid in re.findall(r"SrunHost:Pid=\S+:(\d+)", step):
         with suppress(psutil.Error):
@@ -117,14 +135,20 @@ def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
                 continue
             words = {*srun.cmdline()}
             if not ({"--no-kill", "-k"} & words or "SLURM_NO_KILL" in environment):
-                yield f"a lost node ends the job: give srun {' '.join(SRUN_OPTIONS)}"
+                yield f"A lost node will end the job. Pass {' '.join(SRUN_OPTIONS)} to srun."
             if "--pty" not in words and "SLURM_PTY_PORT" not in srun.environ():
-                yield "one reset connection of srun ends the job: put SLURM_PTY_PORT=0 before srun"
+                yield (
+                    "A reset of one of srun's connections will end the job. Put SLURM_PTY_PORT=0 "
+                    "before srun."
+                )
 
 
 def end_if_script_is_lost(environment: Mapping[str, str], *, again: bool) -> None:
-    """Requeue or cancel the job if its srun is gone. With --no-kill, Slurm 22.05 lets a job run on
-    whose batch script was lost with its node, and keeps it until the time limit."""
+    """Requeue or cancel the job if its srun is gone.
+
+    With --no-kill, Slurm 22.05 keeps a job allocated until its time limit even after the node with
+    the batch script is lost.
+    """
     job, host = environment["SLURM_JOB_ID"], environment["SLURM_SRUN_COMM_HOST"]
     try:
         socket.create_connection((host, int(environment["SLURM_SRUN_COMM_PORT"])), 10.0).close()
@@ -144,8 +168,11 @@ async def follow_drains(
     workers: int,
     settings: SlurmConfig,
 ) -> None:
-    """While `controller` leads a job of so many `workers`, have it leave the draining nodes that
-    are faulty or that spares can replace. It uses a node again once that no longer holds."""
+    """Make the job leave the draining nodes that are faulty or that spares can replace.
+
+    This acts only while `controller` is the leader. `workers` is the job's full size. The job uses
+    a node again once the reason to leave it is gone.
+    """
     spares = Spares(workers)
     while settings.sinfo_seconds:
         await asyncio.sleep(settings.sinfo_seconds)
@@ -155,7 +182,11 @@ async def follow_drains(
             continue
         found = await store.get_prefix(f"{job_prefix(job)}requests/drain/")
         requests = (decode(job, key, value) for key, value in found.values.items())
-        asked = {each.node: each.reason for each in requests if isinstance(each, DrainRequested)}
+        asked = {
+            request.node: request.reason
+            for request in requests
+            if isinstance(request, DrainRequested)
+        }
         known = {node: states[name] for node, name in names.items() if name in states}
         draining = {node for node, state in known.items() if state.reason}
         leaving = {node for node in draining if known[node].is_faulty(settings.fault_words)}
@@ -175,12 +206,12 @@ async def _replaceable(
     leaving: set[int],
     asked: Mapping[int, str],
 ) -> set[int]:
-    """The `draining` nodes that spares can replace, if the nodes `leaving` are not used either."""
+    """Return the `draining` nodes that spares can replace without using the `leaving` nodes."""
     found = (await store.get_prefix(job_prefix(job))).values
     messages = (decode(job, key, value) for key, value in found.items())
     now = read_snapshot([message for message in messages if message is not None])
     if not now.plans or now.announced is not None:
-        # Until there is a new plan, nobody knows which workers are spares.
+        # Until the next plan exists, it is unknown which workers are spares.
         return {node for node in draining if asked.get(node)}
     usable = {
         worker
@@ -189,13 +220,15 @@ async def _replaceable(
         for worker in agent.ready
         if worker.device not in agent.degraded
     }
-    working = [each.member for each in now.plans[max(now.plans)].placement]
+    working = [assignment.member for assignment in now.plans[max(now.plans)].placement]
     return spares.can_replace(draining, usable, working)
 
 
 async def report_broken(agent: Agent, name: str, seconds: float) -> None:
-    """Have Slurm drain the node `name` as soon as a device of its agent is broken; not behind an
-    injected fault, which would take a healthy node from the whole cluster."""
+    """Ask Slurm to drain the node `name` as soon as one of its GPUs has failed.
+
+    Injected faults are not reported, because that would take a healthy node from the cluster.
+    """
     broken: list[str] = []
     while not broken:
         await asyncio.sleep(seconds)
@@ -215,5 +248,6 @@ def _ask(*command: str) -> str | None:
             command, capture_output=True, errors="replace", check=True, timeout=COMMAND_SECONDS
         ).stdout
     except (OSError, subprocess.SubprocessError) as error:
-        _log.warning("%s: %s", " ".join(command), getattr(error, "stderr", None) or error)
+        problem = getattr(error, "stderr", None) or error
+        _log.warning("The command `%s` failed: %s", " ".join(command), problem)
         return None

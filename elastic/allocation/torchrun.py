@@ -1,5 +1,7 @@
-"""What torchrun says of an allocation, and Kubeflow Trainer, which sets torchrun's options as
-variables PET_*."""
+"""The allocation of a job under torchrun or Kubeflow Trainer.
+
+Kubeflow Trainer passes torchrun's options as PET_* environment variables.
+"""
 
 from __future__ import annotations
 
@@ -21,53 +23,55 @@ from everstep.elastic.allocation.allocation import Allocation
 
 OF_A_RANK = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "TORCHELASTIC_USE_AGENT_STORE")
 REFUSED = {
-    "virtual-local-rank": "each worker takes its own GPU of CUDA_VISIBLE_DEVICES",
-    "numa-binding": "put numactl before torchrun",
+    "virtual-local-rank": "Remove it. Each worker picks its own GPU from CUDA_VISIBLE_DEVICES.",
+    "numa-binding": "Remove it, and put numactl before torchrun.",
 }
-"""Options that would give all workers of a node what is meant for the first."""
+"""The torchrun options that would apply the first worker's settings to all workers of a node, with
+the remedy for each."""
 TORCHRUN = re.compile(r"(.*/)?(torchrun|torch[./]distributed[./](run|launch)(\.py)?)")
-"""The word of a command line that starts torchrun."""
+"""The pattern of the command-line word that starts torchrun."""
 
 
 class CommandLine(msgspec.Struct, frozen=True):
-    """What torchrun's parser makes of a command line.
-
-    `options` are those that are given, by their names in that parser. `own` are the words of
-    everstep's options, `unknown` those that nobody knows, and `script` the script with its
-    arguments.
-    """
+    """A command line as parsed by torchrun's parser."""
 
     options: dict[str, str] = {}
+    """The torchrun options that were given, by their names in torchrun's parser."""
     own: list[str] = []
+    """The arguments that are everstep's options."""
     unknown: list[str] = []
+    """The arguments that neither torchrun nor everstep recognizes."""
     script: list[str] = []
+    """The script and its arguments."""
     error: str = ""
 
 
 def parse_command_line(words: Sequence[str], own: Mapping[str, bool]) -> CommandLine:
-    """Parse `words` as torchrun does, in a process that may import torch. `own` are everstep's
-    options, and whether each takes a value. Raises ValueError."""
+    """Parse `words` with torchrun's parser, in a subprocess that may import torch.
+
+    `own` maps everstep's options to whether each takes a value. Raises ValueError.
+    """
     parser = Path(__file__).with_name("torchrun_parser.py")
     ended = subprocess.run(
         [sys.executable, "-P", parser], input=json.dumps([words, own]).encode(), capture_output=True
     )
     if ended.returncode:
         said = ended.stderr.decode(errors="replace")[-2000:]
-        raise ValueError(f"torchrun's parser ended with code {ended.returncode}:\n{said}")
+        raise ValueError(f"torchrun's parser exited with code {ended.returncode}:\n{said}")
     # Unlike msgspec, json keeps the bytes of words that are not UTF-8.
     line = CommandLine(**json.loads(ended.stdout.splitlines()[-1]))
     if line.error:
-        raise ValueError(f"torchrun's options: {line.error}")
+        raise ValueError(f"Cannot parse torchrun's options: {line.error}")
     return line
 
 
 def torchrun_allocation(gpus: int | None) -> Allocation | None:
-    """That of this process, on a node with so many `gpus`; None for all of its node but the first.
+    """Return this process's allocation, or None unless it is the first process on its node.
 
-    Raises ValueError if there is none.
+    `gpus` is the number of GPUs on the node. Raises ValueError if there is no allocation.
     """
     environment = dict(os.environ)
-    # Workers inherit the environment, and these are wrong for them.
+    # Workers inherit the environment, and these variables would be wrong for them.
     for name in (*OF_A_RANK, "TORCHELASTIC_RUN_ID"):
         os.environ.pop(name, None)
     if "TORCHELASTIC_RUN_ID" not in environment:
@@ -75,7 +79,7 @@ def torchrun_allocation(gpus: int | None) -> Allocation | None:
     if environment["LOCAL_RANK"] != "0":
         return None
     words = torchrun_words(_commands_above())
-    # The last word stands for the script, should another launcher have none.
+    # The extra word is a placeholder script, in case another launcher's command has none.
     given = parse_command_line([*words, "script"], {}).options if words else {}
     return of_torchrun(environment, given)
 
@@ -89,9 +93,10 @@ def _commands_above() -> list[list[str]]:
 
 
 def torchrun_words(commands: Sequence[Sequence[str]]) -> Sequence[str]:
-    """torchrun's arguments, from the `commands` of this process's parent and of those above it.
+    """Return torchrun's arguments, given the command lines of this process's ancestors.
 
-    A shell may stand between the two. Other launchers, such as ft_launcher, take the same options.
+    A shell may sit between torchrun and this process. Other launchers, such as ft_launcher, take
+    the same options.
     """
     for command in commands:
         for index, word in enumerate(command):
@@ -101,8 +106,10 @@ def torchrun_words(commands: Sequence[Sequence[str]]) -> Sequence[str]:
 
 
 def of_torchrun(environment: Mapping[str, str], given: Mapping[str, str]) -> Allocation:
-    """That of a process which torchrun has started. Some options are not in its environment, but
-    only among those `given` to torchrun."""
+    """Return the allocation of a process that torchrun started.
+
+    Some options are not in the environment, and are read from the options `given` to torchrun.
+    """
     names = ("nnodes", "nproc_per_node", "local_addr", *(n.replace("-", "_") for n in REFUSED))
     options = {name: given.get(name, environment.get(f"PET_{name.upper()}", "")) for name in names}
     nodes, devices = int(environment["GROUP_WORLD_SIZE"]), int(environment["LOCAL_WORLD_SIZE"])
@@ -116,15 +123,16 @@ def of_torchrun(environment: Mapping[str, str], given: Mapping[str, str]) -> All
         host=options["local_addr"] or None,
         is_elastic=":" in options["nnodes"],
         problem="\n".join(
-            f"torchrun --{name}: one process starts all workers of a node; leave it out, and {way}"
-            for name, way in REFUSED.items()
+            f"torchrun --{name}: This option is not supported, because one process starts all "
+            f"workers of a node. {remedy}"
+            for name, remedy in REFUSED.items()
             if options[name.replace("-", "_")] not in ("", "0")
         ),
     )
 
 
 def of_variables(environment: Mapping[str, str], gpus: int | None) -> Allocation:
-    """That of a pod. Raises ValueError."""
+    """Return the allocation of a pod from its PET_* variables. Raises ValueError."""
     try:
         devices = environment.get("PET_NPROC_PER_NODE", "")
         return Allocation(
@@ -138,6 +146,6 @@ def of_variables(environment: Mapping[str, str], gpus: int | None) -> Allocation
         )
     except (KeyError, ValueError) as error:
         raise ValueError(
-            "--torchrun: start this with torchrun, or set PET_MASTER_ADDR and the numbers "
-            f"PET_NNODES and PET_NODE_RANK ({error})"
+            f"--torchrun: A PET_* variable is missing or invalid ({error}). Start this command "
+            "with torchrun, or set PET_MASTER_ADDR and the integers PET_NNODES and PET_NODE_RANK."
         ) from None

@@ -1,7 +1,7 @@
-"""Parses a command line with torchrun's own parser.
+"""A program that parses a command line with torchrun's own parser.
 
-The launcher and the agents do not import torch, so `elastic.allocation.torchrun` runs this file as
-a program. It reads the arguments of `parse` as JSON, and prints the result in its last line.
+The launcher and the agents do not import torch, so `elastic.allocation.torchrun` runs this file in
+a subprocess. It reads the arguments of `parse` as JSON, and prints the result as its last line.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ class _Parser(ArgumentParser):
 
 
 def parse(words: Sequence[str], own: Mapping[str, bool]) -> dict[str, Any]:
-    """The fields of a `CommandLine`. `own` are further options, and whether each takes a value."""
+    """Parse `words`, and return the fields of a `CommandLine`.
+
+    `own` maps additional options to whether each takes a value.
+    """
     torchrun = get_args_parser()
     # Options that are not given stay None, instead of getting torchrun's defaults.
     unset = Namespace(**dict.fromkeys(vars(torchrun.parse_args(["script"]))))

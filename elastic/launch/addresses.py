@@ -1,5 +1,8 @@
-"""The address at which others reach this host. It is never taken from the host's name, which often
-resolves to loopback, or to the slow network by which the host is managed."""
+"""Finding the address at which other nodes reach this host.
+
+The address is never derived from the host name, which often resolves to loopback or to the slow
+management network.
+"""
 
 from __future__ import annotations
 
@@ -10,37 +13,38 @@ import psutil
 
 
 def interfaces() -> dict[str, str]:
-    """The addresses of this host, as 10.1.0.5/16, each with its interface; IPv4 first."""
+    """Return a map from this host's addresses, like 10.1.0.5/16, to interfaces, with IPv4 first."""
     return {
-        f"{each.address}/{int(ip_address(each.netmask)).bit_count()}": name
+        f"{entry.address}/{int(ip_address(entry.netmask)).bit_count()}": name
         for family in (socket.AF_INET, socket.AF_INET6)
         for name, addresses in psutil.net_if_addrs().items()
-        for each in addresses
-        # One with a scope means nothing on another host.
-        if each.family == family and each.netmask and "%" not in each.address
+        for entry in addresses
+        # An address with a scope ID is meaningless on another host.
+        if entry.family == family and entry.netmask and "%" not in entry.address
     }
 
 
 def interface_of(host: str) -> str | None:
-    """The interface that has this address."""
+    """Return the name of the network interface that has the address `host`, or None."""
     return next((name for at, name in interfaces().items() if at.startswith(f"{host}/")), None)
 
 
 def own_address(network: str | None, peer: str) -> str:
-    """That in `network`, an interface or a subnet; without one, that on the way to the host `peer`.
+    """Return this host's address in `network`, which is an interface name or a subnet.
 
-    Raises ValueError if there is none.
+    Without a network, return the source address of the route to `peer`. Raises ValueError if there
+    is no such address.
     """
     if network is None:
         return _towards(peer)
     known = interfaces()
     subnet = ip_network(network, strict=False) if "/" in network else ()
-    for each, name in known.items():
-        if (address := ip_interface(each).ip) in subnet or name == network:
+    for cidr, name in known.items():
+        if (address := ip_interface(cidr).ip) in subnet or name == network:
             return str(address)
-    there = sorted({f"{name} ({ip_interface(each).network})" for each, name in known.items()})
+    there = sorted({f"{name} ({ip_interface(cidr).network})" for cidr, name in known.items()})
     raise ValueError(
-        f"cluster.network: this host has no address in {network}; choose among {', '.join(there)}"
+        f"cluster.network: This host has no address in {network}. Choose one of {', '.join(there)}."
     )
 
 
@@ -53,6 +57,6 @@ def _towards(peer: str) -> str:
             return str(probe.getsockname()[0])
     except OSError as error:
         raise ValueError(
-            f"there is no way to {peer} ({error.strerror}), by which this host would know its own "
-            "address; set cluster.network to an interface or a subnet"
+            f"Cannot determine this host's address, because there is no route to {peer} "
+            f"({error.strerror}). Set cluster.network to an interface or a subnet."
         ) from None

@@ -1,4 +1,4 @@
-"""The user's code of a job, as the runtime knows it: digests of its files, and an archive."""
+"""The runtime's view of a job's user code: the digests of its files, and an archive of them."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from everstep.elastic.store.port import Store
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """`digests` are those of the files that the job imports, by name. `archive` is the path at
-    which this process and its descendants can read the snapshot of them."""
+    """The digests and the archive of a job's user code."""
 
     digests: Mapping[str, str]
+    """The digest of each file that the job imports, by name."""
     archive: str
+    """The path at which this process and its descendants can read the archive of those files."""
 
     def save(self, run_dir: Path) -> None:
         """Replace the archive in a run's directory; several processes may do so at once.
@@ -37,16 +38,16 @@ class Code:
 
 
 def changed_files(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
-    """The names of the files whose digests differ, and of those that only one side has."""
+    """Return the names of the files that were changed, added or removed."""
     return [name for name in {**now, **before} if before.get(name) != now.get(name)]
 
 
 def code_key(job: str) -> str:
-    """The key of the digests that all processes of a job must have."""
+    """Return the store key of the code digests that all processes of a job must match."""
     return f"{settings_key(job)}/code"
 
 
 async def stored_digests(store: Store, job: str) -> Mapping[str, str] | None:
-    """The digests of the code that a job runs; None if the store has no such job."""
+    """Return the digests of a running job's code, or None if the store has no such job."""
     stored = await store.get(code_key(job))
     return None if stored is None else dict(json.loads(stored))

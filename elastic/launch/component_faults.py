@@ -1,16 +1,16 @@
-"""Injected faults that strike the runtime itself: leader, agent, store, a node's network, the job.
+"""Fault injection into the runtime itself: the leader, an agent, etcd, the network or the job.
 
-The launcher injects them, as none of these may strike itself: it reads from the run's files which
-step is committed, announces the fault in the store, and then strikes. While there is no process to
-strike, because no controller leads or a killed process is being restarted, it announces nothing and
-tries again.
+The launcher injects these faults, because the components cannot inject them into themselves. It
+reads the last committed step from the run's files, announces the fault in the store, and then fires
+it. If there is no target process, because there is no leader or a killed process is restarting, the
+launcher announces nothing and tries again later.
 
-A stopped process goes on after a while (`args.seconds`), and a killed store comes back after as
-long; a killed agent stays down until the step at which its node heals, and a node stays cut off
-until such a step or for such a while.
+A stopped process continues after `args.seconds`, and a killed etcd restarts after the same time. A
+killed agent stays down until the step at which its node heals. A partitioned node stays cut off
+until that step, or for `args.seconds`.
 
-The whole job is killed with the launcher, as the kernel kills all its processes with it. Before
-that the journal must have the fault, or it would strike again when the job goes on.
+To kill the whole job, the launcher kills itself, and the kernel kills all its processes with it.
+The journal must record the fault first, or the fault would fire again when the job resumes.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ from everstep.elastic.store.private_etcd import PrivateEtcd
 
 POLL_SECONDS = 0.1
 DOWN_SECONDS = 2.0
-"""How long a struck store or a stopped process is out, unless args.seconds is given."""
+"""The time for which etcd or a stopped process stays down, unless args.seconds is given."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Healing:
-    """What heals a fault, once a step is committed or a time of the job has come."""
+    """An action that heals a fault once step `at_step` is committed or the job time is `at`."""
 
     fault: int
     heal: Callable[[], None]
@@ -54,7 +54,7 @@ class _Healing:
 
 
 def launcher_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
-    """Those that the launcher injects."""
+    """Return the faults that the launcher injects."""
     return tuple(
         fault
         for fault in faults
@@ -63,17 +63,19 @@ def launcher_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
     )
 
 
-async def follow(tail: RunTail, strikes: ComponentFaults) -> None:
-    """Strike as the files of the run say that it goes on, until cancelled."""
+async def follow(tail: RunTail, injector: ComponentFaults) -> None:
+    """Follow the run's files, and fire each fault when it is due, until canceled."""
     while True:
         tail.deliver()
-        await strikes.poll(tail.committed, tail.struck)
+        await injector.poll(tail.committed, tail.struck)
         await asyncio.sleep(POLL_SECONDS)
 
 
 class ComponentFaults:
-    """Injects the faults of one run into its `processes`, given by name, its store (`etcd`, None if
-    it is not the run's own), and its network."""
+    """The injector of faults into a run's processes, etcd and network.
+
+    `processes` are keyed by name. `etcd` is None if the run uses an external etcd.
+    """
 
     def __init__(
         self,
@@ -98,19 +100,21 @@ class ComponentFaults:
         self._held: dict[int, ProcessKeeper] = {}
 
     def add(self, fault: Fault) -> None:
-        """One more fault, if it is the launcher's."""
+        """Schedule another fault, if it is one that the launcher injects."""
         self._due += launcher_faults([fault])
 
     async def poll(self, committed: int, journaled: Collection[int] = ()) -> None:
-        """Strike what is due, and heal what is over, now that step `committed` is the last one, and
-        the journal has the faults `journaled`."""
+        """Fire the faults that are due, and heal the faults that are over.
+
+        `committed` is the last committed step. `journaled` are the faults recorded in the journal.
+        """
         if self._kills_job.intersection(journaled):
             os.kill(os.getpid(), signal.SIGKILL)
         for fault in list(self._due):
             in_step = fault.at_step is not None and committed >= fault.at_step - 1
             elapsed = self._clock.now() - self._began
             in_time = fault.at_seconds is not None and elapsed >= fault.at_seconds
-            if (in_step or in_time) and await self._strike(fault, committed + 1):
+            if (in_step or in_time) and await self._inject(fault, committed + 1):
                 self._due.remove(fault)
         for healing in list(self._healings):
             if committed >= healing.at_step or self._clock.now() >= healing.at:
@@ -126,17 +130,17 @@ class ComponentFaults:
             healing.heal()
 
     def heal_all(self) -> None:
-        """Heal the rest: the job is over, and all processes must receive that message."""
+        """Heal all remaining faults, so that every process learns that the job is over."""
         for healing in self._healings:
             healing.heal()
         self._healings.clear()
 
-    async def _strike(self, fault: Fault, step: int) -> bool:
-        """Strike in `step`; returns whether there was a process to strike."""
+    async def _inject(self, fault: Fault, step: int) -> bool:
+        """Fire a fault in `step`. Returns False if its target process is not running."""
         match fault.target:
             case ComponentTarget(Component.STORE):
                 await self._announce(fault, str(fault.target), None, step)
-                await self._strike_store(fault)
+                await self._inject_store(fault)
             case ComponentTarget(Component.JOB):
                 await self._announce(fault, str(fault.target), None, step)
                 self._kills_job.add(fault.id)
@@ -147,12 +151,12 @@ class ComponentFaults:
                 await self._announce(fault, str(fault.target), node, step)
                 if component is Component.AGENT:
                     self._hold_restart(fault, process)
-                self._strike_process(fault, process)
+                self._inject_process(fault, process)
             case NodeTarget(node):
                 await self._announce(fault, f"network of node{node}", node, step)
                 self._cut_off(fault, node)
             case _:
-                raise AssertionError(f"fault {fault.id} is the workers' own")
+                raise AssertionError(f"Fault {fault.id} must be injected by a worker.")
         return True
 
     async def _announce(self, fault: Fault, name: str, node: int | None, step: int) -> None:
@@ -165,20 +169,20 @@ class ComponentFaults:
         await self._store.put(key_of(self._job, announcement), encode(announcement))
 
     async def _find_process(self, component: Component, node: int | None) -> ProcessKeeper | None:
-        """The agent of `node`, or the leading controller; None if none leads."""
+        """Return the process of the agent of `node` or of the leader. None means no leader."""
         if component is Component.AGENT:
             return self._processes[f"agent{node}"]
         leader = await self._store.get(leader_key(self._job))
         return None if leader is None else self._processes.get(leader.decode())
 
-    async def _strike_store(self, fault: Fault) -> None:
+    async def _inject_store(self, fault: Fault) -> None:
         assert self._etcd is not None, "refused before the run"
         kills = fault.kind is FaultInjection.SIGKILL
         if kills:
             self._etcd.kill()
         else:
             self._etcd.send(signal.SIGSTOP)
-        # No other fault could be announced meanwhile.
+        # Blocking is fine, because no other fault can be announced while etcd is down.
         await asyncio.sleep(fault.argument("seconds") or DOWN_SECONDS)
         if kills:
             await self._etcd.start()
@@ -193,7 +197,7 @@ class ComponentFaults:
         if fault.heal_at_step:
             self._healings.append(_Healing(fault.id, agent.allow_restart, fault.heal_at_step))
 
-    def _strike_process(self, fault: Fault, process: ProcessKeeper) -> None:
+    def _inject_process(self, fault: Fault, process: ProcessKeeper) -> None:
         if fault.kind is FaultInjection.SIGKILL:
             process.send(signal.SIGKILL)
             return

@@ -1,15 +1,15 @@
-"""The duties of a container's first process, which Linux calls init.
+"""The duties of a container's init process (PID 1): reaping orphans and handling SIGTERM.
 
-The kernel makes every orphan of the container its child: what a killed worker, a probe or a shell
-of `kubectl exec` left behind. An orphan that ended keeps its process id until its parent waits for
-it, and when the container has no more ids, no worker can be forked. Outside a container, an agent
-gets the orphans of its workers only (`elastic.agent.spawn`).
+The kernel reparents every orphan in the container to PID 1, such as the children of a killed
+worker, a probe or a `kubectl exec` shell. An exited orphan keeps its process ID until its parent
+waits for it, and no worker can be forked once the container runs out of IDs. Outside a container,
+an agent adopts only its workers' orphans (`elastic.agent.spawn`).
 
-Children that this process started itself have owners here that wait for them as soon as they end.
-So a child whose end nobody has waited for in two looks is an orphan.
+Other code in this process waits for the children that it started as soon as they exit. So a zombie
+child that is seen in two consecutive scans is an orphan.
 
-The kernel also drops a signal to the first process if nothing handles it. Without a handler,
-SIGTERM would not end a process that still waits for its store.
+The kernel also drops signals to PID 1 that have no handler. Without a handler, SIGTERM would not
+terminate a process that is still waiting for its store.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ LOOK_SECONDS = 1.0
 
 
 def heed_sigterm() -> None:
-    """Let SIGTERM end this process, which is the first one, until something else handles it."""
+    """Make SIGTERM terminate this process even as PID 1, until another handler is installed."""
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        # At once, as in any other process, and with the exit code that shells give to that.
+        # Exit immediately like any other process, with the shell's exit code for the signal.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
 
 
 @asynccontextmanager
 async def init_duties() -> AsyncIterator[None]:
-    """Reap orphans within it."""
+    """Reap orphaned processes while the block runs."""
     reaping = asyncio.create_task(_reap_orphans())
     try:
         yield
@@ -48,7 +48,7 @@ async def _reap_orphans() -> NoReturn:
     while True:
         await asyncio.sleep(LOOK_SECONDS)
         ended: set[int] = set()
-        # Files may be used up for a moment.
+        # The process may be out of file descriptors for a moment.
         with suppress(OSError):
             ended = set(_ended_children())
         for orphan in ended & seen:
@@ -58,9 +58,9 @@ async def _reap_orphans() -> NoReturn:
 
 
 def _ended_children() -> Iterator[int]:
-    """The children of this process that ended, and for whose end nobody has waited."""
+    """Yield the process IDs of this process's zombie children."""
     try:
-        # Reading all processes of a host takes longer than this question.
+        # This check is faster than scanning all processes in /proc.
         if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             return
     except ChildProcessError:
@@ -71,6 +71,6 @@ def _ended_children() -> Iterator[int]:
             child = int(file.parent.name)
             if state != "Z" or int(parent) != os.getpid():
                 continue
-            # A process whose first thread has ended looks the same while others end.
+            # A process whose main thread has exited looks like a zombie while other threads exit.
             if os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None:
                 yield child

@@ -1,4 +1,4 @@
-"""How faults and requests reach a running job: from its directory to its store."""
+"""The relay of injected faults and requests from a run's directory to the job's store."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LOOK_SECONDS = 0.5
 
 @asynccontextmanager
 async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> AsyncIterator[None]:
-    """Within the block, write what waits to the store while this process `leads`."""
+    """Relay pending faults and requests to the store during the block, while `leads` is true."""
 
     def look() -> tuple[list[NewFault], list[tuple[Path, HandedIn]]]:
         return [*take(run.run_dir)], requests.waiting(run.run_dir)
@@ -47,7 +47,7 @@ async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> Asyn
 
 
 async def pass_injected(store: Store, job: str, add: Callable[[Fault], None]) -> None:
-    """Pass on the faults that are injected from now on, until cancelled."""
+    """Call `add` with each fault that is injected from now on, until canceled."""
     async for change in store.watch(f"{job_prefix(job)}commands/inject/"):
         order = decode(job, change.key, change.value) if change.value else None
         if isinstance(order, NewFault) and (fault := injected(order)) is not None:
@@ -55,7 +55,7 @@ async def pass_injected(store: Store, job: str, add: Callable[[Fault], None]) ->
 
 
 async def pass_healed(store: Store, job: str, heal: Callable[[int], None]) -> None:
-    """Pass on the numbers of the faults that are healed from now on, until cancelled."""
+    """Call `heal` with the ID of each fault that is healed from now on, until canceled."""
     async for change in store.watch(f"{job_prefix(job)}commands/heal/"):
         request = decode(job, change.key, change.value) if change.value else None
         if isinstance(request, HealRequested):

@@ -1,8 +1,8 @@
-"""How the launcher learns that a job is over, and how it ends one.
+"""The launcher's side of ending a job, and of detecting that the job is over.
 
-A job ends through the store: the launcher writes a request, the leader carries it out, and writes
-how the job ended. Where the store does not answer any more, neither can happen. The launcher then
-ends the run itself, and `JobEnd.cut_off` says why.
+A job ends through the store. The launcher writes a stop request, and the leader carries it out and
+writes the outcome. If the store stops responding, neither can happen. The launcher then ends the
+run itself, and `JobEnd.cut_off` gives the reason.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.store.port import Store
 
 END_SECONDS = 20.0
-"""How long the store may take for a request, and processes to end once the job is over."""
+"""The timeout for writing a stop request, and for processes to exit once the job is over."""
 
 
 class JobEnd:
-    """The end of one job, for the event loop that this is made in.
+    """The end of one job, as the launcher sees it. It belongs to the event loop that creates it.
 
-    `over` has how the leader ended the job. `cut_off` has how the run ended without the store.
+    `over` resolves when the leader ends the job. `cut_off` resolves if the run ends without the
+    store.
     """
 
     def __init__(self, store: Store, job: str, endpoints: tuple[str, ...]) -> None:
@@ -34,7 +35,7 @@ class JobEnd:
         self._requests: set[asyncio.Task[None]] = set()
 
     def request(self, stop: StopRequested) -> None:
-        """Request the leader to end the job. Returns at once."""
+        """Ask the leader to end the job, without waiting."""
         self._requests.add(asyncio.create_task(self._request(stop)))
 
     async def _request(self, stop: StopRequested) -> None:
@@ -42,35 +43,35 @@ class JobEnd:
             async with asyncio.timeout(END_SECONDS):
                 await request_stop(self._store, self._job, stop)
         except TimeoutError:
-            silence = f"etcd ({', '.join(self._endpoints)}) did not answer for {END_SECONDS:g} s"
+            silence = f"etcd ({', '.join(self._endpoints)}) did not respond for {END_SECONDS:g} s"
             self.end_without_store(
-                f"{stop.reason}; {silence}, so the job ends without its leader", stop.outcome
+                f"{stop.reason}, and {silence}, so the job ended without its leader", stop.outcome
             )
 
     def end_without_store(self, reason: str, outcome: str) -> None:
-        """End the run although no leader can end the job. The first reason counts."""
+        """End the run when no leader can end the job. Only the first call has an effect."""
         if not self.cut_off.done():
             self.cut_off.set_result(RunResult(outcome, reason, {}))
 
     async def wait(self) -> None:
-        """Return when the job is over or cut off, after END_SECONDS at the latest."""
+        """Wait at most END_SECONDS for the job to end, with or without the store."""
         ends: list[asyncio.Future[Stop] | asyncio.Future[RunResult]] = [self.over, self.cut_off]
         await asyncio.wait(ends, timeout=END_SECONDS, return_when=asyncio.FIRST_COMPLETED)
 
     async def close(self) -> None:
-        """Stop to watch, and drop the requests that were not sent."""
+        """Stop watching for the job's end, and drop any unsent stop requests."""
         await cancel(self.over, *self._requests)
 
 
 async def cancel(*tasks: asyncio.Task[Any]) -> None:
-    """Cancel tasks and return when they have ended, whatever they raise."""
+    """Cancel the tasks and wait for them to finish, ignoring their exceptions."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def wait_until_over(store: Store, job: str) -> Stop:
-    """Return how the leader ended the job."""
+    """Wait until the job is over, and return the leader's Stop message."""
     key = key_of(job, Stop("", ""))
     found = await store.get_prefix(key)
     value = found.values.get(key)

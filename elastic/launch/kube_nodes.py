@@ -1,20 +1,20 @@
-"""What the leading controller makes of the signs of Kubernetes nodes.
+"""The leader's reaction to the state of the job's Kubernetes nodes.
 
-For each node of the job whose Kubernetes node is to be left, it asks in the store for the work to
-be handed over, and takes that back when the sign is gone. Requests of others are not touched. So
-nothing of this is lost with a leader, and the decision is the controller's: a job that cannot do
-without the node goes on there.
+When a Kubernetes node signals that it should be vacated, the leader writes a drain request to the
+store, and withdraws the request when the signal is gone. It leaves drain requests from other
+sources alone. The requests therefore survive a change of leader. The controller makes the decision,
+so a job that needs the node keeps running on it.
 
-Nobody ends the pod of an agent whose Kubernetes node is unreachable, so it is not replaced either.
-If the settings want that, it is deleted once the agent's lease has ended and the node was
-unreachable for long enough.
+Nothing terminates an agent's pod on an unreachable Kubernetes node, so the pod is never replaced.
+If the settings allow it, the leader deletes the pod once the agent's lease has ended and the node
+has been unreachable for long enough.
 
-While nodes lack an agent, Kubernetes is asked now and then what their pods wait for or were killed
-for, and the journal gets that.
+While any node lacks an agent, the leader periodically asks Kubernetes why the pod is pending or was
+killed, and records the answer in the journal.
 
-Nodes are not cordoned or annotated: that is for programs that see all jobs, and two that cordon
-need a common limit. To drain the agent instead would end its pod, which starts again on the same
-node.
+everstep does not cordon or annotate nodes. That is the task of tools that see all jobs, and two
+tools that cordon would need a shared limit. Draining the agent instead would end its pod, which
+would restart on the same node.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ from everstep.elastic.store.port import Change, Store
 from everstep.health.node_signals import AllListed, NodeState, Unreachable
 
 LOOK_SECONDS, FIRST_LOOK_SECONDS = 60.0, 2.0
-"""Between two looks at the pods of missing agents, and until the first one behind a loss."""
+"""The interval between checks on missing agents' pods, and the delay of the first check."""
 OURS = "Kubernetes: "
-"""How the reasons of requests begin that are taken back here."""
+"""The prefix of the reasons of drain requests that this module makes and withdraws."""
 
 Notify = Callable[[str], None]
 
 
 def _say_end(task: asyncio.Task[None], notify: Notify) -> None:
-    """Training does not need this, so an error here ends nothing else."""
+    """Report an error in the node watch. Training does not need the watch, so it continues."""
     if not task.cancelled() and (error := task.exception()) is not None:
-        notify(f"the Kubernetes nodes are not watched any more: {type(error).__name__}: {error}")
+        notify(f"Stopped watching the Kubernetes nodes because of {type(error).__name__}: {error}")
 
 
 def drain_requests(
@@ -61,9 +61,12 @@ def drain_requests(
     all_known: bool = True,
     ours: str = OURS,
 ) -> Iterator[DrainRequested]:
-    """What is to be asked of the controller. `kube_nodes` has that of each node with an agent,
-    `asked` the reasons of present requests. Unless the states of all Kubernetes nodes are known,
-    nothing is taken back; nor is a request whose reason does not begin with `ours`."""
+    """Yield the drain requests to make, change or withdraw.
+
+    `kube_nodes` maps each node with an agent to its Kubernetes node, and `asked` has the reasons of
+    the current requests. A request is withdrawn only if the states of all Kubernetes nodes are
+    known. A request whose reason does not begin with `ours` is never touched.
+    """
     for node, kube_node in sorted(kube_nodes.items()):
         state, present = states.get(kube_node), asked.get(node, "")
         wanted = f"{ours}{state.reason} on {kube_node}" if state and state.reason else ""
@@ -73,8 +76,10 @@ def drain_requests(
 
 
 class KubeNodes:
-    """Follows the Kubernetes nodes of `job` while the controller `name` leads it, if the `settings`
-    want that. `tell` gets what keeps any of its `nodes` from having an agent."""
+    """A watch on a job's Kubernetes nodes, which is active while the controller `name` leads.
+
+    `settings` can disable the watch. `tell` is called with the reason why a node has no agent.
+    """
 
     def __init__(
         self,
@@ -99,14 +104,14 @@ class KubeNodes:
         self._kube_nodes: dict[int, str] = {}
         self._asked: dict[int, str] = {}
         self._states: dict[str, NodeState] = {}
-        # When the pods of lost agents are deleted, by Kubernetes node.
+        # The time at which to delete the pods of lost agents, by Kubernetes node.
         self._deletions: dict[str, float] = {}
         self._all_known = False
         self._news: asyncio.Queue[Change | NodeState | AllListed] = asyncio.Queue()
 
     @asynccontextmanager
     async def followed(self) -> AsyncIterator[None]:
-        """Follow them until the end of the block."""
+        """Watch the Kubernetes nodes until the end of the block."""
         if not self._settings.watch:
             yield
             return
@@ -119,7 +124,7 @@ class KubeNodes:
             await asyncio.gather(task, return_exceptions=True)
 
     async def _follow(self) -> None:
-        # Not a part of what only workers and the simulation need.
+        # The import is deferred because workers and the simulation do not need it.
         from everstep.health.probes.kubernetes import KubeNodeWatch
 
         loop = asyncio.get_running_loop()
@@ -164,7 +169,7 @@ class KubeNodes:
             self._news.put_nowait(change)
 
     async def _learn_news(self) -> None:
-        """Wait for news, or until pods are to be deleted, and learn all that is new."""
+        """Wait for an update or for the next deadline, and then apply all queued updates."""
         loop = asyncio.get_running_loop()
         due = min((self._look_at, *self._deletions.values())) if self._leads else math.inf
         with suppress(TimeoutError):
@@ -211,8 +216,8 @@ class KubeNodes:
             await self._store.put(key_of(self._job, request), encode(request))
         now = asyncio.get_running_loop().time()
         seconds = self._settings.replace_lost_pods_after_seconds or math.inf
-        for kube_node in [each for each, due in self._deletions.items() if due <= now]:
-            # Also for the pod that may replace it there, and for an agent that still works.
+        for kube_node in [name for name, due in self._deletions.items() if due <= now]:
+            # Check again later, for a replacement pod on this node or an agent that is still alive.
             self._deletions[kube_node] = now + seconds
             if kube_node not in self._kube_nodes.values():
                 await asyncio.to_thread(self._delete_pods, kube_node)
@@ -220,7 +225,7 @@ class KubeNodes:
             await self._look_at_pods()
 
     async def _look_at_pods(self) -> None:
-        """Tell why nodes have no agent, once for each reason."""
+        """Report why nodes have no agent, once for each reason."""
         missing = self._nodes - self._kube_nodes.keys()
         self._look_at = asyncio.get_running_loop().time() + (LOOK_SECONDS if missing else math.inf)
         if not missing or self._settings.pods is None:
@@ -237,18 +242,18 @@ class KubeNodes:
                     self._tell(PodTrouble(node, troubles[node]))
 
     def _delete_pods(self, kube_node: str) -> None:
-        """Delete this job's pods on an unreachable node, which nobody there can confirm."""
+        """Force-delete this job's pods on an unreachable node, which cannot confirm a deletion."""
         from everstep.health.probes.kubernetes import delete_pods
 
         seconds = self._settings.replace_lost_pods_after_seconds
         try:
             for pod in delete_pods(self._settings.namespace, self._settings.pods, kube_node):
                 self._notify(
-                    f"deleted pod {pod}: its agent is gone, and {kube_node} was unreachable for "
-                    f"{seconds:g} s"
+                    f"Deleted pod {pod}, because its agent is gone and {kube_node} was unreachable "
+                    f"for {seconds:g} s."
                 )
         except Unreachable as error:
             self._notify(
-                f"the pods on {kube_node}, which is lost, were not deleted: {error}; trying again "
-                f"in {seconds:g} s"
+                f"Could not delete the pods on the lost node {kube_node}, and will retry in "
+                f"{seconds:g} s. {error}"
             )

@@ -1,8 +1,8 @@
-"""A run on one machine with the controller, all agents and the store in the launcher's event loop.
+"""A single-machine run whose controller, agents and store share the launcher's event loop.
 
-The launcher runs what would be on many machines elsewhere, over the same messages: one agent per
-simulated node, an embedded store, one worker process per device. It returns only when all processes
-are gone, whether the job completed, halted, or was interrupted by a signal.
+The launcher runs the same components as a multi-node job, with the same messages: one agent per
+simulated node, an in-memory store, and one worker process per device. It returns only after all
+processes have exited, whether the job completed, halted or was interrupted by a signal.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ from everstep.elastic.store.port import Store
 
 LOOPBACK = "127.0.0.1"
 AGENT_STOP_SECONDS = 10.0
-"""How long agents may take to end their processes once the controller has ended the job."""
+"""The time that agents get to stop their processes after the controller has ended the job."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
-    """How a run ended, and its summary."""
+    """The outcome of a run, the reason for it, and the run's summary."""
 
     outcome: str
     reason: str
@@ -51,7 +51,7 @@ class RunResult:
 
 
 def run_local(run: RunSpec, listener: Listener) -> RunResult:
-    """Run to the end; SIGINT and SIGTERM end the job, the first one with a checkpoint."""
+    """Run a job to its end. SIGINT or SIGTERM ends it, the first time with a checkpoint."""
     # Workers inherit this; more threads than cores would slow every one of them.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     return asyncio.run(_run(run, listener))
@@ -84,25 +84,25 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
         handler(received)
     served = metrics.served(clock.now, lambda: candidate.leads, agents)
     async with init_duties(), served, spawner, relayed(run, store, lambda: candidate.leads):
-        striking = asyncio.create_task(_strike(run, store, clock))
+        injecting = asyncio.create_task(_inject(run, store, clock))
         scaling = asyncio.create_task(follow_size(run, store, lambda n, on: nodes[n].switch(on)))
         finish = await _run_all(candidate, nodes, run.logs)
         metrics.job_is_over = True
-        striking.cancel()
+        injecting.cancel()
         scaling.cancel()
     return RunResult(finish.outcome, finish.reason, read_summary(run.run_dir))
 
 
-async def _strike(run: RunSpec, store: Store, clock: JobClock) -> None:
-    """Inject the faults of the whole job; no other part is a process of its own here."""
+async def _inject(run: RunSpec, store: Store, clock: JobClock) -> None:
+    """Inject the faults that target the whole job. No component is a separate process here."""
     if launcher_faults(run.faults_left):
         tail = RunTail(run.run_dir, lambda _entry: None)
-        strikes = ComponentFaults(run.faults_left, run.job, store, {}, None, Loopback(), clock)
-        await follow(tail, strikes)
+        injector = ComponentFaults(run.faults_left, run.job, store, {}, None, Loopback(), clock)
+        await follow(tail, injector)
 
 
 async def _run_all(candidate: Candidate, nodes: list[LocalNode], logs: Path) -> Finish:
-    """Run the candidate and the agents until it ends; an agent that fails first ends the run."""
+    """Run the controller and the agents until the controller ends. A failed agent ends the run."""
     leading = asyncio.create_task(candidate.run())
     serving = [asyncio.create_task(node.run()) for node in nodes]
     try:
@@ -115,7 +115,7 @@ async def _run_all(candidate: Candidate, nodes: list[LocalNode], logs: Path) -> 
     finally:
         for node in nodes:
             node.end()
-        # Agents end by themselves when the controller ends the job; cancelling covers the rest.
+        # Agents exit on their own when the controller ends the job. Any others are canceled.
         if leading.done() and not leading.cancelled() and leading.exception() is None:
             await asyncio.wait(serving, timeout=AGENT_STOP_SECONDS)
         tasks: list[asyncio.Task[Any]] = [leading, *serving]

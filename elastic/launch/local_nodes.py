@@ -1,4 +1,4 @@
-"""The nodes of a run on one machine, which its launcher starts and stops as the job is scaled."""
+"""The simulated nodes of a single-machine run, which start and stop as the job is scaled."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ from everstep.elastic.store.port import Store
 
 
 async def follow_size(run: RunSpec, store: Store, switch: Callable[[int, bool], None]) -> None:
-    """Switch on the nodes for each size that is asked for, and off those that the job has freed.
-    Runs until it is cancelled."""
+    """Switch nodes on when a larger size is requested, and off when the job has freed them.
+
+    Runs until canceled.
+    """
     running = set(range(run.cluster.nodes))
     async for change in store.watch(key_of(run.job, ScaleState())):
         state = decode(run.job, change.key, change.value) if change.value else None
@@ -34,8 +36,10 @@ async def follow_size(run: RunSpec, store: Store, switch: Callable[[int, bool], 
 
 
 class LocalNode:
-    """A node whose agents run in the launcher's process. `running` has the agent while there is
-    one, beside those of other nodes."""
+    """A simulated node whose agent runs in the launcher's process.
+
+    `running` is the list of all nodes' current agents, which this node keeps up to date.
+    """
 
     def __init__(self, make: Callable[[], Agent], running: list[Agent], is_on: bool) -> None:
         self._make, self._running = make, running
@@ -45,18 +49,18 @@ class LocalNode:
         self.switch(is_on)
 
     def switch(self, on: bool) -> None:
-        """Start an agent, once the last one has left; or have the present one drain."""
+        """Start an agent once the previous one has left, or drain the current agent if not `on`."""
         self._is_on.set() if on else self._is_on.clear()
         if not on and self._agent is not None:
             self._agent.drain()
 
     def end(self) -> None:
-        """Start no further agent, as the job is over."""
+        """Stop starting agents, because the job is over."""
         self._is_over = True
         self._is_on.set()
 
     async def run(self) -> None:
-        """Return once the job is over."""
+        """Run an agent whenever the node is switched on, until the job is over."""
         while await self._is_on.wait() and not self._is_over:
             self._agent = agent = self._make()
             self._running.append(agent)

@@ -1,6 +1,6 @@
-"""The metrics of a process of a run, and its curves, if its configuration asks for them.
+"""A process's Prometheus metrics and its TensorBoard or W&B logging, if they are enabled.
 
-Their packages are imported only then. Who lacks one for curves is told so once.
+Their packages are imported only when needed. A missing logging package is reported once.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ CACHE_SECONDS = 600.0
 
 
 class ProcessMetrics:
-    """The metrics of this process, which are served on `port`; none for 0."""
+    """The metrics of this process, which are served on `port` unless it is 0."""
 
     def __init__(self, run: RunSpec, port: int) -> None:
         self.job_is_over = False
-        """To be set when the job has ended: Prometheus is to see that."""
+        """Whether the job has ended. Callers set this so that Prometheus sees the end."""
         self._run = run
         self._port = port
         self._job: JobMetrics | None = None
@@ -45,10 +45,13 @@ class ProcessMetrics:
             self._job = JobMetrics(version("everstep"))
 
     def beside(self, listener: Listener) -> Listener:
-        """A listener of the leader's recorder that also tells the metrics."""
+        """Wrap a journal listener so that it also updates the metrics."""
         for tool in self._run.curves:
             if find_spec(tool) is None:
-                says = f"train.{tool}: there are no curves without pip install 'everstep[{tool}]'"
+                says = (
+                    f"train.{tool}: Nothing is logged to {tool}, because it is not installed. "
+                    f"Install it with: pip install 'everstep[{tool}]'"
+                )
                 listener(LauncherNotice(says=says))
         job = self._job
         if job is None:
@@ -68,23 +71,23 @@ class ProcessMetrics:
         agents: Sequence[Agent] = (),
         store: Store | None = None,
     ) -> AsyncIterator[None]:
-        """Serve them until the end of the block; the end of a job, until it was read or a signal
-        comes.
+        """Serve the metrics until the end of the block.
 
-        `leads` says whether this process leads the job; None: it never does. It is measured how
-        soon `store` answers. Raises OSError if the port is taken.
+        If the job has ended, keep serving until the final metrics are scraped or a signal arrives.
+        `leads` returns whether this process is the leader, and is None if it never is. The latency
+        of `store` is measured. Raises OSError if the port is in use.
         """
         run = self._run
-        curves = [
+        loggers = [
             ScalarLog(tool, run.run_dir, leads)
             for tool in run.curves
             if leads is not None and find_spec(tool) is not None
         ]
-        for each in curves:
-            each.start()
+        for logger in loggers:
+            logger.start()
         over = threading.Event()
         if leads is not None and not run.is_launched:
-            # Nothing waits for it, as a file system may not answer.
+            # This thread is never joined, because the file system may hang.
             threading.Thread(target=self._cache, args=(now, leads, over), daemon=True).start()
         try:
             async with (
@@ -93,13 +96,13 @@ class ProcessMetrics:
                 yield
         finally:
             over.set()
-            for each in curves:
-                await asyncio.to_thread(each.finish)
+            for logger in loggers:
+                await asyncio.to_thread(logger.finish)
 
     def _cache(
         self, now: Callable[[], float], leads: Callable[[], bool], over: threading.Event
     ) -> None:
-        """Keep `everstep status` quick."""
+        """Periodically refresh the cached statistics that keep `everstep status` fast."""
         while not over.wait(CACHE_SECONDS):
             if leads():
                 CachedStats(self._run.run_dir).read(now())

@@ -1,7 +1,7 @@
-"""Notices of a leader to the launcher, through the store, for when files cannot be written.
+"""Notices that the leader sends to the launcher through the store when it cannot write files.
 
-The launcher shows what the files of the run record (`elastic.run_files.tail`). When these cannot be
-written, a notice says so; what waits for them is shown later.
+The launcher normally displays what the run's files record (`elastic.run_files.tail`). If the files
+cannot be written, a notice says so, and the buffered entries are displayed later.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from everstep.elastic.store.port import Store
 
 
 class NoticeSender:
-    """The listener of a leader that is a process of its own."""
+    """The journal listener of a leader that runs as a separate process."""
 
     def __init__(self, store: Store, job: str) -> None:
         self._store = store
@@ -28,7 +28,7 @@ class NoticeSender:
         self._sending: set[asyncio.Task[int]] = set()
 
     def listen(self, entry: JournalEntry | StepLine) -> None:
-        """Send what no file has."""
+        """Send the entry through the store if it is a notice that files cannot be written."""
         if isinstance(entry, FilesWaitNotice):
             put = asyncio.create_task(self._store.put(self._key, encode_entry(entry)))
             self._sending.add(put)
@@ -36,7 +36,7 @@ class NoticeSender:
 
 
 async def pass_notices(store: Store, job: str, listener: Listener) -> None:
-    """Pass to `listener` what the leaders of `job` send from now on, until cancelled."""
+    """Call `listener` with each notice that a leader of `job` sends from now on, until canceled."""
     async for change in store.watch(notice_key(job)):
         if change.value is not None:
             listener(msgspec.json.decode(change.value, type=FilesWaitNotice))

@@ -1,9 +1,9 @@
-"""Keeps one process of a run running: starts it, and starts it again when it was killed.
+"""A supervisor that starts one process of a run, and restarts it if it is killed.
 
-Restart policy. A process that exits by itself is not started again: either the job is over, or it
-cannot take part, and its log says why. One that was killed by a signal is started again after
-RESTART_SECONDS, as under any cluster manager, unless its restart is held back (`hold_restart`) or
-the job is over (`end_restarts`). The agent of a node that the job does not need at its present size
+A process that exits on its own is not restarted. Either the job is over, or the process cannot join
+the job and its log says why. A process that is killed by a signal is restarted after
+RESTART_SECONDS, as a cluster manager would do, unless the restart is held back (`hold_restart`) or
+the job is over (`end_restarts`). The agent of a node that the job does not need at its current size
 is switched off.
 """
 
@@ -21,15 +21,15 @@ from pathlib import Path
 from everstep.elastic.run_files.output import last_line, open_log
 
 REFUSED = 2
-"""Exit code of a process that cannot take part; to start it again would not help."""
+"""The exit code of a process that cannot join the job. Restarting it would not help."""
 RESTART_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessSpec:
-    """A process of the run. `name` is also that of its log.
+    """The command of one process of a run. `name` is also the name of its log file.
 
-    `leave_codes` are the exit codes with which it may end while the run goes on without it.
+    If the process exits with one of the `leave_codes`, the run continues without it.
     """
 
     name: str
@@ -38,13 +38,13 @@ class ProcessSpec:
 
 
 class ProcessRefused(RuntimeError):
-    """A process cannot take part; the message ends with the last line of its log."""
+    """A process cannot join the job. The message ends with the last line of its log."""
 
 
 class ProcessKeeper:
-    """Runs the process of `spec`. `run` returns once the process ended for good.
+    """The supervisor of the process that `spec` describes.
 
-    `has_left`: it ended with one of its `leave_codes`, and the run goes on without it.
+    `has_left` is true if the process exited with one of its `leave_codes`.
     """
 
     def __init__(self, spec: ProcessSpec, logs: Path, environment: Mapping[str, str]) -> None:
@@ -60,7 +60,10 @@ class ProcessKeeper:
         self._restarts_ended = self._is_leaving = False
 
     async def run(self) -> None:
-        """Keep it running; kill it when cancelled. Raises ProcessRefused if it cannot take part."""
+        """Keep the process running until it exits for good, and kill it if canceled.
+
+        Raises ProcessRefused if the process cannot join the job.
+        """
         while True:
             await self._may_start.wait()
             await self._is_on.wait()
@@ -78,37 +81,37 @@ class ProcessKeeper:
                 return
             name = signal.Signals(-status).name
             with suppress(OSError), self._log.open("a") as log:
-                log.write(f"{time.strftime('%H:%M:%S')} {self.spec.name} was killed by {name}\n")
+                log.write(f"{time.strftime('%H:%M:%S')} {self.spec.name} was killed by {name}.\n")
             await asyncio.sleep(RESTART_SECONDS)
 
     @property
     def is_up(self) -> bool:
-        """Whether its process runs, or is stopped by SIGSTOP."""
+        """Whether the process is alive, even if SIGSTOP has stopped it."""
         return self._process is not None and self._process.returncode is None
 
     def switch(self, on: bool) -> None:
-        """Start it, once it has ended; or ask it to end, and leave it down."""
+        """Let the process start again, or send it SIGTERM and keep it down if not `on`."""
         self._is_on.set() if on or self._restarts_ended else self._is_on.clear()
         if not on and self.is_up and not self._is_leaving:
             self._is_leaving = True
             self.send(signal.SIGTERM)
 
     def hold_restart(self) -> None:
-        """Do not start it again until `allow_restart`."""
+        """Do not restart the process until `allow_restart` is called."""
         self._may_start.clear()
 
     def allow_restart(self) -> None:
-        """Start it again, if it is down."""
+        """Allow the process to be restarted if it is down."""
         self._may_start.set()
 
     def end_restarts(self) -> None:
-        """Do not start it again, as the job is over."""
+        """Stop restarting the process, because the job is over."""
         self._restarts_ended = True
         self._is_on.set()
         self._may_start.set()
 
     def send(self, number: signal.Signals) -> None:
-        """Send it a signal, if it runs."""
+        """Send a signal to the process if it is alive."""
         if self._process is not None and self.is_up:
             with suppress(ProcessLookupError):
                 os.kill(self._process.pid, number)

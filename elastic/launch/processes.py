@@ -1,14 +1,15 @@
-"""A run of many processes on one machine: etcd, controllers and agents, started by the launcher.
+"""A single-machine run with etcd, controllers and agents as separate processes.
 
-The launcher starts what would be started on many hosts elsewhere, the same commands with the same
-arguments, and does what a cluster manager does there: it restarts a process that is killed before
-the job is over (`elastic.launch.process_keeper`). An agent that left on request is not restarted,
-and the job goes on without it, unless the launcher asked as the job was scaled down. It injects the
-faults of components (`elastic.launch.component_faults`) and shows the progress that the run's files
-record. A slow launcher slows nothing. If it dies, all its processes end with it.
+The launcher starts the same commands, with the same arguments, that a multi-node job runs on its
+hosts. Like a cluster manager, it restarts a process that is killed before the job is over
+(`elastic.launch.process_keeper`). An agent that left on request is not restarted, and the job
+continues without it, unless the launcher itself stopped the agent to scale the job down. The
+launcher also injects component faults (`elastic.launch.component_faults`), and displays the
+progress that the run's files record. A slow launcher does not slow the job. If the launcher dies,
+all its processes die with it.
 
-All processes reach each other over the loopback interface, unless a fault is to cut nodes off from
-each other: then the run has a private network.
+The processes communicate over the loopback interface. If a fault is to partition the nodes, the run
+gets a private network instead.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ PARENT = "EVERSTEP_PARENT"
 """Environment variable with the launcher's process id, for processes that must end with it."""
 
 MakeSpecs = Callable[[tuple[str, ...], Network], list[ProcessSpec]]
-"""The processes of the run, given the endpoints of the store and the network of the nodes."""
+"""A function that returns the run's processes, given etcd's endpoints and the nodes' network."""
 
 
 def run_processes(
@@ -62,10 +63,10 @@ def run_processes(
     environment: Mapping[str, str],
     listener: Listener,
 ) -> RunResult:
-    """Run to the end; SIGINT and SIGTERM end the job, the first one with a checkpoint.
+    """Run a job to its end. SIGINT or SIGTERM ends it, the first time with a checkpoint.
 
-    `environment` is added to that of the processes. Raises OtherJob if the store holds another run
-    of this job, and what opening the store raises.
+    `environment` is added to the processes' environment. Raises OtherJob if the store has another
+    run of this job, and any error from opening the store.
     """
     with contextlib.closing(_network(run)) as network:
         return asyncio.run(_run(network, run, config, make_specs, environment, listener))
@@ -109,9 +110,9 @@ async def _run(
         handler = StopHandler(end.request, listener, saves=run.checkpoint.is_on)
         for number in stop_signals():
             loop.add_signal_handler(number, handler, number)
-        whole = {**os.environ, **environment, PARENT: str(os.getpid())}
+        variables = {**os.environ, **environment, PARENT: str(os.getpid())}
         processes = {
-            spec.name: ProcessKeeper(spec, run.logs, whole)
+            spec.name: ProcessKeeper(spec, run.logs, variables)
             for spec in make_specs(endpoints, network)
         }
 
@@ -120,24 +121,24 @@ async def _run(
 
         for node in run.all_nodes[run.cluster.nodes :]:
             switch(node, False)
-        strikes = ComponentFaults(run.faults_left, run.job, store, processes, etcd, network, clock)
+        injector = ComponentFaults(run.faults_left, run.job, store, processes, etcd, network, clock)
         metrics = ProcessMetrics(run, run.metrics.port)
         noting = pass_notices(store, run.job, metrics.beside(listener))
-        beside = [
+        background = [
             asyncio.create_task(noting),
             asyncio.create_task(follow_size(run, store, switch)),
-            asyncio.create_task(pass_injected(store, run.job, strikes.add)),
-            asyncio.create_task(pass_healed(store, run.job, strikes.heal)),
+            asyncio.create_task(pass_injected(store, run.job, injector.add)),
+            asyncio.create_task(pass_healed(store, run.job, injector.heal)),
         ]
         if etcd is not None:
             keeping = _keep_etcd(etcd, run.logs / "etcd.log", end, notify)
-            beside.append(asyncio.create_task(keeping))
+            background.append(asyncio.create_task(keeping))
         try:
             async with metrics.served(clock.now, lambda: True):
-                await _run_until_over(processes, strikes, tail, end, run.logs)
+                await _run_until_over(processes, injector, tail, end, run.logs)
                 metrics.job_is_over = True
         finally:
-            await cancel(*beside)
+            await cancel(*background)
             await end.close()
     tail.deliver()
     if end.cut_off.done():
@@ -148,23 +149,23 @@ async def _run(
 async def _keep_etcd(
     etcd: PrivateEtcd, log: Path, end: JobEnd, notify: Callable[[str], None]
 ) -> None:
-    """Start etcd again whenever it ends, and end the run where that fails."""
+    """Restart etcd whenever it exits, and end the run if the restart fails."""
     try:
-        await etcd.keep(lambda how: notify(f"etcd ended ({how}), and is started again"))
+        await etcd.keep(lambda how: notify(f"etcd exited ({how}). Restarting it."))
     except EtcdFailed as error:
-        end.end_without_store(f"etcd is gone and does not start again: {error}; {log}", "failed")
+        end.end_without_store(f"etcd could not be restarted (see {log}): {error}", "failed")
 
 
 async def _run_until_over(
     processes: Mapping[str, ProcessKeeper],
-    strikes: ComponentFaults,
+    injector: ComponentFaults,
     tail: RunTail,
     end: JobEnd,
     logs: Path,
 ) -> None:
-    """Run the processes until the job is over, and then until they have ended."""
-    running = {asyncio.create_task(each.run()): each for each in processes.values()}
-    polling = asyncio.create_task(follow(tail, strikes))
+    """Run the processes until the job is over, and then wait for them to exit."""
+    running = {asyncio.create_task(keeper.run()): keeper for keeper in processes.values()}
+    polling = asyncio.create_task(follow(tail, injector))
     try:
         await _wait_until_ended({end.over, end.cut_off, polling}, running)
         for task in (polling, *running):
@@ -173,7 +174,7 @@ async def _run_until_over(
         await end.wait()
         for process in processes.values():
             process.end_restarts()
-        strikes.heal_all()
+        injector.heal_all()
         if not end.cut_off.done():
             await asyncio.wait(running, timeout=END_SECONDS)
     finally:
@@ -181,7 +182,7 @@ async def _run_until_over(
 
 
 def _described(error: BaseException, logs: Path) -> str:
-    """An error that ends the run; one that nobody expected leaves its traceback in the logs."""
+    """Return the message of an error that ends the run. Logs the traceback if it is unexpected."""
     expected = isinstance(error, ProcessRefused | StoreUnavailable | StoreRefused)
     return str(error) if expected else log_error(error, logs)
 
@@ -190,13 +191,13 @@ async def _wait_until_ended(
     ends: Collection[asyncio.Future[Any]],
     running: Mapping[asyncio.Task[None], ProcessKeeper],
 ) -> None:
-    """Return when one of `ends` is there, or when a process ended with which the run does."""
+    """Wait until one of `ends` is done, or until a process exits in a way that ends the run."""
     waiting = {*ends, *running}
     while True:
         ended, waiting = await asyncio.wait(waiting, return_when=FIRST_COMPLETED)
-        for each in ended:
-            process = running.get(each) if isinstance(each, asyncio.Task) else None
-            if process is None or not process.has_left or each.exception() is not None:
+        for future in ended:
+            process = running.get(future) if isinstance(future, asyncio.Task) else None
+            if process is None or not process.has_left or future.exception() is not None:
                 return
 
 
@@ -204,8 +205,8 @@ def _read_end(run_dir: Path, stop: Stop | None) -> RunResult:
     summary = read_summary(run_dir)
     if not summary and stop is not None:
         ended = f"{stop.outcome}: {stop.reason}"
-        return RunResult("failed", f"{ended}; but its files in {run_dir} are not complete", {})
+        return RunResult("failed", f"the run's files in {run_dir} are incomplete ({ended})", {})
     if not summary:
-        return RunResult("failed", f"no controller finished the run; see {run_dir / 'logs'}", {})
+        return RunResult("failed", f"no controller finished the run (see {run_dir / 'logs'})", {})
     reasons = [entry.reason for entry in read_journal(run_dir) if isinstance(entry, FinishEntry)]
     return RunResult(summary["outcome"], reasons[-1] if reasons else "", summary)

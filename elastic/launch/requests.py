@@ -1,6 +1,6 @@
-"""Requests to a job from somebody who knows only the run's directory.
+"""Requests to a job from a client that has access only to the run's directory.
 
-A request waits there as a file, until the leader has put it into the store
+A request waits there as a file until the leader has copied it to the store
 (`elastic.launch.injections.relayed`).
 """
 
@@ -19,16 +19,19 @@ FOLDER, WAITS = "requests", ".waits"
 
 
 def hand_in(run_dir: Path, request: HandedIn) -> Path:
-    """Give the job a request; returns a file that is there until it is taken. Raises OSError."""
+    """Submit a request, and return its file, which exists until the job takes the request.
+
+    Raises OSError.
+    """
     (folder := run_dir / FOLDER).mkdir(exist_ok=True)
-    # The time only orders the requests that wait together.
+    # The timestamp only orders requests that are pending at the same time.
     partial = folder / f"{time.time_ns()}-{uuid4().hex}.partial"  # noqa: TID251
     partial.write_bytes(msgspec.json.encode(request))
     return partial.rename(partial.with_suffix(WAITS))
 
 
 def waiting(run_dir: Path) -> list[tuple[Path, HandedIn]]:
-    """The requests that wait, with their files, the oldest first. Other files are ignored."""
+    """Return the pending requests with their files, oldest first. Other files are ignored."""
     found: list[tuple[Path, HandedIn]] = []
     with suppress(OSError):
         for path in sorted((run_dir / FOLDER).glob(f"*{WAITS}")):
@@ -38,6 +41,9 @@ def waiting(run_dir: Path) -> list[tuple[Path, HandedIn]]:
 
 
 def remove(path: Path) -> None:
-    """Tell the sender that a request is in the store. If that fails, it is only put there again."""
+    """Delete a request's file, which tells the sender that the request is in the store.
+
+    If the deletion fails, the request is harmlessly written to the store again.
+    """
     with suppress(OSError):
         path.unlink()

@@ -1,7 +1,7 @@
-"""A job that goes on from an earlier run begins with an empty store.
+"""The preparation of the empty store with which a job resumes an earlier run.
 
-Workers and injected faults are known by numbers that are never used twice, and journal and logs
-have those of the earlier run. So the store is told which were used before any process starts.
+Workers and injected faults have IDs that are never reused, and the journal and logs contain the
+earlier run's IDs. So the IDs already used are written to the store before any process starts.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from everstep.elastic.store.port import Store
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """A job goes on from the run `earlier`; `entry` says so in the journal."""
+    """The resumption of the run `earlier`, with the journal `entry` that records it."""
 
     earlier: EarlierRun
     entry: RestartEntry
 
     async def prepare(self, store: Store, job: str) -> None:
-        """Tell the store what the earlier run used up, before any process of the job starts."""
+        """Write the IDs that the earlier run used to the store. Call before any process starts."""
         for node, life in self.earlier.lives.items():
             await store.put(f"{life_key(job, node)}/{life}", b"earlier run")
         for fault in sorted(self.earlier.struck):
-            struck = FaultFiredNotice(fault, everywhere=True)
-            await store.put(key_of(job, struck), encode(struck))
+            notice = FaultFiredNotice(fault, everywhere=True)
+            await store.put(key_of(job, notice), encode(notice))
 
     def record(self, run_dir: Path, workers: int, clock: JobClock) -> RestartEntry:
-        """Make the journal's entry, before there is a leader to do it; returns it."""
+        """Append the restart entry to the journal before there is a leader, and return it."""
         entry = replace(
             self.entry,
             at=clock.now(),
@@ -48,6 +48,6 @@ class Restart:
             workers=workers,
             booted_at=clock.booted_at,
         )
-        with suppress(OSError):  # As any other entry, it stops nothing.
+        with suppress(OSError):  # As with any other entry, a failed write does not stop the job.
             LineFile(run_dir / JOURNAL).append(encode_entry(entry))
         return entry

@@ -1,8 +1,8 @@
 """The specification of a run: what to run, on which devices, and where its files go.
 
-The same specification makes a run in one process (`elastic.launch.local`) and one of many
-(`elastic.launch.serve`, `elastic.launch.processes`), so both consist of the same controllers and
-agents: `make_candidate` and `node_spec` derive them from it.
+One specification describes both an in-process run (`elastic.launch.local`) and a multi-process run
+(`elastic.launch.serve`, `elastic.launch.processes`). Both therefore have the same controllers and
+agents, which `make_candidate` and `node_spec` derive from it.
 """
 
 from __future__ import annotations
@@ -45,15 +45,7 @@ from everstep.health.events import DeviceId
 
 @dataclass(frozen=True, slots=True)
 class RunSpec:
-    """What to run, where.
-
-    `preload` are modules that workers need and that take long to import. `inputs` are files of the
-    run's directory that its leader keeps there, by name. `settings` are those that change the
-    mathematics; a job may go on from an earlier run with equal ones (`restart`). `curves` are
-    written for these tools. `is_launched`: a launcher has started this process. `may_be_cut`:
-    partitions may be injected later. `code` is the user's script or model provider with its
-    modules, if the job has one. `staging` is for the updates of a job on everstep's own loop.
-    """
+    """The specification from which a run's controllers and agents are created."""
 
     job: str
     shape: JobShape
@@ -63,23 +55,32 @@ class RunSpec:
     run_dir: Path
     worker_main: WorkerMain
     preload: tuple[str, ...]
+    """The modules that workers need and that are slow to import."""
     payload: str
     inputs: Mapping[str, bytes] = field(default_factory=dict)
+    """The files that the leader keeps in the run's directory, by name."""
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
     rerun: RerunConfig = field(default_factory=RerunConfig)
     settings: Mapping[str, Any] = field(default_factory=dict)
+    """The settings that determine the training result. A job may resume an earlier run only if
+    these are equal."""
     restart: Restart | None = None
     metrics: MetricsConfig = field(default_factory=MetricsConfig)
     kubernetes: KubernetesConfig = field(default_factory=KubernetesConfig)
     curves: tuple[str, ...] = ()
+    """The tools to log the training metrics to, such as TensorBoard or W&B."""
     is_launched: bool = False
+    """Whether everstep's launcher started this process."""
     may_be_cut: bool = False
+    """Whether network partitions may be injected later."""
     code: Code | None = None
+    """The user's script or model provider with its modules, if the job has one."""
     staging: Staging = NO_STAGING
+    """The configuration of live updates for a job on everstep's loop."""
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:
-        """The devices that the job starts with, in order; those beyond the grid are spares."""
+        """The devices that the job starts with, in order. Devices beyond the grid are spares."""
         return cluster_devices(self.cluster.nodes, self.cluster.devices_per_node)
 
     @property
@@ -88,19 +89,19 @@ class RunSpec:
         return range(self.nodes_for(self.shape.most_replicas))
 
     def nodes_for(self, replicas: int) -> int:
-        """How many nodes the job and its spares need with so many replicas."""
+        """Return the number of nodes that the job and its spares need for `replicas` replicas."""
         shape = self.shape
         return self.cluster.nodes_with((replicas - shape.replicas) * shape.tensor * shape.stages)
 
     @property
     def faults_left(self) -> tuple[Fault, ...]:
-        """The faults that did not strike in an earlier run."""
-        struck = self.restart.earlier.struck if self.restart is not None else ()
-        return tuple(fault for fault in self.faults if fault.id not in struck)
+        """The faults that did not fire in an earlier run."""
+        fired = self.restart.earlier.struck if self.restart is not None else ()
+        return tuple(fault for fault in self.faults if fault.id not in fired)
 
     @property
     def lease_seconds(self) -> float:
-        """How long the keys of its processes outlive these, at most."""
+        """The longest time by which a process's keys in the store outlive the process."""
         return max(self.health.lease_seconds, self.health.leader_lease_seconds)
 
     @property
@@ -110,8 +111,7 @@ class RunSpec:
 
 
 def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: str = "") -> NodeSpec:
-    """The part of the specification for the agent of `node`, whose address is `host`, on this
-    Kubernetes node."""
+    """Return the specification for the agent of `node`, whose address is `host`."""
     return NodeSpec(
         job=run.job,
         node=node,
@@ -133,7 +133,7 @@ def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: st
 
 
 def rack_of(environment: Mapping[str, str]) -> str:
-    """The rack of the node that has these environment variables; "" if they do not say."""
+    """Return a node's rack from its environment variables, or an empty string if unknown."""
     # Slurm lists the switches from the top down, and the node last: "spine.leaf3.node17".
     switches = environment.get("SLURM_TOPOLOGY_ADDR", "").rpartition(".")[0]
     return environment.get("EVERSTEP_RACK") or switches.rpartition(".")[2]
@@ -142,7 +142,7 @@ def rack_of(environment: Mapping[str, str]) -> str:
 def make_candidate(
     run: RunSpec, store: Store, name: str, listener: Listener, clock: JobClock
 ) -> Candidate:
-    """A candidate for the lead of `run`, which writes the run's files while it leads."""
+    """Create a controller that competes for leadership, and writes the run's files as leader."""
     checkpoint = run.checkpoint
 
     def make_controller(recorded: JobSnapshot, now: float) -> Controller:
@@ -173,7 +173,7 @@ def make_candidate(
             started = StartEntry(job=run.job, settings=run.settings, code=code, **about)
             recorder.add_entry(clock.now(), started)
         elif recorder.has_plan and not controller.plans:
-            # The store knows nothing of the run in these files: the job is started again.
+            # The files contain a run that the store does not know, so the job was restarted.
             with suppress(OSError):
                 reopen(run.run_dir)
             restarted = run.restart.entry if run.restart is not None else RestartEntry()

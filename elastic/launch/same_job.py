@@ -1,8 +1,8 @@
-"""All processes of a job on many hosts must have the same settings, code and folders.
+"""Checks that all processes of a multi-node job have the same settings, code and directories.
 
-These are compared through the store: the first process writes what it has, and one that has
-something else does not take part. For a folder that is the name of a file which it has put there
-(`elastic.checkpoint.owner`).
+The processes compare through the store. The first process writes its values, and a process with
+different values is rejected. For a directory, the value is the name of a marker file that the first
+process created there (`elastic.checkpoint.owner`).
 """
 
 from __future__ import annotations
@@ -26,55 +26,62 @@ from everstep.elastic.protocol.messages import Stop
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.port import AlreadyExists, Store
 
-IF_WRONG = "If the process that came first is the wrong one, end the job with everstep stop"
+IF_WRONG = "If the process that started first is the wrong one, end the job with `everstep stop`"
 LOCATION = "checkpoint.location"
 
 
 async def check_settings(store: Store, run: RunSpec) -> None:
-    """Raises OtherJob, with each setting that differs."""
+    """Raise OtherJob, listing the differences, if this process's settings are not the job's."""
     theirs = await _first(store, settings_key(run.job), run.payload)
     lines = []
     for name, (there, here) in differing(json.loads(theirs), json.loads(run.payload)):
-        lines.append(f"  {name.removeprefix('config.')}: the job has {there}, this process {here}")
+        setting = name.removeprefix("config.")
+        lines.append(f"  {setting}: the job has {there}, but this process has {here}")
         if name.endswith(LOCATION):
             lines.append(
-                "  (a relative one is below --run-dir; make it absolute to keep logs apart)"
+                "  (A relative location is under --run-dir. To give each process its own "
+                "--run-dir, make the location absolute.)"
             )
     if lines:
         raise OtherJob(
-            f"job {run.job} runs with another configuration or other data than this process has; "
-            "start all of them with the same file and the same data, or give this job another "
-            f"name. {IF_WRONG}.\n" + "\n".join(lines)
+            f"Job {run.job} is running with a different configuration or different data than this "
+            "process. Start all processes with the same job file and data, or give this job "
+            f"another name. {IF_WRONG}.\n" + "\n".join(lines)
         )
 
 
 async def check_code(store: Store, run: RunSpec, *, with_files: bool) -> None:
-    """Raises OtherJob, with the files of the user's code that differ from the job's.
+    """Raise OtherJob, listing the files, if this process's user code differs from the job's.
 
-    The first process saves the job's code for those that join later, and so does one that has the
-    run's files (`with_files`), because the first one may have a directory of its own.
+    The first process saves the job's code for processes that join later. A process that writes the
+    run's files (`with_files`) saves it too, because the first process may have a different
+    directory.
     """
     if run.code is None:
         return
     key, mine = code_key(run.job), run.code.digests
     is_first = await store.get(key) is None
     theirs = json.loads(await _first(store, key, json.dumps(mine)))
-    # A module that only one side has was generated there, or the file that imports it differs too.
+    # A module on only one side was either generated there, or its importer differs too.
     if names := [name for name in mine if theirs.get(name, mine[name]) != mine[name]]:
         raise OtherJob(
-            f"job {run.job} runs other code than {socket.gethostname()} has, in "
+            f"Job {run.job} is running different code than {socket.gethostname()} has, in "
             f"{', '.join(few(names))}. Restore what the job started with, or give this process the "
-            f"controllers' --run-dir, whose {CODE_FILE} has it. To train with the new code, end "
-            "the job with everstep stop --save and start it again"
+            f"controllers' --run-dir, where {CODE_FILE} has that code. To train with the new code, "
+            "end the job with `everstep stop --save` and start it again."
         )
     if (is_first or with_files) and not run.is_launched:
-        with suppress(OSError):  # Without it, a process that joins later needs unchanged files.
+        with suppress(OSError):  # Without the archive, later processes need unchanged files.
             await asyncio.to_thread(run.code.save, run.run_dir)
 
 
 async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list[Owner]:
-    """The job as the owner of its location and, `with_files`, of its directory; of nothing if it is
-    over, or a launcher sees to that. Raises OtherJob where this process sees other folders."""
+    """Check that this process sees the job's directories, and return an `Owner` for each.
+
+    The directories are the checkpoint location and, if `with_files`, the run directory. The result
+    is empty if the job is over or a launcher manages the directories. Raises OtherJob if this
+    process sees a different directory.
+    """
     if run.is_launched or await store.get(key_of(run.job, Stop("", ""))) is not None:
         return []
     folders = {LOCATION: run.checkpoint.location} if run.checkpoint.is_on else {}
@@ -84,7 +91,7 @@ async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list
     for setting, folder in folders.items():
         key = folder_key(run.job, setting)
         mine = Owner(folder, f"{run.job}-{uuid4().hex[:12]}", f"job {run.job}")
-        # Not by each of thousands of agents.
+        # Only the first process writes a marker file, not each of thousands of agents.
         is_first = await store.get(key) is None
         if is_first and not await asyncio.to_thread(mine.write):
             continue
@@ -94,25 +101,26 @@ async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list
         owners.append(replace(mine, name=name))
         if await asyncio.to_thread(owners[-1].is_missing):
             raise OtherJob(
-                f"{setting}: this process does not see the folder that job {run.job} has on "
-                f"{first}: {owners[-1].path} is missing on {host}. Mount the shared folder here; "
-                f"if it is the right one and was emptied, make that file. {IF_WRONG}"
+                f"{setting}: This process does not see the directory that job {run.job} uses on "
+                f"{first}. The file {owners[-1].path} is missing on {host}. Mount the shared "
+                "directory here. If it is the right directory and was emptied, create that file. "
+                f"{IF_WRONG}."
             )
     return owners
 
 
 @asynccontextmanager
 async def owned(owners: list[Owner], notify: Notify) -> AsyncIterator[None]:
-    """Keep other jobs out of the folders within the block. Raises FolderTaken."""
-    await asyncio.gather(*(asyncio.to_thread(each.claim, notify) for each in owners))
+    """Keep other jobs out of the directories during the block. Raises FolderTaken."""
+    await asyncio.gather(*(asyncio.to_thread(owner.claim, notify) for owner in owners))
     with ExitStack() as held:
-        for each in owners:
-            held.enter_context(each.renewed())
+        for owner in owners:
+            held.enter_context(owner.renewed())
         yield
 
 
 async def _first(store: Store, key: str, mine: str) -> str:
-    """What the first process wrote."""
+    """Write `mine` unless `key` exists, and return the value that the first process wrote."""
     with suppress(AlreadyExists):
         await store.create(key, mine.encode())
     return (await store.get(key) or mine.encode()).decode()

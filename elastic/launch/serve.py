@@ -1,14 +1,15 @@
-"""One controller or one agent as a process of its own, on any host that reaches the store.
+"""Running one controller or one agent as a separate process, on any host that reaches the store.
 
-They may be started in any order: each waits for the store, however long that takes, and an agent
-for a controller. With `lingers`, a process whose job is over stays until it gets a signal, for
-cluster managers that would start it again.
+The processes may start in any order. Each waits indefinitely for the store, and an agent also waits
+for a controller. With `lingers`, a process whose job is over stays alive until it gets a signal.
+This is for cluster managers that restart exited processes.
 
-A controller is a candidate for the lead: any number of them may run. SIGTERM or SIGINT makes it
-give its lead up, and another takes over; the job goes on. While a node drains the leader stays, as
-a signal to all processes leaves nobody else to save the job. The first such signal makes an agent
-hand its node's work over before it ends; the second one ends it at once. The job itself is ended by
-a request in the store (`elastic.launch.stored_job`), which the leader carries out.
+Any number of controllers may run, and they compete for leadership. SIGTERM or SIGINT makes the
+leader step down, and the job continues under another controller. The leader stays while any node is
+draining, because a signal to all processes would leave no other controller to save the job. The
+first such signal makes an agent hand over its node's work before it exits, and a second signal
+makes it exit immediately. The job itself is ended by a request in the store
+(`elastic.launch.stored_job`), which the leader carries out.
 """
 
 from __future__ import annotations
@@ -60,14 +61,14 @@ from everstep.elastic.store.port import LeaseLost, Store, StoreUnavailable
 
 Result = TypeVar("Result")
 SAY_SECONDS = 60.0
-"""Time between two lines of a process that waits for the store."""
+"""The interval between the log lines of a process that is waiting for the store."""
 STORE_SECONDS = 10.0
-"""How long a leader that is to end waits for it."""
+"""The time for which a leader that is shutting down waits for the store."""
 
 
 @dataclass(frozen=True, slots=True)
 class EndedBySignal:
-    """The process ended before its job did, because of the signal `name`."""
+    """The result of a process that the signal `name` stopped before its job was over."""
 
     name: str
 
@@ -75,9 +76,9 @@ class EndedBySignal:
 async def serve_controller(
     run: RunSpec, config: StoreConfig, name: str, notify: Notify, *, lingers: bool = False
 ) -> Finish | EndedBySignal:
-    """Stand by or lead until the job is over, or until a signal ends the process.
+    """Run a controller, as standby or leader, until the job is over or a signal arrives.
 
-    Raises OtherJob or StoreRefused if it cannot take part.
+    Raises OtherJob or StoreRefused if the controller cannot join the job.
     """
     collect_garbage_rarely()
     async with init_duties(), reached(config, run.logs / "etcd.log", notify) as store:
@@ -92,10 +93,10 @@ async def serve_controller(
 
         def listen(entry: JournalEntry | StepLine) -> None:
             notices.listen(entry)
-            # No rank prints it, and without a launcher nobody else shows the journal.
+            # No rank prints this error, and without a launcher nothing displays the journal.
             if isinstance(entry, ScriptErrorEntry) and not run.is_launched:
                 text = (
-                    f"the script raised an exception in step {entry.step} on {entry.member}:\n"
+                    f"The script raised an exception in step {entry.step} on {entry.member}:\n"
                     f"{entry.traceback}"
                 )
                 Thread(target=notify, args=(text,), daemon=True).start()
@@ -106,8 +107,8 @@ async def serve_controller(
         )
 
         async def take_part() -> Finish:
-            # Standbys are known by this key only. It is gone once the job is over, however long
-            # the process stays.
+            # This key is the only record of a standby. It is deleted when the job is over, even if
+            # the process lingers.
             lease = await store.lease(run.health.leader_lease_seconds)
             try:
                 with suppress(LeaseLost):
@@ -133,8 +134,11 @@ async def serve_controller(
 
 
 def collect_garbage_rarely() -> None:
-    """Look for cyclic garbage less often than usual: a controller makes hardly any, and in a large
-    job each search goes through millions of objects, in the middle of a recovery."""
+    """Make the cyclic garbage collector run less often.
+
+    A controller creates hardly any cycles. In a large job, each collection scans millions of
+    objects, possibly in the middle of a recovery.
+    """
     gc.set_threshold(100_000, 50, 100)
 
 
@@ -148,10 +152,10 @@ async def serve_agent(
     lingers: bool = False,
     kube_node: str = "",
 ) -> Departure | EndedBySignal:
-    """Serve `node`, which others reach as `host`, until the job is over.
+    """Run the agent of `node`, whose address is `host`, until the job is over.
 
-    The first signal makes it hand its work over and leave; the second one ends it at once.
-    Raises OtherJob or StoreRefused if it cannot take part.
+    The first signal makes the agent hand over its work and leave. A second signal stops it
+    immediately. Raises OtherJob or StoreRefused if the agent cannot join the job.
     """
     async with (
         init_duties(),
@@ -161,7 +165,7 @@ async def serve_agent(
 
         async def leave() -> None:
             agent.drain()
-            await asyncio.Future()  # It ends by itself.
+            await asyncio.Future()  # The agent exits on its own once it has drained.
 
         return await _run_until_signal(agent.run(), metrics, notify if lingers else None, leave)
 
@@ -170,7 +174,7 @@ async def serve_agent(
 async def joined_agent(
     run: RunSpec, store: Store, node: int, host: str, notify: Notify, kube_node: str
 ) -> AsyncIterator[tuple[Agent, ProcessMetrics]]:
-    """An agent that is ready to run within the block. Raises as `serve_agent`."""
+    """Join the job, and yield an agent that is ready to run. Raises as `serve_agent` does."""
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     if interface := interface_of(host):
         os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
@@ -180,8 +184,9 @@ async def joined_agent(
     await check_folders(store, run, with_files=False)
     if await store.get(agent_key(run.job, node)) is not None:
         notify(
-            f"node{node} has an agent already, and this one waits until that is gone (if it "
-            f"was killed: {run.health.lease_seconds:g} s); each host needs a --node of its own"
+            f"node{node} already has an agent, so this agent waits until the other one is gone. "
+            f"That takes {run.health.lease_seconds:g} s if it was killed. Each host needs its own "
+            "--node."
         )
     await tell_if_over(store, run.job, notify)
     clock = await join_clock(store, run.job)
@@ -193,7 +198,7 @@ async def joined_agent(
 
 
 async def until_drained(store: Store, job: str) -> None:
-    """Return once no agent drains, also none that got a signal at about this time."""
+    """Wait until no agent is draining, including agents signaled at about the same time."""
     with suppress(TimeoutError):
         while True:
             await asyncio.sleep(TOGETHER_SECONDS / 2)
@@ -203,14 +208,14 @@ async def until_drained(store: Store, job: str) -> None:
             agents = (decode(job, key, value) for key, value in found.values.items())
             is_over = await store.get(key_of(job, Stop("", ""))) is not None
             if not is_over and not any(
-                isinstance(each, AgentRecord) and each.draining for each in agents
+                isinstance(agent, AgentRecord) and agent.draining for agent in agents
             ):
                 return
 
 
 @asynccontextmanager
 async def reached(config: StoreConfig, log: Path, notify: Notify) -> AsyncIterator[Store]:
-    """The store, as soon as it answers."""
+    """Open the store, retrying until it responds."""
     async with AsyncExitStack() as held:
         said_at = -math.inf
         while True:
@@ -220,7 +225,7 @@ async def reached(config: StoreConfig, log: Path, notify: Notify) -> AsyncIterat
             except StoreUnavailable as error:
                 if time.monotonic() - said_at > SAY_SECONDS:
                     said_at = time.monotonic()
-                    notify(f"{error}; waiting for it")
+                    notify(f"{error} Still waiting for etcd.")
         yield store
 
 
@@ -230,9 +235,11 @@ async def _run_until_signal(
     linger: Notify | None,
     leave: Callable[[], Coroutine[Any, Any, None]],
 ) -> Result | EndedBySignal:
-    """What `work` returns. The first signal ends it once `leave` returns, the second one at once.
+    """Run `work`, and return its result or the signal that stopped it.
 
-    To `linger` is to say so when the work is done, and to return with the first signal.
+    The first signal cancels the work once `leave` returns, and a second signal cancels it
+    immediately. If `linger` is given, it is called with a notice when the work is done, and the
+    function then waits for a signal before it returns.
     """
     received: asyncio.Queue[str] = asyncio.Queue()
     signals = StopSignals(received.put_nowait)
@@ -249,7 +256,7 @@ async def _run_until_signal(
         result = working.result()
         metrics.job_is_over = True
         if linger is not None:
-            linger("the job is over; this process stays until SIGTERM, as --linger asks")
+            linger("The job is over. Because of --linger, this process stays until SIGTERM.")
             await first
         return result
     finally:

@@ -1,11 +1,11 @@
-"""Which signals end a process of a run, and which do not.
+"""The signals that stop a run's processes, and the signals that they ignore.
 
-A signal that was ignored when the process was started stays ignored: `nohup` does that to SIGHUP,
-and a shell to SIGINT for what a script starts in the background. A terminal ends and stops nothing:
-not by its loss (SIGHUP), and not where it forbids background processes to print (SIGTTOU).
+A signal that was ignored when the process started stays ignored. `nohup` does that to SIGHUP, and a
+shell does it to SIGINT for a script's background commands. A terminal never stops a process,
+neither by hanging up (SIGHUP) nor by forbidding background output (SIGTTOU).
 
-Slurm and some container runtimes signal all processes of a job, and some wrappers pass that on once
-more. Slurm's notices, SIGUSR1 and SIGUSR2, mean the same as SIGTERM.
+Slurm and some container runtimes signal all processes of a job, and some wrappers forward the
+signal a second time. Slurm's warning signals, SIGUSR1 and SIGUSR2, are treated like SIGTERM.
 """
 
 from __future__ import annotations
@@ -21,17 +21,20 @@ from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.journal import Listener
 
 TOGETHER_SECONDS = 2.0
-"""Signals within this time are one request, of several senders."""
+"""The window within which signals from several senders count as one stop request."""
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:
-    """Those that ask this process to stop, unless they are ignored."""
+    """Return the signals that ask this process to stop, except those that it ignores."""
     asking = (signal.SIGINT, *MANAGERS_SIGNALS)
     return tuple(number for number in asking if signal.getsignal(number) is not signal.SIG_IGN)
 
 
 class StopSignals:
-    """A handler that passes each request on, by the name of its signal. Ctrl-C always is one."""
+    """A signal handler that calls `request` with the signal's name, once per stop request.
+
+    Signals that arrive close together count as one request, but every Ctrl-C counts.
+    """
 
     def __init__(self, request: Callable[[str], None]) -> None:
         self._request = request
@@ -45,10 +48,10 @@ class StopSignals:
 
 
 class StopHandler(StopSignals):
-    """What a launcher does about these requests: the first one ends the job with a checkpoint, if
-    the job `saves` any, and each further one at once.
+    """The launcher's signal handler, which calls `stop` to end the job.
 
-    `stop` requests the end of the job.
+    The first request ends the job with a checkpoint, if the job `saves` checkpoints. Any further
+    request ends it immediately.
     """
 
     def __init__(
@@ -63,11 +66,14 @@ class StopHandler(StopSignals):
         save, self._save_next = self._save_next, False
         self._stop(StopRequested(f"the launcher received {name}", save=save))
         if save:
-            says = f"{name}: the job saves a checkpoint and ends; a second signal ends it at once"
+            says = (
+                f"Received {name}. The job will save a checkpoint and exit. A second signal ends "
+                "it immediately."
+            )
             self._listener(LauncherNotice(says=says))
 
 
 def outlive_terminal() -> None:
-    """Ignore the signals of a terminal, in this process and in all that it starts from now on."""
+    """Ignore SIGHUP and SIGTTOU in this process and in all processes that it starts from now on."""
     for number in (signal.SIGHUP, signal.SIGTTOU):
         signal.signal(number, signal.SIG_IGN)

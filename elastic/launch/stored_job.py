@@ -1,9 +1,9 @@
-"""A job as its keys in the store show it: who takes part, how a run gets its name, how it ends.
+"""A job's keys in the store: its live processes, the claim on its name, and stop requests.
 
-Each process that takes part in a job holds a key under a lease: the launcher, every controller, and
-every agent. A job that nobody holds is over, however it ended. If its processes were killed, their
-leases live on for some seconds, in which the job differs from one that lives only in that nobody
-writes. So both `claimed` and `end_job` wait, and say for whom.
+The launcher, every controller and every agent each hold a key under a lease. A job without any such
+key is over, however it ended. If its processes were killed, their leases last for a few more
+seconds. During that time, the job differs from a live one only in that nothing is written. So both
+`claimed` and `end_job` wait, and report which processes they are waiting for.
 """
 
 from __future__ import annotations
@@ -40,32 +40,35 @@ from everstep.elastic.store.port import (
 from everstep.health.formatting import duration
 
 ANSWER_SECONDS = 60.0
-"""How long a job that is to end may take for each further sign that it does."""
+"""The longest time that a stopping job may go without showing progress."""
 PROGRESS_SECONDS = 5.0
-"""How often a user who waits sees for whom."""
+"""The interval between messages that tell a waiting user which processes remain."""
 LATE_SECONDS = 5.0
-"""How much later than promised a store may end a lease."""
+"""The time by which a store may be late in expiring a lease."""
 ASKED = "everstep stop was called"
 
 Notify = Callable[[str], None]
-"""Shows the user a sentence about what happens."""
+"""A function that shows the user a progress message."""
 
 
 class OtherJob(ValueError):
-    """The store holds something else under this job's name; the message says what to do."""
+    """The store has a conflicting job under this job's name. The message says what to do."""
 
 
 class NoJob(ValueError):
-    """The store holds nothing under this job's name."""
+    """The store has no running job with this name."""
 
 
 class Unanswered(RuntimeError):
-    """A job was asked to end and does not; the message says who still holds it."""
+    """A job was asked to stop, but did not. The message lists its remaining processes."""
 
 
 class StoredJob:
-    """What the store says of a job: `holders` by their key, the `leader` among them, and `stop`,
-    how the job ended. `update` follows the changes."""
+    """A job's state in the store, which `update` keeps current.
+
+    `holders` describes the processes that hold a lease, by key. `leader` is the leading controller,
+    and `stop` is the job's outcome once it has ended.
+    """
 
     def __init__(self, job: str) -> None:
         self._job = job
@@ -74,7 +77,7 @@ class StoredJob:
         self.stop: Stop | None = None
 
     def update(self, change: Change) -> bool:
-        """Take note of a change; returns whether anything of this became different."""
+        """Apply a change from the store, and return whether it affected this state."""
         before = dict(self.holders), self.leader, self.stop
         job, key, value = self._job, change.key, change.value
         name = None if value is None else value.decode(errors="replace")
@@ -95,25 +98,25 @@ class StoredJob:
 
     @property
     def is_held(self) -> bool:
-        """Whether anybody takes part, or did a moment ago."""
+        """Whether any process of the job still holds a lease."""
         return bool(self.holders) or self.leader is not None
 
     @property
     def may_be_led(self) -> bool:
-        """Whether a controller leads, or may take the lead."""
+        """Whether the job has a leader, or a controller that could become the leader."""
         controllers = controller_key(self._job, "")
         return self.leader is not None or any(key.startswith(controllers) for key in self.holders)
 
     def __str__(self) -> str:
-        held = ", ".join(few(self.holders.values())) or "nobody"
-        return f"held by {held}; led by {self.leader or 'nobody'}"
+        held = ", ".join(few(self.holders.values())) or "none"
+        return f"processes: {held}; leader: {self.leader or 'none'}"
 
 
 async def read_job(store: Store, job: str) -> tuple[StoredJob, int]:
-    """The job now, and the revision of that. Raises NoJob if there is none."""
+    """Return the job's current state and the store's revision. Raises NoJob if there is none."""
     found = await store.get_prefix(job_prefix(job))
     if not found.values:
-        raise NoJob(f"the store has no job {job}")
+        raise NoJob(f"The store has no job {job}.")
     stored = StoredJob(job)
     for key, value in found.values.items():
         stored.update(Change(key, value, found.revision))
@@ -124,10 +127,10 @@ async def read_job(store: Store, job: str) -> tuple[StoredJob, int]:
 async def claimed(
     store: Store, job: str, lease_seconds: float, notify: Notify
 ) -> AsyncIterator[None]:
-    """Hold the name `job` for a new run until the end of the block.
+    """Claim the name `job` for a new run until the end of the block.
 
-    What an earlier run left is deleted, after its last lease has ended, which takes `lease_seconds`
-    at most. Raises OtherJob if the earlier run lives.
+    The keys of an earlier run are deleted once its last lease has ended, which takes at most
+    `lease_seconds`. Raises OtherJob if the earlier run is still running.
     """
     await _until_free(store, job, lease_seconds, notify)
     lease = await store.lease(lease_seconds)
@@ -137,7 +140,7 @@ async def claimed(
         try:
             guard = Guard(own, await store.create(own, name.encode(), lease))
         except AlreadyExists:
-            raise OtherJob(f"somebody else starts job {job} at this moment") from None
+            raise OtherJob(f"Another process is starting job {job} right now.") from None
         await empty_job(store, job, guard)
         yield
     finally:
@@ -145,15 +148,15 @@ async def claimed(
 
 
 async def empty_job(store: Store, job: str, guard: Guard, *kept: str) -> None:
-    """Delete the keys of a job, but for that of the guard and those that are `kept`."""
-    # The token first: a user without the right to that deletes nothing.
+    """Delete all keys of a job, except the guard's key and the keys in `kept`."""
+    # The token goes first, so that a user without permission to delete it deletes nothing.
     for key in (token_key(job), *(await store.get_prefix(job_prefix(job))).values):
         if key not in (guard.key, *kept):
             await store.delete(key, guard)
 
 
 async def _until_free(store: Store, job: str, lease_seconds: float, notify: Notify) -> None:
-    """Return once nobody holds the job. Raises OtherJob if somebody lives."""
+    """Wait until no process holds a lease for the job. Raises OtherJob if one is alive."""
     try:
         stored, revision = await read_job(store, job)
     except NoJob:
@@ -161,22 +164,22 @@ async def _until_free(store: Store, job: str, lease_seconds: float, notify: Noti
     if stored.is_held:
         seconds = lease_seconds + LATE_SECONDS
         notify(
-            f"job {job} is in the store already, {stored}; if it was killed, that ends within "
-            f"{duration(seconds)}: waiting"
+            f"Job {job} is already in the store ({stored}). Waiting up to {duration(seconds)} for "
+            "its leases to expire, in case it was killed."
         )
         if not await _released(store, job, stored, revision, seconds):
             raise OtherJob(
-                f"job {job} is running, {stored}; end it with everstep stop, or give this one "
-                "another name (job: in the configuration)"
+                f"Job {job} is running ({stored}). End it with `everstep stop`, or give this job "
+                "another name with `job:` in the job file."
             )
     if stored.stop is None:
-        notify(f"an earlier run of job {job} was killed; what it left in the store is deleted")
+        notify(f"An earlier run of job {job} was killed. Deleting its keys from the store.")
 
 
 async def _released(
     store: Store, job: str, stored: StoredJob, revision: int, seconds: float
 ) -> bool:
-    """Whether nobody holds the job within `seconds`, or before anybody writes for it."""
+    """Return whether the job's leases all end within `seconds`, before any process writes."""
     requests = key_of(job, StopRequested(""))
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
@@ -190,24 +193,31 @@ async def _released(
 
 
 async def tell_if_over(store: Store, job: str, notify: Notify) -> None:
-    """Say how a job that is over already goes on; its processes end as soon as they begin."""
+    """Tell the user how to resume the job if it is already over, since its processes will exit."""
     if await store.get(key_of(job, Stop("", ""))) is not None:
-        notify(f"job {job} is over already; everstep stop frees its name, so that it can go on")
+        notify(f"Job {job} is already over. To resume it, free its name with `everstep stop`.")
 
 
 async def request_stop(store: Store, job: str, request: StopRequested) -> None:
-    """Request the leader of `job` to end it."""
+    """Ask the leader of `job` to end the job."""
     await store.put(key_of(job, request), encode(request))
 
 
 async def request_drain(store: Store, job: str, node: int, reason: str) -> None:
-    """Request the leader of `job` to hand over the work of `node`; without a `reason`, to use the
-    node again. Raises NoJob if there is no such job, or it is over."""
+    """Ask the leader of `job` to move the work off `node`.
+
+    An empty `reason` withdraws the request. Raises NoJob if the job does not exist or is over.
+    """
     stored, _ = await read_job(store, job)
     if stored.stop is not None:
-        raise NoJob(f"job {job} is over; {stored.stop.outcome}: {stored.stop.reason}")
+        raise NoJob(over_message(job, stored.stop))
     request = DrainRequested(node, reason)
     await store.put(key_of(job, request), encode(request))
+
+
+def over_message(job: str, stop: Stop) -> str:
+    """Return the sentence that tells the user how a job ended."""
+    return f"Job {job} is over ({stop.outcome}: {stop.reason})."
 
 
 async def end_job(
@@ -219,23 +229,23 @@ async def end_job(
     wait: bool = True,
     save_seconds: float | None = None,
 ) -> None:
-    """End a job, and delete it from the store, so that it can be started again on any host.
+    """End a job and delete it from the store, so that it can be started again on any host.
 
-    Its leader ends it; where no controller is left, this process does so in its place. Unless
-    `wait`, this returns as soon as a job that is held was asked to end. `save_seconds`: it is to
-    save a checkpoint first, and may take so long for that. A user who may request the end and
-    nothing else ends it too, and leaves its keys.
+    The leader ends the job. If no controller is left, this process ends it instead. Without `wait`,
+    this function returns as soon as a running job was asked to end. With `save_seconds`, the job
+    first saves a checkpoint, and may take that long to do so. A user who has permission only to
+    request a stop also ends the job, but leaves its keys in the store.
 
-    Raises NoJob if there is none, and Unanswered if its processes do not end.
+    Raises NoJob if the job does not exist, and Unanswered if its processes do not exit.
     """
     stored, revision = await read_job(store, job)
-    # Its store may end with it, and its next start frees the name.
+    # In an allocation, the store may end with the job, and the next launch frees the name.
     is_allocated = await store.get(start_key(job)) is not None
     if stored.is_held:
         if stored.stop is None:
             save = save_seconds is not None
             await request_stop(store, job, StopRequested(ASKED, save=save))
-        notify(f"asked job {job} to end, {stored}")
+        notify(f"Asked job {job} to end ({stored}).")
         if not wait:
             return
         patience = ANSWER_SECONDS + (save_seconds or 0.0)
@@ -243,16 +253,16 @@ async def end_job(
             store, job, stored, revision, lease_seconds, patience, notify, is_allocated
         )
     if stored.stop is not None:
-        notify(f"job {job} is over; {stored.stop.outcome}: {stored.stop.reason}")
+        notify(over_message(job, stored.stop))
         if save_seconds is not None and stored.stop.outcome not in {"saved", "completed"}:
-            notify("it saved no checkpoint; started again, it goes on from the one before")
+            notify("The job saved no checkpoint. It will resume from the previous checkpoint.")
         if is_allocated and stored.is_held:
             return
     try:
         async with claimed(store, job, lease_seconds, notify):
-            notify(f"the name {job} is free")
+            notify(f"The name {job} is free.")
     except StoreForbidden as error:
-        notify(f"the name {job} is still taken, as this user cannot free it: {error}")
+        notify(f"The name {job} is still taken, because this user cannot free it. {error}")
 
 
 async def _until_ended(
@@ -265,8 +275,10 @@ async def _until_ended(
     notify: Notify,
     is_allocated: bool,
 ) -> None:
-    """Return once nobody holds the job; in an allocation, once it is over. Raises Unanswered if
-    nothing happens for `patience` s."""
+    """Wait until all the job's leases have ended, or, in an allocation, until the job is over.
+
+    Raises Unanswered if nothing happens for `patience` seconds.
+    """
     loop = asyncio.get_running_loop()
     changes = store.watch(job_prefix(job), after=revision)
     progress = asyncio.create_task(_show_progress(job, stored, notify))
@@ -279,8 +291,8 @@ async def _until_ended(
                     deadline.reschedule(loop.time() + patience)
     except TimeoutError:
         raise Unanswered(
-            f"job {job} was asked to end, and nothing happened for {duration(patience)}; "
-            f"it is still {stored}, and will end when they answer"
+            f"Job {job} was asked to end, but nothing happened for {duration(patience)} "
+            f"({stored}). The job will end when these processes respond."
         ) from None
     finally:
         progress.cancel()
@@ -289,11 +301,11 @@ async def _until_ended(
 async def _show_progress(job: str, stored: StoredJob, notify: Notify) -> None:
     while True:
         await asyncio.sleep(PROGRESS_SECONDS)
-        notify(f"job {job} is still {stored}")
+        notify(f"Still waiting for job {job} to end ({stored}).")
 
 
 async def _end_in_place_of_leader(store: Store, job: str, lease_seconds: float) -> Stop | None:
-    """Write that the job is over, unless somebody leads it after all, and will answer."""
+    """Record that the job is over. Returns None if a leader exists after all, to end the job."""
     lease = await store.lease(lease_seconds)
     stop = Stop(f"{ASKED}, and no controller was left", "interrupted")
     try:

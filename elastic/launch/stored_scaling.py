@@ -1,4 +1,4 @@
-"""A request for another size, from somebody who reaches the job's store but not its files."""
+"""Scaling requests from a client that can reach the job's store but not its files."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from everstep.elastic.controller.scaling import scale_entry
-from everstep.elastic.launch.stored_job import NoJob, read_job
+from everstep.elastic.launch.stored_job import NoJob, over_message, read_job
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry
 from everstep.elastic.protocol.keys import decode, encode, key_of
@@ -19,11 +19,13 @@ from everstep.elastic.store.port import Store
 async def scale_answers(
     store: Store, job: str, request: ScaleRequested
 ) -> AsyncIterator[asyncio.Queue[JournalEntry]]:
-    """Make the request. Within the block, the queue gets what the journal says of the job's size
-    and of its end. Raises NoJob if there is no such job, or it is over."""
+    """Send a scaling request, and yield a queue of the job's scaling and finish journal entries.
+
+    Raises NoJob if the job does not exist or is over.
+    """
     stored, revision = await read_job(store, job)
     if stored.stop is not None:
-        raise NoJob(f"job {job} is over; {stored.stop.outcome}: {stored.stop.reason}")
+        raise NoJob(over_message(job, stored.stop))
     await store.put(key_of(job, request), encode(request))
     entries: asyncio.Queue[JournalEntry] = asyncio.Queue()
 

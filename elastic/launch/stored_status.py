@@ -1,7 +1,8 @@
-"""How a job on many hosts is doing, as its keys in the store say.
+"""The status of a multi-node job, read from its keys in the store.
 
-The store has what the job needs to go on, and no history: who leads and who stands by, the newest
-plan, the agents, the newest steps, failures. Times and shares of them are in the run's files.
+The store has only what the job needs to continue, and no history: the leader and standbys, the
+latest plan, the agents, the latest steps, and the failures. Timings and the time breakdown are in
+the run's files.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from everstep.ntp.layout.groups import Coordinate
 
 
 async def stored_status(store: Store, job: str, now: float) -> JobStatus:
-    """The status of a job at `now`, the present. Raises NoJob if the store has none."""
+    """Return a job's status at the current time `now`. Raises NoJob if the job does not exist."""
     found = (await store.get_prefix(job_prefix(job))).values
     if not found:
-        raise NoJob(f"the store has no job {job}")
+        raise NoJob(f"The store has no job {job}.")
     leader = found.get(leader_key(job))
     controllers = controller_key(job, "")
     names = [key.removeprefix(controllers) for key in found if key.startswith(controllers)]
@@ -40,16 +41,16 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
     ]
     snapshot = read_snapshot(messages)
     plan = snapshot.plans[max(snapshot.plans)] if snapshot.plans else None
-    progress = (each for each in messages if isinstance(each, NodeProgress))
-    reports = [report for each in progress for report in each.reports]
+    progress = (message for message in messages if isinstance(message, NodeProgress))
+    reports = [report for node in progress for report in node.reports]
     at = attrgetter("at")
-    last = max((each for each in reports if isinstance(each, StepDone)), key=at, default=None)
-    slow = max((each for each in reports if isinstance(each, UserCodeSlow)), key=at, default=None)
+    last = max((step for step in reports if isinstance(step, StepDone)), key=at, default=None)
+    slow = max((note for note in reports if isinstance(note, UserCodeSlow)), key=at, default=None)
     condition, reason = _condition(snapshot, plan, leader is not None, last, now)
     is_slow = slow and now - slow.at < SILENT_SECONDS and (last is None or last.at < slow.at)
     if slow and is_slow and condition not in ENDED:
         condition, reason = Condition(slow.activity), described(slow)
-    placed = {each.member for each in plan.placement} if plan is not None else set()
+    placed = {assignment.member for assignment in plan.placement} if plan is not None else set()
     snapshots = plan.snapshots if plan is not None else None
     asked = snapshot.scale if snapshot.scale and snapshot.scale.wanted else None
     return JobStatus(
@@ -94,22 +95,25 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
 
 
 def _why_no_guests(job: JobSnapshot, planned: str) -> str | None:
-    """A refusal is in a worker's status until the next plan has it."""
-    refusals = (each.guests_refused for each in job.statuses.values())
-    return planned or next((each.reason for each in refusals if each), None)
+    """Return why the job has no guests, from the plan or else from a worker's status.
+
+    A worker's rejection appears in its status until the next plan includes it.
+    """
+    refusals = (status.guests_refused for status in job.statuses.values())
+    return planned or next((refusal.reason for refusal in refusals if refusal), None)
 
 
 def _condition(
     job: JobSnapshot, plan: Plan | None, is_led: bool, last: StepDone | None, now: float
 ) -> tuple[Condition, str]:
-    """How the job is doing, and why."""
+    """Return the job's condition and the reason for it."""
     if job.stop is not None:
         return Condition(job.stop.outcome), job.stop.reason
     if not is_led and not job.nodes:
-        return Condition.SILENT, "no controller leads it, and no agent is there"
-    led = "" if is_led else "no controller leads it; "
+        return Condition.SILENT, "the job has no leader and no agents"
+    led = "" if is_led else "the job has no leader; "
     if plan is None:
-        return Condition.STARTING, f"{led}its workers start"
+        return Condition.STARTING, f"{led}the workers are starting"
     if job.announced is not None:
         return Condition.RECOVERING, f"{led}{job.announced.reason}"
     running = {
@@ -117,18 +121,18 @@ def _condition(
         for member, status in job.statuses.items()
         if status.generation == plan.generation and RecoveryPhase.RESUME in status.phases
     }
-    if not running.issuperset(each.member for each in plan.placement):
+    if not running.issuperset(assignment.member for assignment in plan.placement):
         return Condition.RECOVERING, f"{led}{plan.reason}"
     if last is not None and now - last.at > max(
         SILENT_SECONDS, SILENT_STEPS * (last.at - last.started_at)
     ):
-        return Condition.SILENT, f"{led}its last step was long ago, and it has not ended"
+        return Condition.SILENT, f"{led}the last step was long ago, but the job has not ended"
     condition = Condition.STEPPING if plan.throughput >= FULL else Condition.DEGRADED
     return condition, f"{led}{plan.reason}"
 
 
 def _vacant(plan: Plan) -> tuple[str, ...]:
-    """The places of the grid without a worker, by replica and slot."""
+    """Return the coordinates in the plan's grid that have no worker."""
     return tuple(
         str(Coordinate(replica.replica, stage, slot))
         for replica in plan.layout.replicas

@@ -1,9 +1,9 @@
-"""Versions of everstep in one job.
+"""Rolling upgrades, during which one job has processes of different everstep versions.
 
-Versions with the same `PROTOCOL` work together. A process with a higher one waits while any with a
-lower one takes part. As these leave, the job goes on with fewer nodes, and is saved before the last
-that it needs are gone. One of the newer processes then empties the store, and all go on from that
-checkpoint.
+Versions with the same `PROTOCOL` work together. A process with a newer protocol waits while any
+process with an older protocol is in the job. As the older processes leave, the job continues on
+fewer nodes, and saves a checkpoint before it loses the last nodes that it needs. One of the newer
+processes then empties the store, and all of them resume from that checkpoint.
 """
 
 from __future__ import annotations
@@ -20,15 +20,17 @@ LOOK_SECONDS = 3.0
 
 
 async def await_own_protocol(store: Store, job: str, lease_seconds: float, notify: Notify) -> None:
-    """Return once the job speaks as this process does, or is over for good.
+    """Wait until the job uses this process's protocol, or has ended for good.
 
-    Raises OtherJob if it is newer.
+    Raises OtherJob if the job uses a newer protocol.
     """
     said = ""
     while (theirs := await _protocol(store, job)) != PROTOCOL:
-        versions = f"job {job} runs with protocol {theirs}, and this everstep has {PROTOCOL}"
+        versions = f"Job {job} runs with protocol {theirs}, but this everstep uses {PROTOCOL}."
         if theirs > PROTOCOL:
-            raise OtherJob(f"{versions}; upgrade it, or end the job with everstep stop --save")
+            raise OtherJob(
+                f"{versions} Upgrade everstep here, or end the job with `everstep stop --save`."
+            )
         with suppress(NoJob, AlreadyExists, GuardFailed, LeaseLost):
             stored, _ = await read_job(store, job)
             if stored.stop is not None and stored.stop.outcome != "saved":
@@ -37,13 +39,16 @@ async def await_own_protocol(store: Store, job: str, lease_seconds: float, notif
                 await _take_over(store, job, theirs, lease_seconds)
                 continue
             if said != (said := str(stored)):
-                notify(f"{versions}: waiting while it is {said}. Upgrade agents before controllers")
+                notify(
+                    f"{versions} Waiting for the older processes to leave ({said}). Upgrade "
+                    "agents before controllers."
+                )
         await asyncio.sleep(LOOK_SECONDS)
 
 
 async def _protocol(store: Store, job: str) -> int:
     while (noted := await store.get(protocol_key(job))) is None:
-        # The first protocol did not name itself.
+        # Jobs of protocol 1 did not record their protocol.
         is_new = await store.get(settings_key(job)) is None
         with suppress(AlreadyExists):
             await store.create(protocol_key(job), b"%d" % (PROTOCOL if is_new else 1))
