@@ -11,8 +11,8 @@ order of arrival does not matter. `health.rules` defines the effect of each sign
 - **Simultaneous failures.** If most devices of a node fail together, the node or their shared
   interconnect has failed. Program errors are held back for `TOGETHER_SECONDS`. If most devices
   report the same one, the program is to blame and no device is.
-- **Repetition.** An error that recurs on one device is worse than a single error, unless other
-  devices have it too. One error may write several lines and be reported by several probes, so
+- **Repetition.** An error that recurs on one device is worse than a single error.
+  One error may write several lines and be reported by several probes, so
   reports within `ONE_FAILURE_SECONDS` count once.
 - **Rate limit.** The number of events per hour is limited, and further events are only counted. A
   fatal failure is always reported.

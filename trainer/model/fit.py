@@ -154,7 +154,7 @@ def _engine_errors(config: RunConfig, model: ModelMetadata) -> Iterator[str]:
         model.settings | config.model.megatron,
         config.model.transformer_impl == "transformer_engine",
     )
-    if has_engine and fields.get("attn_logit_softcapping") and version("megatron-core") < "0.21":
+    if has_engine and fields.get("attn_logit_softcapping") and _megatron_version() < (0, 21):
         yield (
             "model.transformer_impl: This megatron-core does not pass attn_logit_softcapping to "
             "Transformer Engine. Set it to local, or install megatron-core 0.21."
@@ -170,3 +170,7 @@ def _engine_errors(config: RunConfig, model: ModelMetadata) -> Iterator[str]:
         yield "model.recompute_granularity: Full recomputation would not use FP8. Use selective."
     if config.parallel.tensor > 2 and int(fields.get("columns_per_atom", 1)) % 16:
         yield "model.megatron.columns_per_atom: FP8 needs multiples of 16. Set it to 128."
+
+
+def _megatron_version() -> tuple[int, ...]:
+    return tuple(map(int, version("megatron-core").split(".")[:2]))

@@ -3,7 +3,7 @@
 import torch
 
 from everstep.trainer.burn_in import matmuls
-from everstep.trainer.burn_in.admission import _wrong_product
+from everstep.trainer.burn_in.admission import _wrong_matmul
 from everstep.trainer.burn_in.checks import Thoroughness, check_device
 from everstep.trainer.burn_in.findings import Outcome
 from tests.emulator.forking import call
@@ -21,4 +21,4 @@ def burn_in(multiply):
 
 def test_it_passes_a_healthy_gpu_and_finds_a_wrong_matmul():
     assert call(burn_in, torch.matmul, gpus=2) == [Outcome.WELL] * 3
-    assert call(burn_in, _wrong_product, gpus=2) == [Outcome.WRONG, Outcome.WRONG, Outcome.WELL]
+    assert call(burn_in, _wrong_matmul, gpus=2) == [Outcome.WRONG, Outcome.WRONG, Outcome.WELL]
