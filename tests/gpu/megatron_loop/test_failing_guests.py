@@ -162,7 +162,7 @@ def drain(node, step):
     from everstep.elastic.launch import local
     from everstep.elastic.launch.stored_job import request_drain
 
-    record, strike, is_due = Commits.record_commit, local._strike, asyncio.Event()
+    record, strike, is_due = Commits.record_commit, local._inject, asyncio.Event()
 
     def recording(commits, member, committed):
         record(commits, member, committed)
@@ -174,7 +174,7 @@ def drain(node, step):
         await request_drain(store, run.job, node, "it is to be repaired")
         await strike(run, store, clock)
 
-    Commits.record_commit, local._strike = recording, draining
+    Commits.record_commit, local._inject = recording, draining
 
 
 @pytest.mark.chaos
