@@ -1,16 +1,15 @@
-"""Where the star beats gloo's ring: the measurement behind
-`ntp.comm.gloo.STAR_LIMIT_BYTES`.
+"""Time star and ring all-reduce over gloo, to choose `ntp.comm.gloo.STAR_LIMIT_BYTES`.
 
     python -m benchmarks.all_reduce [--quick]
 
-Theory of operation. The same all-reduce is run through the same StableGroup with the limit set so
-that it always takes the star, and then never. gloo's ring passes n-th parts of the tensor on in
-2(n-1) rounds, each of which waits for the one before; the star has two rounds, but its first rank
-receives and sends n-1 whole tensors. So the star wins by fewer wake-ups of processes where tensors
-are small, and the ring by less data through one rank where they are big. The two alternate, and
-medians count. The ranks share this machine's cores, as they do in a run on CPU workers.
+The same all-reduce runs through one StableGroup, first with a limit that always selects the star,
+and then with one that never does. gloo's ring passes 1/n of the tensor in each of 2(n-1) sequential
+rounds. The star has two rounds, but its first rank receives and sends n-1 whole tensors. So the
+star is faster for small tensors, because processes wake up less often, and the ring is faster for
+large ones. The two algorithms alternate, and medians are reported. The ranks share this machine's
+cores, as the workers of a CPU job do.
 
-The limit applies to the bytes that the first rank receives, so the table gives these too.
+The limit applies to the bytes that the first rank receives.
 """
 
 from __future__ import annotations
@@ -34,13 +33,13 @@ ROUNDS = 5
 ALWAYS, NEVER = 1 << 62, 0
 
 Timings = dict[int, tuple[float, float]]
-"""Seconds of one all-reduce by its bytes: through the star, and through the ring."""
+"""For each tensor size in bytes, the seconds of one all-reduce with the star and with the ring."""
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="All-reduce over gloo: star against ring.")
-    parser.add_argument("--quick", action="store_true", help="a fifth of the repetitions")
+    parser = argparse.ArgumentParser(description="Compare star and ring all-reduce over gloo.")
+    parser.add_argument("--quick", action="store_true", help="Run a fifth of the repetitions.")
     options = parser.parse_args()
     budget = 0.1 if options.quick else 0.5
     timings: dict[int, Timings] = {}
@@ -52,7 +51,7 @@ def main() -> None:
 
 
 def compare(connection: Connection, rank: int, size: int, address: str, budget: float) -> None:
-    """One rank: give the timings, of which the first rank's are used."""
+    """Time both algorithms on one rank. Only the first rank's timings are reported."""
     import torch
     import torch.distributed as dist
 
@@ -78,7 +77,7 @@ def compare(connection: Connection, rank: int, size: int, address: str, budget: 
     timings: Timings = {}
     for nbytes in SIZES:
         tensor = torch.zeros(nbytes // 4)
-        # Also a warm-up. All ranks must repeat equally often, so they agree on the slowest one.
+        # This is also a warm-up. All ranks must repeat equally often, so all use the slowest time.
         one = torch.tensor([max(seconds(tensor, ALWAYS, 3), seconds(tensor, NEVER, 3))])
         dist.all_reduce(one, op=dist.ReduceOp.MAX, group=groups.world)
         repetitions = max(3, int(budget / ROUNDS / one.item()))
@@ -109,7 +108,7 @@ def _print(timings: dict[int, Timings]) -> None:
             star, ring = of_size[nbytes]
             takes_star = nbytes * (size - 1) <= STAR_LIMIT_BYTES
             cells += 1
-            # A tenth either way is a draw.
+            # A difference below 10% counts as a tie.
             chosen_well += takes_star == (ring > star) or 0.9 < ring / star < 1.1
             mark = "*" if takes_star else " "
             row.append(f"{ring / star:.1f}{mark} ({ring * 1e3:.1f} / {star * 1e3:.1f})")
@@ -117,8 +116,8 @@ def _print(timings: dict[int, Timings]) -> None:
     console = Console()
     console.print(table)
     console.print(
-        f"* takes the star: tensor x (ranks - 1) <= {STAR_LIMIT_BYTES // KIB} KiB."
-        f" {chosen_well} of {cells} choices are the faster one, or within a tenth of it."
+        f"* The star is used: tensor x (ranks - 1) <= {STAR_LIMIT_BYTES // KIB} KiB."
+        f" {chosen_well} of {cells} choices are the faster algorithm, or within 10% of it."
     )
 
 

@@ -1,24 +1,24 @@
-"""What checkpoints cost: the stall of a save, the steps beside it, its bytes, and a restart.
+"""Measure the cost of checkpoints: save stalls, slower steps, bytes written, and restart time.
 
     python -m benchmarks.checkpoint [--quick] [--runs 10] [--seconds 300] [--ranks 4 8]
 
-Theory of operation. Jobs have two replicas and the state of a small model (14 MB) or a larger one
-(200 MB), in float32. Systems take turns, and what is compared is always of the same run, as the
-speed of a shared machine drifts.
+Each job has two replicas and 14 MB or 200 MB of float32 state. The speed of a shared machine
+drifts, so the systems take turns, and only results of the same run are compared.
 
-Stalls (`benchmarks.lib.stalls`): how long the training loop stands still for a save, beside a bare
-copy of the same tensors by the same ranks, a synchronous save, and the asynchronous ones of torch
-and megatron-core. Also the bytes that are written and read.
+The part *stalls* (`benchmarks.lib.stalls`) measures how long a save blocks the training loop. The
+baselines are a plain copy of the same tensors, a synchronous save, and the asynchronous saves of
+torch and megatron-core. This part also counts the bytes that are written and read.
 
-Steps (`benchmarks.lib.steps_during_saves`): how much slower they are while a save goes on. Writers
-take processor time, which costs steps where all cores are busy, as here; so what a save must take
-at least is allowed for. With writers that sleep it is as if there were cores for them.
+The part *steps* (`benchmarks.lib.steps_during_saves`) measures how much slower steps are during a
+save. Writers need CPU time, which slows training when all cores are busy, so the target allows for
+the minimum CPU time of a save. Writers that only sleep simulate a machine with idle cores.
 
-Starts (`benchmarks.lib.restarts`): seconds from the command to the first committed step, with and
-without a checkpoint, and from the loss of all copies of a shard in living processes.
+The part *starts* (`benchmarks.lib.restarts`) measures the seconds from the command to the first
+committed step, with and without a checkpoint. It also times the recovery after all in-memory copies
+of a shard are lost.
 
-Figures are medians, with the least and the most. What takes long has fewer runs. Nothing is
-asserted, as a busy machine may miss any target.
+Results are medians, with the minimum and maximum. Slow systems get fewer runs. Nothing is asserted,
+because a busy machine may miss any target.
 """
 
 from __future__ import annotations
@@ -43,23 +43,23 @@ from benchmarks.lib.steps_during_saves import Rounds, by_round, step_beside_save
 from everstep.elastic.agent.spawn import ForkServer
 
 PLAIN_WIDTH = 190
-"""Columns of tables that go into a file or a pipe."""
+"""Width of tables that are written to a file or a pipe."""
 
 Row = tuple[str, ...]
 """The cells of a table's row."""
 
 PARTS = ("stalls", "steps", "starts")
 START_SECONDS = 120.0
-"""For a job to start and save."""
+"""Time limit for a job to start and save."""
 
 LOSSES = 3
-"""Times that a job loses all copies of a shard."""
+"""Number of times that a job loses all copies of a shard."""
 
 LOSSES_SECONDS = 900.0
-"""For a job to live through them."""
+"""Time limit for a job to recover from all `LOSSES`."""
 
 LAST_ROUND_SECONDS = 300.0
-"""For ranks to end the steps that they have begun, or they hang."""
+"""Time limit for the ranks to finish their last round, after which they count as hung."""
 
 MOST_SLOWDOWN = 0.10
 MOST_OVER_COLD = 1.2
@@ -71,7 +71,7 @@ def main() -> None:
     budget = Budget(options.runs, options.seconds)
     console = Console() if sys.stdout.isatty() else Console(width=PLAIN_WIDTH)
     jobs = [Job(ranks, size) for size in (SMALL, LARGE) for ranks in options.ranks]
-    # A start takes seconds, whatever the job: the smallest and the largest show enough.
+    # Every job takes seconds to start, so only the smallest and the largest are measured.
     ends = [jobs[0], jobs[-1]]
     if options.quick:
         jobs = ends = jobs[:1]
@@ -87,21 +87,26 @@ def main() -> None:
 
 
 def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="What checkpoints cost.")
-    parser.add_argument("--runs", type=int, help="runs of each system (default 10; quick 1)")
+    parser = argparse.ArgumentParser(description="Measure the cost of checkpoints.")
     parser.add_argument(
-        "--seconds", type=float, default=300, help="a system has no run after these (default 300)"
+        "--runs", type=int, help="Runs per system (default: 10, or 1 with --quick)."
     )
     parser.add_argument(
-        "--ranks", type=int, nargs="+", default=[4, 8], help="even numbers (default 4 8)"
+        "--seconds",
+        type=float,
+        default=300,
+        help="Time after which a system starts no new run (default: 300).",
+    )
+    parser.add_argument(
+        "--ranks", type=int, nargs="+", default=[4, 8], help="Even numbers of ranks (default: 4 8)."
     )
     parser.add_argument("--parts", nargs="+", default=PARTS, choices=PARTS)
-    parser.add_argument("--quick", action="store_true", help="one small job, to see that all works")
+    parser.add_argument("--quick", action="store_true", help="Run one small job as a smoke test.")
     options = parser.parse_args()
     if options.runs is None:
         options.runs = 1 if options.quick else 10
     if options.runs < 1 or any(ranks < 4 or ranks % REPLICAS for ranks in options.ranks):
-        parser.error("--runs must be at least 1, --ranks even and at least 4")
+        parser.error("--runs must be at least 1, and --ranks must be even and at least 4.")
     return options
 
 
@@ -110,12 +115,12 @@ def _steps(jobs: Sequence[Job], budget: Budget, scratch: Path, server: ForkServe
     table = figures_table(
         f"Steps while a checkpoint is saved, on {cores} cores",
         "saves",
-        "steps of one",
-        "seconds of a step",
+        "steps per save",
+        "seconds per step",
         "slower by",
-        "writers take of the cores",
-        "a save needs at least",
-        "at most",
+        "writers' CPU use",
+        "minimum CPU use",
+        "target",
         "",
     )
     for job in jobs:
@@ -144,7 +149,8 @@ def _steps_of(
 
 
 def _slowdown(ranks: Sequence[Rounds], cores: int, written: float, least: float) -> Iterator[str]:
-    """The cells of a job whose writers take `written` processor seconds, and must take `least`."""
+    """Yield a job's table cells. Its writers used `written` CPU seconds, and need at least
+    `least`."""
     rounds = by_round(ranks)
     steps = [of[0].steps for of in rounds]
     calm = [max(rank.calm for rank in of) for of in rounds]
@@ -166,10 +172,10 @@ def _starts(jobs: Sequence[Job], budget: Budget, scratch: Path) -> Table:
         "runs",
         "cold start",
         "restart from a checkpoint",
-        "over a cold start",
-        "at most",
+        "restart / cold start",
+        "target",
         "",
-        "restored in living processes",
+        "rollback without a restart",
     )
     for job in jobs:
         _add_rows(table, job, _starts_of(job, budget, scratch))
@@ -185,7 +191,7 @@ def _starts_of(job: Job, budget: Budget, scratch: Path) -> Iterator[Row]:
         raise BenchmarkError(missing["restart"])
     restarts = found["restart"]
     ratios = [each.again / each.cold for each in restarts]
-    progress(f"starts, {job}: losses of all copies")
+    progress(f"starts, {job}: losing all copies of a shard")
     losses = min(budget.runs, LOSSES)
     living = restore(job.settings, losses, scratch / f"losses, {job}", LOSSES_SECONDS)
     yield (
@@ -201,7 +207,7 @@ def _starts_of(job: Job, budget: Budget, scratch: Path) -> Iterator[Row]:
 
 
 def _add_rows(table: Table, job: Job, rows: Iterator[Row]) -> None:
-    """Add what is measured of a job. If that fails, the figures of other jobs are not lost."""
+    """Add a job's rows, or a row that says "failed", so that the other jobs' results are kept."""
     try:
         for row in rows:
             table.add_row(*row)

@@ -1,17 +1,18 @@
-"""What lost devices cost large jobs, by the planner's forecast and by playing their pipelines.
+"""Estimate the throughput that large jobs keep after losing GPUs, and check those estimates.
 
     python -m benchmarks.cost_of_loss [--seeds 8] [--parts forecast megatron real]
 
-*forecast*: devices are lost at random, and nothing is replaced. The planner recovers and gathers
-the damage. Its last plan is then played (`benchmarks.lib.pipeline_events`), with the work of each
-slot counted here from the sizes of the model. A node is a stage's group of 8, a microbatch one
-sequence of 8,192 tokens, and the vocabulary so small that the output layer does not count.
+In the part *forecast*, GPUs fail at random and are not replaced. The planner recovers, and then
+consolidates the failures. Its last plan is simulated pass by pass
+(`benchmarks.lib.pipeline_events`), with each rank's work derived here from the model's sizes. A
+node holds one TP group of 8. A microbatch is one sequence of 8,192 tokens, and the vocabulary is so
+small that the output layer is negligible.
 
-*megatron*: the same jobs and DeepSeek-V3 on Megatron's own loop, with guests and with dropped
-replicas (`benchmarks.lib.megatron_losses`).
+The part *megatron* covers the same jobs and DeepSeek-V3 on Megatron's loop, with reduced and with
+dropped replicas (`benchmarks.lib.megatron_losses`).
 
-*real*: a pipeline of CPU workers loses one and two of them. Its layers wait in proportion to the
-slot's weights (`benchmarks.lib.waiting_devices`), as all workers share the cores.
+In the part *real*, a pipeline of CPU workers loses one worker and then another. All workers share
+the cores, so each layer sleeps in proportion to its weights (`benchmarks.lib.waiting_devices`).
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from everstep.trainer.views.plan_failure_costs import random_places
 
 
 class Job(NamedTuple):
-    """A Llama at TP8, with so many `samples` a replica."""
+    """A Llama job at TP8, with `samples` samples per replica and step."""
 
     name: str
     layers: int
@@ -50,7 +51,7 @@ class Job(NamedTuple):
     samples: int
 
     def config(self, tolerance: float, by_heads: bool) -> RunConfig:
-        """Its settings."""
+        """Return the job's configuration."""
         model = {"num_layers": self.layers, "hidden_size": self.hidden, "ffn_hidden_size": self.ffn}
         heads = {"num_attention_heads": self.hidden // 128, "num_query_groups": 8}
         grid = {"tensor": 8, "pipeline": self.stages, "replicas": self.replicas}
@@ -65,18 +66,22 @@ class Job(NamedTuple):
         )
 
     def on_megatrons_loop(self) -> megatron_losses.MegatronJob:
-        """The same job for the part *megatron*."""
+        """Return the same job for the part *megatron*."""
         model = megatron_losses.llama(self.layers, self.hidden, self.ffn)
         grid = 8, self.stages, self.replicas
         return megatron_losses.MegatronJob(self.name, *grid, self.samples, 8192, model)
 
 
 JOBS = (
-    Job("70B, 8,192 devices", 80, 8192, 28672, 8, 128, 32),
-    Job("70B, 1,024 devices", 80, 8192, 28672, 8, 16, 32),
-    Job("405B, 8,192 devices", 126, 16384, 53248, 16, 64, 16),
+    Job("70B, 8,192 GPUs", 80, 8192, 28672, 8, 128, 32),
+    Job("70B, 1,024 GPUs", 80, 8192, 28672, 8, 16, 32),
+    Job("405B, 8,192 GPUs", 126, 16384, 53248, 16, 64, 16),
 )
-SETTINGS = {"exact batch": (0.0, False), "and heads": (0.0, True), "and 2 % may wait": (0.02, True)}
+SETTINGS = {
+    "exact batch": (0.0, False),
+    "+ split KV groups": (0.0, True),
+    "+ 2% batch tolerance": (0.02, True),
+}
 REAL = (
     *("cluster.nodes=4", "cluster.devices_per_node=3", "cluster.tensor_across_nodes=false"),
     *("parallel.tensor=3", "parallel.pipeline=2", "parallel.replicas=2"),
@@ -90,8 +95,8 @@ LAYERS_WAIT = ("-c", "from benchmarks.lib.waiting_devices import main; main(in_l
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="What lost devices cost.")
-    parser.add_argument("--seeds", type=int, default=8, help="draws of each loss (default 8)")
+    parser = argparse.ArgumentParser(description="Estimate the throughput after losing GPUs.")
+    parser.add_argument("--seeds", type=int, default=8, help="Random draws per row (default: 8).")
     parts = ("forecast", "megatron", "real")
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     options = parser.parse_args()
@@ -101,7 +106,9 @@ def main() -> None:
         for each in (*(job.on_megatrons_loop() for job in JOBS), megatron_losses.DEEPSEEK_V3):
             Console().print(megatron_losses.forecasts(each, options.seeds))
     if "real" in options.parts:
-        table = Table("degrees", "forecast", "measured", "off by; target 5 %", title="Throughput")
+        table = Table(
+            "TP degrees", "estimated", "measured", "error (target 5%)", title="Throughput"
+        )
         with scratch_folder() as scratch:
             for row in _real(scratch):
                 table.add_row(*row)
@@ -109,7 +116,7 @@ def main() -> None:
 
 
 def played_rate(config: RunConfig, plan: Plan) -> float:
-    """Samples in a unit of time, where each replica of a dense, gated GPT takes its share."""
+    """Return the simulated samples per unit of time of a dense, gated GPT under `plan`."""
     train, chunks = config.train, config.parallel.virtual_pipeline
     shares = zip(plan.layout.replicas, plan.batch_split, strict=True)
     times = (played(_paces(config, each), n, train.micro_batch_size, chunks) for each, n in shares)
@@ -119,7 +126,7 @@ def played_rate(config: RunConfig, plan: Plan) -> float:
 def _paces(config: RunConfig, replica: ReplicaLayout) -> tuple[float, ...]:
     model, parallel = config.model, config.parallel
     assert model.hidden_size and model.num_attention_heads and model.num_layers
-    # Of each axis the largest share that a slot has.
+    # For each axis, the largest fraction that one slot owns.
     most = {
         each.axis: max(sum(map(len, owned)) for owned in each.owned) / each.atoms
         for each in replica.shards.axes
@@ -135,8 +142,8 @@ def _paces(config: RunConfig, replica: ReplicaLayout) -> tuple[float, ...]:
 
 
 def _forecasts(job: Job, seeds: int) -> Table:
-    title = f"{job.name}: per cent of full strength, forecast (played)"
-    table, worst = Table("lost", "ideal", "at once", *SETTINGS, title=title), 0.0
+    title = f"{job.name}: % of full throughput, estimated (simulated)"
+    table, worst = Table("GPUs lost", "ideal", "before consolidating", *SETTINGS, title=title), 0.0
     devices = 8 * job.stages * job.replicas
     for lost in (1, round(0.002 * devices), round(0.004 * devices)):
         progress(f"{job.name}: {lost} lost")
@@ -155,7 +162,7 @@ def _forecasts(job: Job, seeds: int) -> Table:
                 ours, true = (100 * mean(each) for each in zip(*pairs, strict=True))
                 cells.append(f"{ours:.2f} ({true:.2f})")
         table.add_row(*cells)
-    table.caption = f"a forecast is off by {worst:.2%} at most; target 1 %"
+    table.caption = f"The largest error of an estimate is {worst:.2%} (target 1%)."
     return table
 
 
@@ -164,7 +171,7 @@ def _real(scratch: Path) -> Iterator[tuple[str, ...]]:
         {"at_step": step, "kind": "sigkill", "target": {"replica": n, "stage": n, "slot": 1}}
         for n, step in enumerate((4, 8))
     ]
-    progress("a job of 12 workers, for two minutes")
+    progress("Running a job of 12 workers, which takes two minutes.")
     run = run_everstep(DEMO_CONFIG, REAL, losses, scratch / "run", program=LAYERS_WAIT)
     full = 0.0
     for plan in (each for each in run.journal if each["event"] == "plan"):

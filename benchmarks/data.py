@@ -1,9 +1,9 @@
-"""How fast samples are read, beside megatron-core's GPTDataset, and how long training waits.
+"""Compare the data reader's speed with megatron-core's GPTDataset, and measure the wait for data.
 
     python -m benchmarks.data [--tokens 40000000] [--steps 40]
 
-Two tables. The first has the tokens that one core reads of the same files in random order. The
-second has the wait for data in the steps of a job that reads them.
+The first table shows how many tokens per second one core reads from the same files in random order.
+The second table shows how long the steps of a job wait for data.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ from everstep.trainer.data.token_file import open_tokens, write_index
 
 SEQ_LENGTH = 2048
 DOCUMENT_TOKENS = 600
-"""On average."""
+"""Mean length of a document."""
 ROUNDS = 5
 SHORT_STEP = 0.25
 MOST_WAIT = 0.01
-"""Of a short step."""
+"""Target for the wait for data, as a fraction of `SHORT_STEP`."""
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="Speed of reading samples.")
-    parser.add_argument("--tokens", type=int, default=40_000_000, help="of the files that are read")
-    parser.add_argument("--steps", type=int, default=40, help="of the job (default 40)")
+    parser = argparse.ArgumentParser(description="Measure the speed of reading samples.")
+    parser.add_argument("--tokens", type=int, default=40_000_000, help="Size of the dataset.")
+    parser.add_argument("--steps", type=int, default=40, help="Steps of the job (default: 40).")
     options = parser.parse_args()
     if options.tokens < 100 * SEQ_LENGTH or options.steps < 2:
-        parser.error(f"--tokens must be at least {100 * SEQ_LENGTH}, --steps at least 2")
+        parser.error(f"--tokens must be at least {100 * SEQ_LENGTH}, and --steps at least 2.")
     console = Console()
     with scratch_folder() as scratch:
         prefix = scratch / "set"
@@ -51,7 +51,7 @@ def main() -> None:
 
 
 def _write(prefix: Path, tokens: int) -> None:
-    """A data set of random tokens below 256."""
+    """Write a dataset of random tokens below 256."""
     random = np.random.default_rng(1)
     lengths = random.exponential(DOCUMENT_TOKENS, tokens // DOCUMENT_TOKENS).astype(np.int32) + 1
     with Path(f"{prefix}.idx").open("wb") as file:
@@ -79,13 +79,13 @@ def _speeds(prefix: Path, tokens: int) -> Table:
 
 
 def _megatron(prefix: Path, samples: int) -> Any:
-    """The same files as megatron-core reads them."""
+    """Return megatron-core's GPTDataset for the same files."""
     from megatron.core.datasets.gpt_dataset import GPTDataset, GPTDatasetConfig
     from megatron.core.datasets.indexed_dataset import IndexedDataset
     from megatron.core.datasets.utils import Split
 
     class Tokenizer:
-        """What the configuration asks for."""
+        """The tokenizer attributes that GPTDatasetConfig requires."""
 
         vocab_size = 256
         eod = 0
@@ -109,7 +109,7 @@ def _megatron(prefix: Path, samples: int) -> Any:
 
 
 def _rate(read: Callable[[int], object], count: int) -> float:
-    """Tokens in a second."""
+    """Return the tokens per second that `read` delivers."""
     taken = []
     for _ in range(ROUNDS):
         began = time.perf_counter()
@@ -120,13 +120,13 @@ def _rate(read: Callable[[int], object], count: int) -> float:
 
 
 def _waits(prefix: Path, steps: int, folder: Path) -> Table:
-    """The wait for data in the steps of the demo's job, which take about a quarter of a second."""
+    """Measure the wait for data in the demo job, whose steps take about a quarter of a second."""
     progress("a job reads the same files")
     overrides = (f"train.steps={steps}", "data.kind=megatron", f"data.path={prefix}")
     run = run_everstep(DEMO_CONFIG, overrides, [], folder)
     waits = [line["data_seconds"] for line in run.steps[1:]]
     table = Table(title=f"Wait for data in {steps - 1} steps")
-    for name in ("median, ms", "longest, ms", f"most, of {SHORT_STEP} s", ""):
+    for name in ("median, ms", "longest, ms", f"target for a {SHORT_STEP} s step", ""):
         table.add_column(name, justify="right")
     most = SHORT_STEP * MOST_WAIT
     figures = (f"{seconds * 1e3:.3f}" for seconds in (median(waits), max(waits)))

@@ -1,10 +1,11 @@
-"""Memory and kernel launches that a slot asks of its GPU besides the model's own, counted on a CPU.
+"""Count the GPU memory and kernel launches that a rank needs in addition to the model's own.
 
     python -m benchmarks.device_work
 
-The slot is one of eight of a model of 3 billion parameters. Its state is on torch's device
-``meta``, for which everstep takes the ways of a GPU; each is counted beside the plain way to do the
-same. Then its initial weights are drawn for real, on one core, which needs 7 GB.
+The rank is one of eight of a model with 3 billion parameters. No GPU is needed: the state is on
+torch's ``meta`` device, for which everstep takes its GPU code paths. Each operation is compared
+with a naive implementation. Then the initial weights are really generated, on one core, which needs
+7 GB.
 """
 
 from __future__ import annotations
@@ -38,30 +39,34 @@ def main() -> None:
     """Count, time and print."""
     torch.set_num_threads(1)
     state = _state("meta")
-    table = Table("", "everstep", "plain", "which is", title=f"{state.shards.total:,} parameters")
+    table = Table(
+        "", "everstep", "naive", "naive method", title=f"{state.shards.total:,} parameters"
+    )
     progress("counting")
     digest = partial(digest_weights, state)
     with patch.object(windows, "LAUNCHED", windows.CACHED):
         plain = _counted(digest)
-    table.add_row("digest", _counted(digest), plain, "in windows of a CPU")
+    table.add_row("digest", _counted(digest), plain, "CPU-sized windows")
     draw = partial(initialize, state, 1, 0.02, SHAPE.layers)
-    progress("drawing whole tensors, which takes minutes")
+    progress("initializing whole tensors, which takes minutes")
     began = time.perf_counter()
     plain = _counted(partial(draw, by_counters=False))
     whole_seconds = time.perf_counter() - began
     table.add_row("initial weights", _counted(draw), plain, "whole tensors, on the host")
     with torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH):
         plain = _counted(_attend)
-    table.add_row("attention, 4,096 tokens", _counted(_attend), plain, "with all scores")
+    table.add_row("attention, 4,096 tokens", _counted(_attend), plain, "stores all scores")
     kept = partial(micro_batches.in_flight, count=33, stages=8, chunks=5)
     with patch.object(micro_batches, "group_size", lambda count, _stages: count):
         plain = str(kept())
-    table.add_row("microbatches kept of 33, PP8 x 5", str(kept()), plain, "in one group")
-    progress("drawing by counters")
+    table.add_row("microbatches in flight of 33, PP8 x 5", str(kept()), plain, "in one group")
+    progress("initializing with the counter-based generator")
     began = time.perf_counter()
     initialize(_state("cpu"), 1, 0.02, SHAPE.layers)
     seconds = f"{time.perf_counter() - began:.1f} s; target {TARGET_SECONDS}"
-    table.add_row("to begin, on one core", seconds, f"{whole_seconds:.0f} s", "whole tensors")
+    table.add_row(
+        "initialization time on one core", seconds, f"{whole_seconds:.0f} s", "whole tensors"
+    )
     Console().print(table)
 
 

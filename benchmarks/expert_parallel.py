@@ -1,10 +1,9 @@
-"""What one lost device costs the large jobs of configs/ that have teams, and how long planning
-takes.
+"""Estimate the cost of one lost GPU for the large jobs in configs/, and time the planner.
 
-python -m benchmarks.expert_parallel
+    python -m benchmarks.expert_parallel
 
-Throughput and memory are the planner's forecast. The time is that of the plan after the loss, with
-its digest and the moves of experts in all stages, which the controller makes for its journal.
+Throughput and memory are the planner's estimates. The time covers the plan after the loss, its
+digest, and the expert moves of all stages, which the controller computes for its journal.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ RUNS = 7
 
 
 def row(job: str) -> str:
-    """The figures of one job."""
+    """Return the table row of one job."""
     config = load(CONFIGS / f"{job}.yaml", ())
     shape, devices = job_shape(config), cluster_devices(config)
     homes = home_devices(shape, devices)
@@ -54,6 +53,6 @@ def row(job: str) -> str:
 
 
 if __name__ == "__main__":
-    print(f"{'job':16}{'devices':>8}{'throughput':>12}{'memory':>8}{'after':>7}{'planning':>14}")
+    print(f"{'job':16}{'GPUs':>8}{'throughput':>12}{'memory':>8}{'after':>7}{'planning':>14}")
     for name in JOBS:
         print(row(name), flush=True)

@@ -1,4 +1,4 @@
-"""Time and memory of an export, beside a plain copy of the files that it writes.
+"""Measure the time and memory of an export, compared with a plain copy of the exported files.
 
 python -m benchmarks.export RUN_DIR
 """
@@ -16,7 +16,7 @@ from everstep.trainer.weights.commands import export
 
 
 def main(run: Path) -> None:
-    """Print the figures; imports count for the memory, and not for the time."""
+    """Print the results. Imports are included in the memory, but not in the time."""
     with TemporaryDirectory(dir=run.parent) as folder:
         out, began = Path(folder, "out"), time.monotonic()
         export(run, out, "hf", None, None)

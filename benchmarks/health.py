@@ -1,14 +1,15 @@
-"""What it costs to watch a node's hardware, and how soon trouble is known.
+"""Measure the overhead of monitoring a node's hardware, and the time to detect a failure.
 
     python -m benchmarks.health [--samples 20] [--seconds 60]
 
-Theory of operation. `benchmarks.lib.watched_node` watches a node of eight devices as an agent does,
-with the default intervals. Its driver is `benchmarks.lib.fake_nvml`, whose calls take as long as
-those of a real one, and its kernel log and network cards are files. So all of everstep's code runs,
-and nvidia-ml-py, but no driver, which uses the CPU itself. Errors are written at random moments,
-and the time until the failure is known is taken. How long it takes from there to the journal is
-read from that of a job in which errors are injected. Last, a device that computes one of a thousand
-products wrongly has to pass the long checks, with other products wrong each time.
+`benchmarks.lib.watched_node` monitors a node of eight GPUs as an agent does, at the default
+intervals. The driver is the mock `benchmarks.lib.fake_nvml`, whose calls take as long as real ones,
+and the kernel log and network cards are files. So the CPU time includes everstep and nvidia-ml-py,
+but no real driver.
+
+Errors are written at random moments, and the time until each is detected is measured. The time from
+detection to the journal comes from a job with injected errors. Finally, the long burn-in is run
+repeatedly on a device that gets a random one in 1,000 matmuls wrong.
 """
 
 from __future__ import annotations
@@ -41,23 +42,32 @@ from everstep.trainer.burn_in.checks import LONG, check_device
 from everstep.trainer.burn_in.findings import Outcome
 
 HARMLESS_XID = 37
-"""A device may report it again and again, and nothing follows."""
+"""An XID that a GPU can report repeatedly without consequences."""
 WRONG = 0.001
 Row = tuple[str, float, float, str]
-"""What, the figure, its target, and the unit."""
+"""A measurement's name, value, target and unit."""
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="Cost and speed of watching hardware.")
-    parser.add_argument("--samples", type=int, default=20, help="errors of each kind (default 20)")
-    parser.add_argument("--seconds", type=float, default=60.0, help="to measure cost (default 60)")
+    parser = argparse.ArgumentParser(
+        description="Measure the cost and speed of hardware monitoring."
+    )
+    parser.add_argument(
+        "--samples", type=int, default=20, help="Errors of each kind (default: 20)."
+    )
+    parser.add_argument(
+        "--seconds",
+        type=float,
+        default=60.0,
+        help="Duration of the overhead measurement (default: 60).",
+    )
     options = parser.parse_args()
     if options.samples < 1 or options.seconds <= 0:
-        parser.error("--samples must be at least 1, and --seconds more than 0")
-    table = Table(title=f"Watching a node of eight devices; medians of {options.samples}")
+        parser.error("--samples must be at least 1, and --seconds more than 0.")
+    table = Table(title=f"Monitoring a node of eight GPUs, medians of {options.samples}")
     table.add_column("")
-    for name in ("figure", "target", "ratio"):
+    for name in ("value", "target", "ratio"):
         table.add_column(name, justify="right")
     with scratch_folder() as scratch:
         for what, figure, target, unit in _rows(options.samples, options.seconds, scratch):
@@ -68,33 +78,33 @@ def main() -> None:
 
 def _rows(samples: int, seconds: float, scratch: Path) -> Iterator[Row]:
     node = _watch(samples, seconds, scratch / "node")
-    yield "CPU, of one core", 100 * node["share"], 0.5, "%"
+    yield "CPU use, of one core", 100 * node["share"], 0.5, "%"
     yield "memory", node["memory"], 30, "MiB"
     yield "threads", node["threads"], 1, ""
-    yield "a process ends", 1000 * median(node["exit"]), 50, "ms"
-    yield "the driver reports an error", 1000 * median(node["event"]), 100, "ms"
-    yield "a reading is wrong", median(node["polls"]), 1.5, "intervals"
+    yield "detecting a process exit", 1000 * median(node["exit"]), 50, "ms"
+    yield "detecting a driver error event", 1000 * median(node["event"]), 100, "ms"
+    yield "detecting a bad polled value", median(node["polls"]), 1.5, "intervals"
     known = median(node["log"]) + _seconds_to_journal(samples, scratch / "job")
-    yield "an XID in the kernel log, until it is in the journal", 1000 * known, 100, "ms"
+    yield "from an XID in the kernel log to the journal", 1000 * known, 100, "ms"
     found = sum(_is_found(seed) for seed in range(samples))
-    yield "1 of 1,000 products wrong: found by the long checks", found, samples, "times"
+    yield "the long burn-in detects 1 wrong matmul in 1,000", found, samples, "times"
 
 
 def _watch(samples: int, seconds: float, folder: Path) -> dict[str, Any]:
-    """What `benchmarks.lib.watched_node` prints."""
+    """Run `benchmarks.lib.watched_node`, and return its results."""
     folder.mkdir()
     build(folder)
     log = folder.with_suffix(".log")
     arguments = ["-m", "benchmarks.lib.watched_node", str(folder), str(seconds), str(samples)]
     environment = {"LD_LIBRARY_PATH": str(folder), VARIABLE: str(folder / "driver")}
     with command([sys.executable, *arguments], log, environment) as process:
-        wait_for(process, log, lambda: "a node is watched", seconds + 30.0 * samples)
+        wait_for(process, log, lambda: "monitoring a node", seconds + 30.0 * samples)
     found: dict[str, Any] = json.loads(log.read_text().splitlines()[-1])
     return found
 
 
 def _seconds_to_journal(samples: int, run_dir: Path) -> float:
-    """Median of the times from when an agent knows of a failure until it is in the journal."""
+    """Return the median time from an agent's detection of a failure to its journal entry."""
     faults = [
         {
             "at_step": 5 + 30 * (number // 8),
@@ -112,7 +122,7 @@ def _seconds_to_journal(samples: int, run_dir: Path) -> float:
 
 
 def _is_found(seed: int) -> bool:
-    """Whether the long checks find a device that computes one of 1,000 products wrongly."""
+    """Return whether the long burn-in detects a device that gets one in 1,000 matmuls wrong."""
     chance = random.Random(seed)
 
     def multiply(left: Tensor, right: Tensor) -> Tensor:

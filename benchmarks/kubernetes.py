@@ -1,11 +1,11 @@
-"""What a large cluster costs: the chart's manifests, and the watch of its nodes.
+"""Measure the cost of a large Kubernetes cluster: rendering the chart, and watching the nodes.
 
     python -m benchmarks.kubernetes [--nodes 10000]
 
-Theory of operation. The chart is rendered by Helm itself, as a library. The nodes come from an API
-server that has only them, each as long as a real one is, and gives them page by page. The same list
-is read by the watch of everstep and, as the baseline, by the Kubernetes client's own classes, each
-in a process of its own, whose memory is taken at its end.
+Helm, used as a library, renders the chart. A mock API server lists the nodes page by page, and each
+node object is as large as a real one. The list is read by everstep's node watch and, as the
+baseline, by the Kubernetes client's own classes. Each reader runs in its own process, whose peak
+memory is reported.
 """
 
 from __future__ import annotations
@@ -38,36 +38,41 @@ from everstep.health.probes.kubernetes import PAGE_OBJECTS, KubeNodeWatch
 
 CHART = Path(__file__).parents[1] / "helm" / "everstep"
 IMAGES, IMAGE_BYTES = 50, 180
-"""A node lists the images that it has, which is most of what there is to say of it."""
+"""A node lists the images that it has, which makes up most of its size."""
 TAINT = {"key": "karpenter.sh/disrupted", "effect": "NoSchedule"}
 LAST = "last"
-"""Name of the last node, which is to go."""
+"""Name of the last node, which is tainted for removal."""
 Cost = tuple[float, float]
-"""Seconds, and bytes."""
+"""Seconds and bytes."""
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="What a large Kubernetes cluster costs.")
-    parser.add_argument("--nodes", type=int, default=10_000, help="(default 10,000)")
+    parser = argparse.ArgumentParser(description="Measure the cost of a large Kubernetes cluster.")
+    parser.add_argument(
+        "--nodes", type=int, default=10_000, help="Number of nodes (default: 10,000)."
+    )
     nodes = parser.parse_args().nodes
     if nodes < 1:
-        parser.error("--nodes must be at least 1")
+        parser.error("--nodes must be at least 1.")
     table = Table(title=f"{nodes:,} Kubernetes nodes")
     for column in ("", "seconds", "target", "MB", "target"):
         table.add_column(column, justify="right" if column else "left")
     seconds, size = render(nodes)
     table.add_row("helm template", f"{seconds:.2f}", "1", f"{size / 1e6:.2f}", "1")
     with api_server(nodes) as address:
-        for name, read in (("the watch reads all", watch), ("the client's classes", classes)):
-            seconds, size = apart(read, address)
+        for name, read in (
+            ("listing with everstep's watch", watch),
+            ("listing with the client's classes", classes),
+        ):
+            seconds, size = measure_in_subprocess(read, address)
             goals = ("", "200") if read is watch else ("", "")
             table.add_row(name, f"{seconds:.2f}", goals[0], f"{size / 1e6:.0f}", goals[1])
     Console().print(table)
 
 
 def render(nodes: int) -> Cost:
-    """The time that it takes to render the chart, and the bytes of its manifests."""
+    """Return the seconds that rendering the chart takes, and the bytes of its manifests."""
     values = yaml.safe_load((CHART / "examples" / "values-h100.yaml").read_text())
     cluster, parallel = values["job"]["cluster"], values["job"]["parallel"]
     cluster["nodes"] = nodes
@@ -83,7 +88,7 @@ def render(nodes: int) -> Cost:
 
 @contextmanager
 def api_server(nodes: int) -> Iterator[str]:
-    """The address of a server that lists so many nodes, and knows no changes."""
+    """Yield the address of an API server that lists `nodes` nodes and reports no changes."""
     images = [{"names": [f"{number:03}".ljust(IMAGE_BYTES, "x")]} for number in range(IMAGES)]
 
     def node(number: int) -> dict[str, object]:
@@ -126,8 +131,8 @@ def api_server(nodes: int) -> Iterator[str]:
         thread.join()
 
 
-def apart(read: Callable[[str], None], address: str) -> Cost:
-    """What `read` takes in a process of its own; its memory is that beyond the imports."""
+def measure_in_subprocess(read: Callable[[str], None], address: str) -> Cost:
+    """Run `read` in a subprocess, and return its seconds and its memory beyond the imports."""
     receiving, sending = get_context("spawn").Pipe(duplex=False)
     process = get_context("spawn").Process(target=_measure, args=(read, address, sending))
     process.start()

@@ -1,12 +1,11 @@
-"""What it costs to watch a job, and how long its files take to read.
+"""Measure the overhead of metrics, and the time to read a long run's files.
 
     python -m benchmarks.observe [--pairs 6] [--steps 100] [--run-steps 1000000]
 
-Three tables. The first has the speed of the same job with metrics, read every second, and without
-them, in turns (`benchmarks.lib.pairs`). The second has the pages of the leader of a small and of a
-very large job, and of an agent. The third has what `everstep status` and `everstep report` take for
-the files of a very long run: months of steps, thousands of failures, the first plan of 80,000
-workers.
+One table shows the metrics pages of an agent, and of the leader of a small and a very large job.
+Another shows the time and memory of `everstep status` and `everstep report` for a run with months
+of steps, thousands of failures and 80,000 workers. The last table compares a job whose metrics are
+scraped every second with the same job without metrics (`benchmarks.lib.pairs`).
 """
 
 from __future__ import annotations
@@ -47,15 +46,22 @@ Entry = dict[str, Any]
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="What it costs to watch a job.")
-    parser.add_argument("--pairs", type=int, default=6, help="jobs of each, even (default 6)")
-    parser.add_argument("--steps", type=int, default=100, help="steps that count (default 100)")
+    parser = argparse.ArgumentParser(description="Measure the cost of monitoring a job.")
     parser.add_argument(
-        "--run-steps", type=int, default=1_000_000, help="of the long run (default 1,000,000)"
+        "--pairs", type=int, default=6, help="Even number of job pairs (default: 6)."
+    )
+    parser.add_argument(
+        "--steps", type=int, default=100, help="Timed steps per job (default: 100)."
+    )
+    parser.add_argument(
+        "--run-steps",
+        type=int,
+        default=1_000_000,
+        help="Steps of the long run (default: 1,000,000).",
     )
     options = parser.parse_args()
     if options.pairs % 2 or min(options.steps, options.run_steps) < 1:
-        parser.error("--pairs must be even, --steps and --run-steps at least 1")
+        parser.error("--pairs must be even, and --steps and --run-steps must be at least 1.")
     console = Console()
     console.print(_pages())
     with scratch_folder() as scratch:
@@ -65,7 +71,7 @@ def main() -> None:
 
 
 def _costs(pairs: int, counted: int, scratch: Path) -> Table:
-    """The speed of a job with and without metrics."""
+    """Compare the speed of a job with and without metrics."""
     title = f"Steps while metrics are read every second, {pairs} pairs of {counted}"
     return cost_table(title, pairs, counted, LEAST_SPEED, scratch, _settings)
 
@@ -79,7 +85,7 @@ def _settings() -> Iterator[Mapping[str, Sequence[str]]]:
 
 @contextmanager
 def _reader() -> Iterator[int]:
-    """Reads the page of a port every second, as soon as somebody serves it."""
+    """Yield a free port, and scrape its metrics page every second."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port: int = free.getsockname()[1]
     is_over = threading.Event()
@@ -88,7 +94,7 @@ def _reader() -> Iterator[int]:
     def scrape() -> None:
         nonlocal read
         while not is_over.wait(1.0):
-            # A job whose turn it is not does not answer.
+            # The job does not answer while it is paused for the other job's turn.
             with suppress(OSError), urlopen(f"http://127.0.0.1:{port}/metrics", timeout=5) as page:
                 page.read()
                 read += 1
@@ -101,12 +107,12 @@ def _reader() -> Iterator[int]:
         is_over.set()
         thread.join()
     if not read:
-        raise BenchmarkError("nobody served the metrics")
+        raise BenchmarkError("The job never served its metrics.")
 
 
 def _pages() -> Table:
-    """Size and time of pages."""
-    table = Table(title="Pages")
+    """Measure the size and rendering time of metrics pages."""
+    table = Table(title="Metrics pages")
     for name in ("page", "series", "kB", "ms", "target", ""):
         table.add_column(name, justify="right")
     small = _page_of(_entries(4, 2, 1))
@@ -117,13 +123,13 @@ def _pages() -> Table:
         figures = (f"{series}", f"{size / 1e3:.1f}", f"{seconds * 1e3:.2f}")
         table.add_row(name, *figures, target, "met" if met else "missed")
     ratio = large[2] / small[2]
-    table.add_row("large over small", "", "", f"{ratio:.2f}", "1.2", verdict(ratio, 1.2))
+    table.add_row("large / small", "", "", f"{ratio:.2f}", "1.2", verdict(ratio, 1.2))
     devices = {DeviceId(0, index): DeviceState.READY for index in range(8)}
     agent = AgentStats(0, State.SERVING, devices, {}, 5.0)
     series, size, seconds = _timed(lambda: agent_families([agent]))
     met = series <= 250 and size <= 40_000
     figures = (f"{series}", f"{size / 1e3:.1f}", f"{seconds * 1e3:.2f}")
-    table.add_row("agent, 8 devices", *figures, "250 series, 40 kB", "met" if met else "missed")
+    table.add_row("agent, 8 GPUs", *figures, "250 series, 40 kB", "met" if met else "missed")
     return table
 
 
@@ -135,7 +141,7 @@ def _page_of(entries: Iterator[Entry]) -> tuple[int, int, float]:
 
 
 def _timed(collect: Any) -> tuple[int, int, float]:
-    """Series, bytes and seconds of a page."""
+    """Return the number of series, the bytes and the rendering seconds of a metrics page."""
 
     class Page:
         def collect(self) -> Any:
@@ -153,7 +159,7 @@ def _timed(collect: Any) -> tuple[int, int, float]:
 
 
 def _entries(nodes: int, replicas: int, stages: int) -> Iterator[Entry]:
-    """A job that has begun, and lost a worker some times."""
+    """Yield the journal of a job that starts and then loses a worker several times."""
     yield _first_plan(nodes, replicas, stages)
     for number in range(FAILURES_OF_PAGE):
         yield from _failure(number, 10.0 + number, number + 2, replicas, stages)
@@ -182,7 +188,7 @@ def _plan(generation: int, at: float, slots: Mapping[str, str | None], degrees: 
 def _failure(
     number: int, at: float, generation: int, replicas: int, stages: int
 ) -> Iterator[Entry]:
-    """The loss of a worker, and the recovery from it."""
+    """Yield the journal entries of a lost worker and of the recovery."""
     node, slot = number % 1000, number % 8
     member = f"node{node}/{slot}#{number + 1}"
     yield {
@@ -212,7 +218,7 @@ def _failure(
 
 
 def _long_run(steps: int, run_dir: Path) -> Table:
-    """What commands take for the files of a long run; targets are those of a million steps."""
+    """Time the commands that read a long run's files. The targets are for a million steps."""
     failures = max(1, steps // 100)
     progress(f"writing a run of {steps:,} steps")
     run_dir.mkdir()
@@ -231,7 +237,7 @@ def _long_run(steps: int, run_dir: Path) -> Table:
         with (run_dir / name).open("wb") as file:
             file.writelines(msgspec.json.encode(entry) + b"\n" for entry in entries)
     table = Table(title=f"A run of {steps:,} steps and {failures:,} failures")
-    for name in ("what", "seconds", "MB of memory", "MB of output", "target", ""):
+    for name in ("command", "seconds", "MB of memory", "MB of output", "target", ""):
         table.add_column(name, justify="right")
     page = run_dir / "report.html"
     commands = {
@@ -249,12 +255,12 @@ def _long_run(steps: int, run_dir: Path) -> Table:
         table.add_row(name, *figures, target, "met" if met else "missed")
     live = _live(journal[1:2000]) * 1e6
     target = "50 us"
-    table.add_row("an entry, live", f"{live:.1f} us", "", "", target, verdict(live, 50.0))
+    table.add_row("one journal entry, live", f"{live:.1f} us", "", "", target, verdict(live, 50.0))
     return table
 
 
 def _run(arguments: list[str], log: Path) -> tuple[float, float]:
-    """Run everstep; returns its seconds, and the MB of memory that it had at most."""
+    """Run everstep, and return its seconds and its peak memory in MB."""
     began = time.monotonic()
     pid = os.posix_spawn(
         sys.executable,
@@ -267,7 +273,7 @@ def _run(arguments: list[str], log: Path) -> tuple[float, float]:
 
 
 def _live(entries: list[Entry]) -> float:
-    """Seconds that figures need to take an entry in."""
+    """Return the seconds that `JobStats` needs to add one journal entry."""
     figures = JobStats()
     figures.add(entry_from_json(_first_plan(4, 2, 1)))
     decoded = list(map(entry_from_json, entries))

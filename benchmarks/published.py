@@ -1,8 +1,27 @@
-"""Published simulations beside ours, with their inputs. docs/simulate.md explains the differences.
+"""Compare the simulator with published simulations, using their inputs.
 
     python -m benchmarks.published [--seeds 20]
 
-Nothing here is fitted. Where a paper leaves an input open, each plausible value has a row.
+Nothing is fitted, and results are means of 20 seeds by default. Where a publication leaves an input
+open, each plausible value gets a row. docs/simulate.md summarizes the results.
+
+The inputs and values of the nonuniform TP paper come from summaries of its text. Its job is a 480B
+model at TP32 x PP8 with 128 replicas of 8 sequences. Every failure takes one GPU, recoveries are
+free, and a TP group may shrink to 28 GPUs. The summaries do not say whether a value assumes repairs
+of 3 or 5 days, so both are printed. Reduced TP loses more throughput here than in the paper, for
+two reasons:
+
+- everstep consolidates failures only within a pipeline stage, which leaves about 21 reduced
+  replicas instead of 16.
+- 128 heads on 28 to 31 GPUs leave some GPUs with 5 heads instead of 4.
+
+ResiHP's values come from that project's simulation (results/sim/cluster.md of
+Sullivan-24/ResiHP-Megatron at e5e4b95), and are not measurements. They differ for four reasons:
+
+- Our drop policy forms new replicas from healthy nodes, which gains up to 5 percentage points.
+- We count the pipeline bubble.
+- ResiHP averages only 3 seeds, each with few failures.
+- ResiHP saves at fixed clock times.
 """
 
 from __future__ import annotations
@@ -32,13 +51,13 @@ Rows = Iterator[tuple[str, ...]]
 
 GPUS, LLAMA3_RATE = 32768, 3.79
 UNLIMITED = {"device_memory_bytes": 10**13}
-"""Neither publication lets memory decide."""
+"""Neither publication limits GPU memory."""
 RESIHP_SIZES = 1024, 4096, 16384, 65536
 RESIHP = {
     0.0: ("96.5 94.4 92.5 88.2", "95.8 91.8 89.9 85.6", "95.7 93.2 86.4 66.7"),
     0.02: ("99.9 99.6 98.4 93.8", "99.9 99.6 98.4 93.8", "99.5 97.9 91.8 70.8"),
 }
-"""By the share of spares, the published rows for the three `RESIHP_POLICIES`."""
+"""For each fraction of spares, the published rows of the three `RESIHP_POLICIES`."""
 _TORCHFT = {"step": 10, "redo": 5, "detect": 10, "nccl": 15, "restart": 300}
 _NVRX = {"step": 10, "detect": 60, "restart": 300, "rank_restart": 300}
 RESIHP_POLICIES = (
@@ -59,8 +78,12 @@ RESIHP_FAILURES = Poisson(
 
 def main() -> None:
     """Simulate and print."""
-    parser = argparse.ArgumentParser(description="Published simulations beside ours.")
-    parser.add_argument("--seeds", type=int, default=20, help="draws of each figure (default 20)")
+    parser = argparse.ArgumentParser(
+        description="Compare the simulator with published simulations."
+    )
+    parser.add_argument(
+        "--seeds", type=int, default=20, help="Random draws per result (default: 20)."
+    )
     seeds, ntp = range(parser.parse_args().seeds), ntp_job()
     for title, rows in {
         "Nonuniform TP, figure 3": figure_3(ntp, seeds),
@@ -77,7 +100,9 @@ def main() -> None:
 
 
 def ntp_job() -> Scenario:
-    """The paper's 480B model at TP32 x PP8 x DP128. Its batch may shrink, and recovery is free."""
+    """Return the paper's 480B job at TP32 x PP8 x DP128. Its batch may shrink, and recovery is
+    free.
+    """
     model = {"num_layers": 100, "hidden_size": 20480, "ffn_hidden_size": 81920, "vocab_size": 256}
     train = {"global_batch_size": 1024, "micro_batch_size": 1, "seq_length": 16384}
     config = {
@@ -91,18 +116,18 @@ def ntp_job() -> Scenario:
 
 
 def ntp_failures(repair_days: int, factor: int = 1) -> Poisson:
-    """Every failure takes one GPU."""
+    """Return the paper's failure model, in which every failure takes one GPU."""
     hardware = Cause("hardware", 78, Scope.GPU, 24 * repair_days)
     return Poisson(factor * LLAMA3_RATE, (hardware, Cause("software", 22, Scope.GPU, 3)))
 
 
 def cold(scenario: Scenario, seed: int) -> list[Failure]:
-    """The failures of a cluster that begins without any outage, as in both publications."""
+    """Return the failures of a cluster that starts without outages, as in both publications."""
     return [each for each in scenario.draw(seed) if each.at >= 0]
 
 
 def devices_out(scenario: Scenario, failures: Sequence[Failure]) -> list[tuple[float, int, int]]:
-    """From time 0 on, each change: its time, the GPUs that are out, and the whole domains."""
+    """Return (time, failed GPUs, intact domains) for each change from time 0 on."""
     size, out = scenario.domain, 0
     states = {0.0: (0, whole := scenario.gpus // size)}
     for at, _, before, after, _ in changes(scenario, failures, size):
@@ -116,14 +141,14 @@ def _lost(share: float, seed: int) -> list[int]:
 
 
 def figure_3(ntp: Scenario, seeds: Sequence[int]) -> Rows:
-    """GPUs in whole domains."""
+    """Yield the fraction of GPUs that are in intact scale-up domains."""
     draws = ([Failure(0, gpu, 1, float("inf")) for gpu in _lost(0.001, seed)] for seed in seeds)
     whole = fmean(devices_out(replace(ntp, domain=64), each)[-1][2] for each in draws)
     yield "usable at TP64 with 0.1 % failed", "94 %", f"{whole * 64 / GPUS:.1%}"
 
 
 def figure_4(ntp: Scenario, seeds: Sequence[int]) -> Rows:
-    """GPUs that are out at once."""
+    """Yield statistics of how many GPUs are down at the same time."""
     end, peaks = ntp.days * DAY, {}
     for factor, days in ((1, 3), (1, 5), (3, 3), (3, 5)):
         scenario = replace(ntp, failures=ntp_failures(days, factor), domain=64)
@@ -136,13 +161,13 @@ def figure_4(ntp: Scenario, seeds: Sequence[int]) -> Rows:
             yield f"{case}: time with over 0.1 % failed", "81 %", f"{above:.0%}"
         else:
             usable = fmean(min(whole for _, _, whole in run) for run in runs) * 64 / GPUS
-            yield f"{case}: least usable at TP64", "80 %", f"{usable:.0%}"
+            yield f"{case}: minimum usable at TP64", "80 %", f"{usable:.0%}"
             growth = " and ".join(f"{peak / peaks[1, base]:.1f}x" for base in (3, 5))
-            yield f"{case}: peak over that at 1x, 3 and 5 days", "2x", growth
+            yield f"{case}: peak relative to 1x with 3 and 5 days", "2x", growth
 
 
 def figure_6(ntp: Scenario, seeds: Sequence[int]) -> Rows:
-    """Throughput that is lost with 0.4 % of the GPUs."""
+    """Yield the throughput that each policy loses when 0.4% of the GPUs fail."""
     exact = replace(ntp, shape=replace(ntp.shape, batch_tolerance=0.0))
     # The paper gives up a whole scale-up domain, where DROP gives up a node.
     domains = replace(ntp, node=32)
@@ -157,10 +182,10 @@ def figure_6(ntp: Scenario, seeds: Sequence[int]) -> Rows:
 
 
 def figure_7(ntp: Scenario, seeds: Sequence[int]) -> Rows:
-    """Spare domains with which a step always has the whole batch, and takes no longer."""
+    """Yield the spare domains that are needed to always keep the full batch and step time."""
 
     def extra_replicas(policy: Policy, seed: int) -> int:
-        """Spares run as further replicas, as they do in the paper."""
+        """Return the number of extra replicas needed. Spares run as replicas, as in the paper."""
         for extra in count():
             larger = ntp.resized(128 + extra)
             failures, larger = cold(larger, seed), replace(larger, node=32)
@@ -178,13 +203,13 @@ def figure_7(ntp: Scenario, seeds: Sequence[int]) -> Rows:
 
 
 def resihp(seeds: Sequence[int]) -> Rows:
-    """A month of a 405B model at TP8 x PP16, with a checkpoint every 20 minutes."""
+    """Yield the goodput of a 405B job at TP8 x PP16 over a month, saving every 20 minutes."""
     config = Job("", 126, 16384, 53248, 16, 8, 16).config(0.0, False)
     config = config.model_copy(update={"cluster": config.cluster.model_copy(update=UNLIMITED)})
     job = scenario_of(config, failures=RESIHP_FAILURES, interval=1200)
 
     def goodputs(scenario: Scenario, policy: Policy, spares: float, block: int) -> str:
-        """A policy gives up `block` GPUs with a failed one."""
+        """Return the goodput at each size, for a policy that gives up `block` GPUs per failure."""
         cells = []
         for gpus in RESIHP_SIZES:
             sized = replace(scenario.resized(gpus // 128), spares=8 * round(spares * gpus / 8))

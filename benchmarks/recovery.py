@@ -1,26 +1,30 @@
-"""Seconds from a failure to the next completed step: everstep beside its peers.
+"""Measure the seconds from a failure to the next completed step, for everstep and other systems.
 
     python -m benchmarks.recovery [--runs 10] [--workers 4 8] [--strikes ...] [--systems ...]
 
-That is for everstep's loop. `benchmarks.lib.megatron_jobs.recovery` explains --loop megatron, and
-`benchmarks.lib.recovery_against` explains --against.
+This text covers everstep's loop. `benchmarks.lib.megatron_jobs.recovery` explains --loop megatron,
+and `benchmarks.lib.recovery_against` explains --against.
 
-Theory of operation. All train the model of configs/demo.yaml in float32, as two replicas of CPU
-workers, each replica on a node with an agent of its own; nobody has a spare. The strikes
-(`benchmarks.lib.faults`): SIGKILL or SIGSTOP of a worker, an exception in one, SIGKILL of
-a node's agent (its workers die with it), and of an agent and its workers at once. The seconds run
-to the first step that the job completes with whom it has then. Steps lost had been completed and
-were done again, as those after the newest of the checkpoints that peers save every ten steps.
+All systems train the model of configs/demo.yaml in float32, with two replicas of CPU workers and no
+spare. Each replica has its own node and agent. The faults (`benchmarks.lib.faults`) are:
 
-The kernel ends everstep's workers with their agent, so its node loss is another series of agent
-kills. Its strikes on workers alternate between the replicas and between the phases of a step; those
-of peers hit the last replica, half a step after a step, as a peer's store may live on the first
-node.
+- SIGKILL, SIGSTOP or an exception in a worker.
+- SIGKILL of a node's agent, whose workers then die with it.
+- SIGKILL of an agent and its workers at once.
 
-The peers train the same model with torch's AdamW (`benchmarks.lib.bare_model`), from
-`benchmarks.lib.peers`. A peer that is not installed, or fails, has that in its cells. A run without
-a step within the limit is printed as longer than it; a cell of which the first two runs had none is
-given up. Nothing is asserted, as a busy machine may miss any target.
+The time ends when the job completes its first step with whichever workers it has. Lost steps are
+completed steps that had to be repeated, such as those after the checkpoint that the other systems
+save every ten steps.
+
+The kernel kills everstep's workers with their agent, so its node loss is the same as an agent kill.
+For everstep, worker faults alternate between replicas and between the phases of a step. For the
+other systems, faults hit the last replica in the middle of a step, because their store may run on
+the first node.
+
+The other systems (`benchmarks.lib.peers`) train the same model with torch's AdamW
+(`benchmarks.lib.bare_model`). If a system is not installed or fails, its cells say so. A run that
+completes no step within the limit is printed as "> LIMIT", and a cell is abandoned if its first two
+runs complete none. Nothing is asserted, because a busy machine may miss any target.
 """
 
 from __future__ import annotations
@@ -56,7 +60,7 @@ from everstep.trainer.config.run import RunConfig
 EVERSTEP = "everstep"
 ENDLESS_STEPS = 1_000_000
 PLAIN_WIDTH = 200
-"""Columns of tables that go into a file or a pipe."""
+"""Width of tables that are written to a file or a pipe."""
 
 HOPELESS_RUNS = 2
 
@@ -66,7 +70,7 @@ TARGETS = {
     (Fault.SIGSTOP, 4): 2.0,
     (Fault.SIGSTOP, 8): 2.0,
 }
-"""Median seconds that everstep is to stay within, by strike and workers."""
+"""everstep's target for the median seconds, by fault and number of workers."""
 
 Row = dict[Fault, Cell]
 
@@ -101,45 +105,71 @@ def main() -> None:
 
 
 def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Recovery time of everstep and of its peers.")
-    parser.add_argument("--runs", type=int, default=10, help="runs of each cell (default 10)")
-    parser.add_argument(
-        "--workers", type=int, nargs="+", default=[4, 8], help="even numbers (default 4 8)"
+    parser = argparse.ArgumentParser(
+        description="Compare the recovery time of everstep and other systems."
     )
     parser.add_argument(
-        "--strikes", type=Fault, nargs="+", default=list(Fault), choices=list(Fault)
+        "--runs", type=int, default=10, help="Runs per system and fault (default: 10)."
+    )
+    parser.add_argument(
+        "--workers",
+        type=int,
+        nargs="+",
+        default=[4, 8],
+        help="Even numbers of workers (default: 4 8).",
+    )
+    parser.add_argument(
+        "--strikes",
+        type=Fault,
+        nargs="+",
+        default=list(Fault),
+        choices=list(Fault),
+        help="Faults to inject (default: all).",
     )
     names = ", ".join((EVERSTEP, *(peer.name for peer in PEERS)))
     parser.add_argument(
-        "--systems", nargs="+", default=[""], help=f"how names begin (default all): {names}"
+        "--systems",
+        nargs="+",
+        default=[""],
+        help=f"Prefixes of the systems to measure (default: all). The systems are: {names}.",
     )
     parser.add_argument(
-        "--limit", type=float, default=60.0, help="seconds that a run waits for a step (default 60)"
+        "--limit",
+        type=float,
+        default=60.0,
+        help="Seconds that a run waits for the next step (default: 60).",
     )
     parser.add_argument(
         "--loop",
         choices=(EVERSTEP, "megatron"),
         default=EVERSTEP,
-        help="megatron compares everstep, torchrun and ft_launcher on a Megatron script, "
-        "and ignores --workers, --strikes and --limit",
+        help="With megatron, compare everstep, torchrun and ft_launcher on a Megatron script, and "
+        "ignore --workers, --strikes and --limit.",
     )
     parser.add_argument(
-        "--save-interval", type=int, default=20, help="steps, for --loop megatron (default 20)"
+        "--save-interval",
+        type=int,
+        default=20,
+        help="Steps between checkpoints with --loop megatron (default: 20).",
     )
     parser.add_argument(
         "--against",
         metavar="COMMIT",
-        help="compare with this commit of everstep; ignores --workers, --strikes and --systems",
+        help="Compare with this commit of everstep, and ignore --workers, --strikes and --systems.",
     )
     jobs = list(recovery_against.JOBS)
     parser.add_argument(
-        "--jobs", nargs="+", choices=jobs, default=jobs, help="for --against (default all)"
+        "--jobs",
+        nargs="+",
+        choices=jobs,
+        default=jobs,
+        help="Jobs to run with --against (default: all).",
     )
     options = parser.parse_args()
     if options.save_interval < 2:
-        parser.error("--save-interval must be at least 2")
+        parser.error("--save-interval must be at least 2.")
     if options.runs < 1 or any(workers < 4 or workers % REPLICAS for workers in options.workers):
-        parser.error("--runs must be at least 1, --workers even and at least 4")
+        parser.error("--runs must be at least 1, and --workers must be even and at least 4.")
     return options
 
 
@@ -152,43 +182,43 @@ def _everstep(
 ) -> tuple[dict[Fault, Sequence[PhasedRecovery]], Row]:
     phases: dict[Fault, Sequence[PhasedRecovery]] = {}
     row: Row = {}
-    for strike in options.strikes:
+    for fault in options.strikes:
         try:
-            folder = scratch / f"{EVERSTEP} {strike}"
-            found = measure_everstep(strike, workers, options.runs, folder, options.limit)
+            folder = scratch / f"{EVERSTEP} {fault}"
+            found = measure_everstep(fault, workers, options.runs, folder, options.limit)
         except RefusedError:
-            row[strike] = Missing("not available")
+            row[fault] = Missing("not available")
         except BenchmarkError as error:
-            row[strike] = _failed(error)
+            row[fault] = _failed(error)
         else:
-            phases[strike] = found
-            row[strike] = [each.recovery for each in found]
-        progress(f"{EVERSTEP}, {strike}: {cell_text(row[strike], options.limit)}")
+            phases[fault] = found
+            row[fault] = [each.recovery for each in found]
+        progress(f"{EVERSTEP}, {fault}: {cell_text(row[fault], options.limit)}")
     return phases, row
 
 
 def _row(peer: Peer, options: argparse.Namespace, config: RunConfig, scratch: Path) -> Row:
     if (error := peer.import_error()) is not None:
-        progress(f"{peer.name} cannot start: {error}; make bench installs the peers")
+        progress(f"{peer.name} cannot start: {error}. Run `make bench` to install it.")
         return dict.fromkeys(options.strikes, Missing("cannot start"))
-    return {strike: _cell(peer, strike, options, config, scratch) for strike in options.strikes}
+    return {fault: _cell(peer, fault, options, config, scratch) for fault in options.strikes}
 
 
 def _cell(
-    peer: Peer, strike: Fault, options: argparse.Namespace, config: RunConfig, scratch: Path
+    peer: Peer, fault: Fault, options: argparse.Namespace, config: RunConfig, scratch: Path
 ) -> Cell:
     found: list[Recovery] = []
     for number in range(options.runs):
         try:
-            folder = scratch / f"{strike} {number}"
-            found.append(measure(peer, strike, number, config, folder, options.limit))
+            folder = scratch / f"{fault} {number}"
+            found.append(measure(peer, fault, number, config, folder, options.limit))
         except (BenchmarkError, OSError) as error:
-            # A later run that never came to its strike takes nothing from the others.
+            # If a later run fails before its fault, the earlier results are kept.
             if not found:
                 return _failed(error)
             progress(str(error))
             continue
-        progress(f"{peer.name}, {strike}: {cell_text(found[-1:], options.limit)}")
+        progress(f"{peer.name}, {fault}: {cell_text(found[-1:], options.limit)}")
         if len(found) == HOPELESS_RUNS and all(math.isinf(each.seconds) for each in found):
             break
     return found
@@ -201,15 +231,15 @@ def _failed(error: Exception) -> Missing:
 
 def _table(rows: Mapping[str, Row], options: argparse.Namespace, workers: int) -> Table:
     title = (
-        f"seconds from a failure to the next completed step, {workers} workers: median"
-        f" (least .. most) of up to {options.runs} runs, steps lost"
+        f"Seconds from a failure to the next completed step, {workers} workers: median"
+        f" (min .. max) of up to {options.runs} runs, steps lost"
     )
     table = Table(title=title)
     table.add_column("")
-    for strike in options.strikes:
-        table.add_column(strike.value, justify="right")
+    for fault in options.strikes:
+        table.add_column(fault.value, justify="right")
     for name, row in rows.items():
-        table.add_row(name, *(cell_text(row[strike], options.limit) for strike in options.strikes))
+        table.add_row(name, *(cell_text(row[fault], options.limit) for fault in options.strikes))
     return table
 
 
@@ -218,28 +248,28 @@ def _phase_table(phases: Mapping[Fault, Sequence[PhasedRecovery]], workers: int)
     table.add_column("")
     for name in PARTS:
         table.add_column(name, justify="right")
-    for strike, recoveries in phases.items():
+    for fault, recoveries in phases.items():
         parts = zip(*(recovery.parts for recovery in recoveries), strict=True)
-        table.add_row(strike.value, *(f"{median(part):.3f}" for part in parts))
+        table.add_row(fault.value, *(f"{median(part):.3f}" for part in parts))
     return table
 
 
-def _verdicts(rows: Mapping[str, Row], strikes: Sequence[Fault], workers: int) -> list[str]:
-    """How everstep stands against its targets and against the fastest peer."""
+def _verdicts(rows: Mapping[str, Row], faults: Sequence[Fault], workers: int) -> list[str]:
+    """Return lines that compare everstep with its targets and with the fastest other system."""
     lines = []
-    for strike in strikes:
-        if EVERSTEP not in rows or isinstance(rows[EVERSTEP][strike], Missing):
+    for fault in faults:
+        if EVERSTEP not in rows or isinstance(rows[EVERSTEP][fault], Missing):
             continue
-        seconds = median_seconds(rows[EVERSTEP][strike])
-        if (target := TARGETS.get((strike, workers))) is not None:
+        seconds = median_seconds(rows[EVERSTEP][fault])
+        if (target := TARGETS.get((fault, workers))) is not None:
             verdict = "met" if seconds <= target else "missed"
-            lines.append(f"{strike}, {workers} workers: at most {target:g} s: {verdict}")
-        others = {name: median_seconds(row[strike]) for name, row in rows.items()}
+            lines.append(f"{fault}, {workers} workers: target {target:g} s: {verdict}")
+        others = {name: median_seconds(row[fault]) for name, row in rows.items()}
         del others[EVERSTEP]
         fastest = min(others, key=others.__getitem__, default=None)
         if fastest is not None and math.isfinite(others[fastest]):
             ratio = others[fastest] / seconds
-            lines.append(f"{strike}, {workers} workers: {ratio:.1f} x as fast as {fastest}")
+            lines.append(f"{fault}, {workers} workers: {ratio:.1f} x as fast as {fastest}")
     return lines
 
 

@@ -1,28 +1,28 @@
-"""Moving shards: bytes over the least possible, seconds over plain messages, and extra memory.
+"""Measure resharding: the bytes moved, the time, and the extra memory.
 
     python -m benchmarks.reshard [--quick]
 
-Theory of operation. Four ranks over gloo are two replicas at TP2. In the first switch a slot of the
-second replica is lost: its neighbour fetches what it lacks from the first replica, the one holder
-of it. In the second switch the slot returns in a fresh process, and gets its home from two holders
-and the replicated tensors from one. The state is a GPT's parameters and two moments in float32; its
-size is that of one replica. Whether a switch left the right elements is checked.
+Four ranks over gloo form two replicas at TP2. In the first layout switch, the second replica loses
+a slot, and its other slot fetches the missing shard from the first replica. In the second switch,
+the slot returns in a new process. It receives its base shard from two ranks, and the replicated
+tensors from one. The state is a GPT's parameters and two moments in float32, and the sizes are
+those of one replica. The values are checked after each switch.
 
-The last figure is of a replica that goes from TP8 to TP7. One of its slots is measured; a rank that
-holds the whole model sends what this slot lacks.
+The last result is for a replica that goes from TP8 to TP7. One of its slots is measured, and a rank
+that holds the whole model sends what that slot lacks.
 
-- Bytes over least: what the ranks received, over what they lacked, counted atom by atom.
-- Seconds: from a barrier until the last rank is done, including the copy of what a slot keeps; the
-  median of some rounds. Plain messages are the same bytes between the same ranks, one contiguous
-  message a pair, all at once, and the same copies from flat to flat into new memory, in turns with
-  the switches.
-- Extra memory: how far the resident set of a rank rises above what it is with the larger of its old
-  and its new state (the high-water mark of /proc, reset before), at most. It is bounded by
-  chunk_bytes times in_flight, whatever the state.
-- Peak over least, from TP8 to TP7: how far the resident set rises at most, over how much larger the
-  new state is. The messages are small beside the state, as they are on a GPU.
+- "moved / minimum" divides the bytes that the ranks received by the bytes that they lacked, counted
+  atom by atom.
+- "seconds" is the median time from a barrier until the last rank is done, including the copy of the
+  state that a slot keeps.
+- "time / plain" compares with one contiguous message per pair of ranks, all sent at once, plus the
+  same flat copies into new memory. This baseline alternates with the switches.
+- "extra memory" is how far a rank's peak resident set (from /proc) exceeds its size with the larger
+  of the old and new state. The bound is chunk_bytes times in_flight, for any state.
+- For TP8 to TP7, the peak growth of the resident set is divided by the growth of the state. The
+  messages are small compared with the state, as they are on a GPU.
 
-The ranks share this machine's cores, which also are the network.
+The ranks share this machine's cores, which also carry the network traffic.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ PLAIN_TAG = 9
 M_MMAP_THRESHOLD = -3
 CPU = torch.device("cpu")
 EXACT = (1 << 23) - 1
-"""Whole numbers of this many bits, and a bit more, are exact in float32."""
+"""A mask that keeps integers small enough to be exact in float32, even after a small addition."""
 
 MB = 1e6
 
@@ -93,7 +93,7 @@ ROUNDS = {"10 MB": 9, "100 MB": 5, "1 GB": 3}
 
 @dataclass(frozen=True, slots=True)
 class Switch:
-    """A change of layout. Nobody has the state of LOST, neither before nor after."""
+    """A change of layout. The state of the slot LOST is never available as a source."""
 
     name: str
     source: ParallelLayout
@@ -107,8 +107,11 @@ class Switch:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """A switch on one rank; `seconds` are until all ranks were done, `extra_bytes` beyond the
-    larger state."""
+    """The result of a switch on one rank.
+
+    `seconds` lasts until all ranks are done. `extra_bytes` is the peak memory beyond the larger of
+    the old and new state.
+    """
 
     received: int
     seconds: float
@@ -118,8 +121,12 @@ class Measured:
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="Switches of layout: bytes, seconds, memory.")
-    parser.add_argument("--quick", action="store_true", help="one round, without the largest state")
+    parser = argparse.ArgumentParser(
+        description="Measure the bytes, time and memory of resharding."
+    )
+    parser.add_argument(
+        "--quick", action="store_true", help="Run one round, and skip the largest state."
+    )
     options = parser.parse_args()
     rounds = dict.fromkeys(list(SHAPES)[:-1], 1) if options.quick else ROUNDS
     with scratch_folder() as scratch:
@@ -128,14 +135,14 @@ def main() -> None:
 
 
 def switches(shape: ModelShape) -> tuple[Switch, Switch]:
-    """A slot is lost, and returns."""
+    """Return the switch in which a slot is lost, and the one in which it returns."""
     full = full_layout(atom_counts(shape), TP_BASE, REPLICAS)
     reduced = vacate(full, LOST)
     return Switch("is lost", full, reduced), Switch("returns", reduced, full)
 
 
 def least_bytes(shape: ModelShape, switch: Switch) -> int:
-    """What the slots of the target lack, counted atom by atom."""
+    """Return the bytes that the target's slots lack, counted atom by atom."""
     sizes = atom_elements_by_axis(tensor_specs(shape))
     elements = 0
     for slot in switch.target.slots():
@@ -157,9 +164,9 @@ def _atoms(layout: ParallelLayout, slot: SlotRef) -> set[tuple[Axis, int]]:
 def measure(
     connection: Connection, rank: int, size: int, address: str, rounds: dict[str, int]
 ) -> None:
-    """One rank: give what it measured, by state and switch."""
+    """Run all switches on one rank, and report the results by state and switch."""
     torch.set_num_threads(1)
-    # What is freed leaves the process at once, however large what was freed before.
+    # A fixed threshold makes malloc return freed memory to the system at once.
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, MIB)
     groups = ProcessGroups(GroupSettings("gloo", LOOPBACK, 60.0, 600.0))
     store = RendezvousStore(address, STORE_TIMEOUT_SECONDS)
@@ -189,7 +196,7 @@ def _measure(
     received = kept = 0
 
     def switch_over() -> tuple[float, int]:
-        """The seconds of a switch, and its extra memory. It uses up the state it begins with."""
+        """Run one switch on a copy of the state, and return its seconds and extra memory."""
         nonlocal received, kept
         held = _copy_of(original) if original else None
         before = _reset_peak()
@@ -231,8 +238,10 @@ def _measure(
 
 
 def _peak_over_least(group: StableGroup, rank: int) -> float:
-    """How far the memory of SURVIVOR rises at most when its replica goes from TP8 to TP7, over how
-    much more it then holds. SENDER has the whole model, and sends what it lacks."""
+    """Return SURVIVOR's peak memory growth from TP8 to TP7, divided by the growth of its state.
+
+    SENDER holds the whole model, and sends what SURVIVOR lacks.
+    """
     full = full_layout(atom_counts(WIDE_SHAPE), WIDE, REPLICAS)
     source = replace(full, replicas=(with_active(full.replicas[0], (0,)), full.replicas[1]))
     lost = SlotRef(1, WIDE - 1)
@@ -268,7 +277,8 @@ def _switch(
     held: ShardState | None,
     limits: TransferLimits,
 ) -> tuple[int, ShardState | None]:
-    """Take part in a switch as a worker does; the bytes received, and the next state if any."""
+    """Take part in a switch as a worker does. Return the bytes received, and the new state if
+    any."""
     if slot not in switch.target.slots():
         return 0, None
     exchange = Exchange(plan, switch.target, slot, ranks, group, specs, held, limits)
@@ -284,7 +294,7 @@ def _messages(nbytes: Counter[int]) -> list[Message]:
 
 
 def _state(specs: Sequence[TensorSpec], layout: ParallelLayout, slot: SlotRef) -> ShardState:
-    """What a slot holds: elements that tell tensors, atoms and buffers apart."""
+    """Return a slot's state, with values that differ between tensors, atoms and buffers."""
     state = ShardState(specs, layout.replica(slot.replica), slot.slot, torch.float32, CPU)
     for placement in state.shards.placements:
         part = _part(placement.spec, layout, slot)
@@ -311,11 +321,11 @@ def _check(
         part = _part(placement.spec, layout, slot)
         for number, buffer in enumerate(state.persistent):
             if not torch.equal(state.shards.tensor(buffer, placement), part + number):
-                raise BenchmarkError(f"{slot} got a wrong {placement.spec.name}")
+                raise BenchmarkError(f"{slot} received wrong values for {placement.spec.name}.")
 
 
 def _part(spec: TensorSpec, layout: ParallelLayout, slot: SlotRef) -> torch.Tensor:
-    """What a slot holds of a tensor, cut from the whole atom by atom."""
+    """Return a slot's shard of a tensor, cut from the whole tensor atom by atom."""
     numbers = torch.arange(prod(spec.shape), dtype=torch.int32).bitwise_and_(EXACT)
     whole = numbers.add_(len(spec.name)).float().view(spec.shape)
     if spec.axis is None:
@@ -330,8 +340,8 @@ def _barrier(group: StableGroup) -> None:
 
 
 def _reset_peak() -> int:
-    """Let the high-water mark of the resident set begin anew; returns where it begins."""
-    # Else what the allocator has kept of earlier tensors would pass for nothing.
+    """Reset the high-water mark of the resident set, and return the current size."""
+    # Otherwise, memory that the allocator kept from earlier tensors would hide new allocations.
     ctypes.CDLL(None).malloc_trim(0)
     Path("/proc/self/clear_refs").write_text("5")
     return _memory("VmRSS")
@@ -345,8 +355,16 @@ def _memory(field: str) -> int:
 def _print(
     rounds: dict[str, int], results: Sequence[dict[tuple[str, str], Measured]], peak: float
 ) -> None:
-    table = Table(title="A slot of two replicas at TP2, four ranks over gloo")
-    for column in ("state", "the slot", "moved", "over least", "seconds", "MB/s", "over plain"):
+    table = Table(title="Losing and regaining a slot of two replicas at TP2, four ranks over gloo")
+    for column in (
+        "state",
+        "the slot",
+        "moved",
+        "moved / minimum",
+        "seconds",
+        "MB/s",
+        "time / plain",
+    ):
         table.add_column(column, justify="right")
     table.add_column("extra memory", justify="right")
     for state in rounds:
@@ -369,13 +387,13 @@ def _print(
     console = Console()
     console.print(table)
     console.print(
-        f"Targets: 1.00 over least; extra memory at most "
+        f"Targets: 1.00 times the minimum bytes, and extra memory of at most "
         f"{LIMITS.chunk_bytes * LIMITS.in_flight / MB:.1f} MB"
-        f" ({LIMITS.in_flight} messages of {LIMITS.chunk_bytes / MB:.1f} MB) whatever the state."
+        f" ({LIMITS.in_flight} messages of {LIMITS.chunk_bytes / MB:.1f} MB) for any state."
     )
     console.print(
-        f"From TP{WIDE} to TP{WIDE - 1} a slot's memory rises by {peak:.2f} times what it gains at"
-        " most (target: 1.1)."
+        f"From TP{WIDE} to TP{WIDE - 1} a slot's peak memory grows {peak:.2f} times as much as its"
+        " state (target: 1.1)."
     )
 
 

@@ -1,13 +1,14 @@
-"""What it costs to look for wrong numbers, and how soon a device that errs is found.
+"""Measure the overhead of the numerical checks, and the time to recover from a faulty GPU.
 
     python -m benchmarks.sanity [--steps 200] [--runs 10]
 
-Three tables. The first has the cost of the checks in steps in which nothing is wrong
-(`benchmarks.lib.checked_steps`). The second has the speed of a digest of the state beside a copy of
-the same bytes. The third has the time from a fault to the next committed step: for a worker that is
-killed, for a device that errs from then on, and for what megatron-core's rerun machine needs for
-the same, which is two restarts of the job. That is simulated with everstep's own restart, which
-goes on from a checkpoint of the step before.
+The first table shows the cost of the checks in normal steps (`benchmarks.lib.checked_steps`). The
+second table compares the speed of a state digest with a copy of the same bytes.
+
+The third table shows the time from a fault to the next committed step, for a killed worker and for
+a device that keeps computing wrong results. megatron-core's rerun state machine needs two job
+restarts for such a device. That baseline is estimated from everstep's own restart, which resumes
+from a checkpoint of the previous step.
 """
 
 from __future__ import annotations
@@ -50,26 +51,28 @@ TWO_WORKERS = (
     "parallel.replicas=1",
     "train.global_batch_size=4",
 )
-"""With steps of a quarter of a second."""
+"""Settings of a job whose steps take a quarter of a second."""
 
 FAULT_STEP, STEPS = 20, 40
 """The demo's job has steps of about a quarter of a second on two cores."""
 WRONG = {"at_step": FAULT_STEP, "target": {"replica": 1, "slot": 2}}
 FAULTS = {
     "a worker is killed": {**WRONG, "kind": "sigkill"},
-    "a device errs from now on": {**WRONG, "kind": "nan_loss", "args": {"persistent": True}},
+    "a device keeps computing NaNs": {**WRONG, "kind": "nan_loss", "args": {"persistent": True}},
 }
 BAD_DATA = {"at_step": FAULT_STEP, "target": {"samples": [0]}, "kind": "nan_loss"}
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="Cost and speed of finding wrong numbers.")
-    parser.add_argument("--steps", type=int, default=200, help="steps that count (default 200)")
-    parser.add_argument("--runs", type=int, default=10, help="faults of each kind (default 10)")
+    parser = argparse.ArgumentParser(
+        description="Measure the cost and speed of detecting numerical faults."
+    )
+    parser.add_argument("--steps", type=int, default=200, help="Timed steps (default: 200).")
+    parser.add_argument("--runs", type=int, default=10, help="Faults of each kind (default: 10).")
     options = parser.parse_args()
     if options.steps < 2 or options.runs < 1:
-        parser.error("--steps must be at least 2, and --runs at least 1")
+        parser.error("--steps must be at least 2, and --runs at least 1.")
     console = Console()
     with scratch_folder() as scratch:
         console.print(
@@ -80,7 +83,7 @@ def main() -> None:
 
 
 def _digests() -> Table:
-    """A digest of parameters and moments beside a copy of them, on one core."""
+    """Compare a digest of the parameters and moments with a copy of them, on one core."""
     torch.set_num_threads(1)
     shape = model_metadata(
         load(DEMO_CONFIG, ("model.hidden_size=512", "model.ffn_hidden_size=1376"))
@@ -97,7 +100,7 @@ def _digests() -> Table:
     kinds = [Compared.of(flat, state.shards.sharded) for flat in state.persistent]
     size = sum(each.nbytes for each in state.persistent)
     table = Table(title=f"{size / 1e6:.0f} MB of state, one core")
-    for name in ("what", "GB/s", "times a copy of the state"):
+    for name in ("operation", "GB/s", "time relative to a copy"):
         table.add_column(name, justify="right")
     copied = _seconds(copy)
     for name, seconds in (("copy", copied), ("digest", _seconds(lambda: state_digest(kinds)))):
@@ -115,9 +118,9 @@ def _seconds(work: Callable[[], object], times: int = 11) -> float:
 
 
 def _recoveries(runs: int, scratch: Path) -> Table:
-    """Seconds from a fault to the next committed step."""
+    """Measure the seconds from a fault to the next committed step."""
     table = Table(title=f"From a fault to the next committed step, {runs} runs each")
-    for name in ("what", "median, s", "quartiles, s"):
+    for name in ("fault", "median, s", "quartiles, s"):
         table.add_column(name, justify="right")
     found: dict[str, list[float]] = {}
     for number in range(runs):
@@ -129,7 +132,7 @@ def _recoveries(runs: int, scratch: Path) -> Table:
             found.setdefault(name, []).append(failure["recover_seconds"])
         progress(f"run {number + 1} of {runs}: two restarts")
         restart = _restart(scratch / f"restart{number}")
-        found.setdefault("the same, by two restarts of the job", []).append(2 * restart)
+        found.setdefault("the same device, found by two job restarts", []).append(2 * restart)
     for name, seconds in found.items():
         low, _, high = quantiles(seconds, n=4) if len(seconds) > 1 else seconds * 3
         table.add_row(name, f"{median(seconds):.2f}", f"{low:.2f} to {high:.2f}")
@@ -147,7 +150,7 @@ def _run(folder: Path, fault: object, overrides: Sequence[str], exits: int = 0) 
 
 
 def _restart(folder: Path) -> float:
-    """From the start of the command to the first step that the job commits when it goes on."""
+    """Return the seconds from the command's start to the first committed step of a resumed job."""
     halts = ("rerun.on_correct_result=halt",)
     _run(folder, BAD_DATA, halts, exits=17)
     began = time.monotonic()

@@ -1,19 +1,19 @@
-"""What coordination costs as the cluster grows: one failure, and a second without any.
+"""Measure the cost of coordination as the cluster grows, per failure and in normal operation.
 
     python -m benchmarks.scale
 
-Theory of operation. No process is started and no store either: the real controller and planner take
-the messages that the agents of so many nodes would write, through the encoding of the store, and
-what they write themselves is encoded too. Seconds are CPU seconds of the leader. Bytes are those of
-values; etcd adds their keys. Each failure takes one device of another replica, in a job that has
-lost the earlier ones; medians are shown, and in brackets the ratio to the smallest cluster.
+No process or store is started. The real controller and planner receive the messages that the agents
+would write, and all messages pass through the store's encoding. Seconds are the leader's CPU
+seconds. Bytes count only values, and not etcd's keys. Each failure takes one GPU of a different
+replica, and earlier failures are not repaired. The tables show medians, with the ratio to the
+smallest cluster in parentheses.
 
-In a large job some replicas are incomplete at any time. Two more tables show what a plan costs
-where W replicas lose a worker at once, and at one more failure after that, both where tensor
-parallelism may span nodes and where each of its groups is on a node.
+A large job always has some reduced replicas. Two more tables show the planning time when W replicas
+lose a worker at once, and for one more failure after that. Both cover TP groups that may span
+nodes, and TP groups that stay within a node.
 
-Without a failure the nodes report the steps that their workers committed, at the step time given,
-and renew their leases; health's defaults say how often.
+Without failures, the nodes report their committed steps at the given step time, and renew their
+leases at the default interval.
 """
 
 from __future__ import annotations
@@ -71,30 +71,31 @@ FAILURES = 3
 TARGET_SECONDS = 0.100
 BROKEN = (0, 32, 100, 200)
 FURTHER_FAILURES = 3
-"""Failures after those, of which the cheapest is shown: other processes can only add to a time."""
+"""Number of failures after the first W. The fastest is shown, as other processes only add time."""
 RENEWALS = 3
-"""A lease is renewed so often in its time to live."""
+"""Number of times that a lease is renewed within its time to live."""
 Result = TypeVar("Result")
 
 
 class Failure(NamedTuple):
-    """What one failure cost: CPU seconds, and bytes.
-
-    `planned` is from the last report to the plan, as the store gets it, and what is noted of it;
-    `answered` all that the leader does, from the failure on.
-    """
+    """The cost of one failure, in CPU seconds and bytes."""
 
     planned: float
+    """Seconds from the last report to the encoded plan and its journal entry."""
     answered: float
+    """Seconds of all the leader's work, from the failure on."""
     led: int
+    """Bytes that the leader writes."""
     change: int
+    """Bytes of the plan's delta."""
     whole: int
+    """Bytes of the complete plan."""
     reported: int
+    """Bytes that the nodes write."""
 
 
 class Grid(NamedTuple):
-    """A job on so many nodes, each of which has all slots of a stage; `across`: its setting of
-    `tensor_across_nodes`."""
+    """A job's size, with one TP group per node. `across` is its `tensor_across_nodes` setting."""
 
     nodes: int
     tensor: int = DEVICES_PER_NODE
@@ -102,12 +103,12 @@ class Grid(NamedTuple):
     across: bool = True
 
     def __str__(self) -> str:
-        """In the rows of a table."""
+        """Return the label of a table row."""
         across = "on" if self.across else "off"
         return f"{self.nodes // self.stages:,} x TP{self.tensor} x {self.stages}, across {across}"
 
 
-WOUNDED = tuple(
+MASS_FAILURE_GRIDS = tuple(
     Grid(nodes, tensor, stages, across)
     for nodes, tensor, stages in ((1024, 32, 8), (10_000, 8, 4))
     for across in (False, True)
@@ -115,7 +116,8 @@ WOUNDED = tuple(
 
 
 class Calm(NamedTuple):
-    """What goes on without a failure: writes, bytes and renewals a second; the leader's CPU."""
+    """The load without failures: writes, bytes and renewals per second, and the leader's CPU
+    use."""
 
     writes: float
     bytes: float
@@ -125,7 +127,7 @@ class Calm(NamedTuple):
 
 @dataclass(slots=True)
 class Job:
-    """A job on `nodes` nodes as its leader sees it, at step `step`. `written` counts bytes."""
+    """A job as its leader sees it at `step`. `written` counts the bytes written to the store."""
 
     shape: JobShape
     devices: tuple[DeviceId, ...]
@@ -141,7 +143,7 @@ class Job:
         return self.controller.plan
 
     def deliver(self, message: Event) -> list[Effect]:
-        """The leader gets the message by way of the store."""
+        """Pass a message to the leader through the store's encoding."""
         assert isinstance(message, StoreMessage)
         value = encode(message)
         self.written += len(value)
@@ -165,19 +167,19 @@ def main() -> None:
         progress(f"{nodes} nodes: {FAILURES} failures")
         costs = [_fail(job, _one_of_each(job, [replica])) for replica in _spread(job, FAILURES)]
         failures.append(Failure(*map(median, zip(*costs, strict=True))))
-        calms.append(_go_on(job, options.step_seconds))
-    wounds = [(grid, _wound(grid, options.broken)) for grid in WOUNDED]
+        calms.append(_normal_load(job, options.step_seconds))
+    timings = [(grid, _mass_failures(grid, options.broken)) for grid in MASS_FAILURE_GRIDS]
     console = Console()
     console.print(_failure_table(options.nodes, failures))
     console.print(_calm_table(options.nodes, calms, options.step_seconds))
     for title, index in (("W replicas lose a worker at once", 0), ("one more failure after W", 1)):
-        console.print(_wound_table(title, options.broken, wounds, index))
+        console.print(_mass_failure_table(title, options.broken, timings, index))
     met = "met" if failures[-1].planned <= TARGET_SECONDS else "missed"
     console.print(f"plan within {TARGET_SECONDS * 1000:.0f} ms at {options.nodes[-1]} nodes: {met}")
 
 
 def _start(grid: Grid) -> Job:
-    """All agents register, and the first generation runs."""
+    """Register all agents, and start the first generation."""
     replicas = grid.nodes // grid.stages
     shape = JobShape(
         counts=atom_counts(SHAPE),
@@ -215,7 +217,7 @@ def _by_node(places: Iterable[Assignment]) -> dict[int, list[Assignment]]:
 
 
 def _resume(job: Job) -> None:
-    """All workers adopt the newest plan and commit a step."""
+    """Let all workers adopt the newest plan and commit a step."""
     generation, nodes = job.plan.generation, _by_node(job.plan.participants)
     for phase in RecoveryPhase:
         for node, places in nodes.items():
@@ -225,7 +227,7 @@ def _resume(job: Job) -> None:
 
 
 def _commit(job: Job) -> list[tuple[int, int]]:
-    """All workers commit a step; returns the bytes that each node writes."""
+    """Let all workers commit a step, and return the bytes that each node writes."""
     job.step = max(job.step + 1, job.plan.resume_step)
     written: list[tuple[int, int]] = []
     for node, places in _by_node(job.plan.placement).items():
@@ -261,19 +263,19 @@ def _step(job: Job, place: Assignment) -> StepDone:
 
 
 def _spread(job: Job, count: int) -> range:
-    """So many replicas, far from each other and from the ends."""
+    """Return `count` evenly spaced replicas, away from both ends."""
     apart = job.shape.replicas // (count + 1)
     return range(apart, apart * (count + 1), apart)
 
 
 def _one_of_each(job: Job, replicas: Iterable[int]) -> frozenset[Member]:
-    """A worker of each of these replicas, mostly in other slots and stages."""
+    """Return one worker of each replica, in varying slots and stages."""
     rows = ((replica, job.plan.rows[replica]) for replica in replicas)
     return frozenset(row[37 * replica % len(row)].member for replica, row in rows)
 
 
 def _fail(job: Job, lost: frozenset[Member]) -> Failure:
-    """These workers and their devices are lost at once, and the job goes on without them."""
+    """Fail the `lost` workers and their GPUs at once, and let the job continue without them."""
     places = _by_node(job.plan.placement)
     failures: list[Event] = []
     for member in sorted(lost):
@@ -323,9 +325,11 @@ def _fail(job: Job, lost: frozenset[Member]) -> Failure:
     )
 
 
-def _wound(grid: Grid, broken: Sequence[int]) -> list[tuple[float, float]]:
-    """Seconds of the plan when so many replicas lose a worker at once, and at one more failure; 0
-    where there are too few replicas."""
+def _mass_failures(grid: Grid, broken: Sequence[int]) -> list[tuple[float, float]]:
+    """Return the planning seconds for each number of simultaneous failures, and for one more.
+
+    Both times are 0 if the job has too few replicas.
+    """
     seconds: list[tuple[float, float]] = []
     for count in broken:
         if count + FURTHER_FAILURES > grid.nodes // grid.stages:
@@ -340,7 +344,7 @@ def _wound(grid: Grid, broken: Sequence[int]) -> list[tuple[float, float]]:
 
 
 def _deliver_all(job: Job, messages: Iterable[Event]) -> list[Effect]:
-    """The leader's part: read each message, decide, and encode what comes of it."""
+    """Do the leader's work: decode each message, handle it, and encode the effects."""
     effects = [effect for message in messages for effect in job.deliver(message)]
     for effect in effects:
         if isinstance(effect, Send):
@@ -350,14 +354,14 @@ def _deliver_all(job: Job, messages: Iterable[Event]) -> list[Effect]:
     return effects
 
 
-def _go_on(job: Job, step_seconds: float) -> Calm:
-    """Steps without a failure."""
+def _normal_load(job: Job, step_seconds: float) -> Calm:
+    """Measure the load of steps without failures."""
     health = HealthConfig()
     log = StepAssembler(job.controller.plans)
     before = job.written
     busy, written = _timed(lambda: _commit(job))
     lines, _ = _timed(lambda: [log.add_report(_step(job, each)) for each in job.plan.placement])
-    # A node writes once a step, or with what else was said in the same time.
+    # A node writes once per step, but at most once per report interval.
     interval = max(step_seconds, health.report_seconds)
     return Calm(
         writes=len(written) / interval,
@@ -368,19 +372,19 @@ def _go_on(job: Job, step_seconds: float) -> Calm:
 
 
 def _timed(work: Callable[[], Result]) -> tuple[float, Result]:
-    """CPU seconds of `work`, which waits for nothing, and its result."""
+    """Return the CPU seconds and the result of `work`, which never blocks."""
     began = time.process_time()
     result = work()
     return time.process_time() - began, result
 
 
 def _failure_table(nodes: Sequence[int], costs: Sequence[Failure]) -> Table:
-    title = f"one failure, {DEVICES_PER_NODE} devices a node, {STAGES} nodes a replica"
+    title = f"one failure, {DEVICES_PER_NODE} GPUs per node, {STAGES} nodes per replica"
     rows: tuple[tuple[str, Callable[[Failure], float]], ...] = (
         ("last report to plan, ms", lambda cost: 1e3 * cost.planned),
         ("failure to plan, leader's ms", lambda cost: 1e3 * cost.answered),
         ("leader writes, kB", lambda cost: cost.led / 1e3),
-        ("of that the plan, kB", lambda cost: cost.change / 1e3),
+        ("of which the plan's delta, kB", lambda cost: cost.change / 1e3),
         ("a whole plan, kB", lambda cost: cost.whole / 1e3),
         ("sent to each node, kB", lambda cost: cost.led / 1e3),
         ("all nodes report, kB", lambda cost: cost.reported / 1e3),
@@ -390,26 +394,26 @@ def _failure_table(nodes: Sequence[int], costs: Sequence[Failure]) -> Table:
 
 def _calm_table(nodes: Sequence[int], costs: Sequence[Calm], step_seconds: float) -> Table:
     rows: tuple[tuple[str, Callable[[Calm], float]], ...] = (
-        ("writes a second", lambda cost: cost.writes),
-        ("kB a second", lambda cost: cost.bytes / 1e3),
-        ("renewed leases a second", lambda cost: cost.renewals),
+        ("writes per second", lambda cost: cost.writes),
+        ("kB per second", lambda cost: cost.bytes / 1e3),
+        ("renewed leases per second", lambda cost: cost.renewals),
         ("leader busy, %", lambda cost: 100 * cost.busy),
     )
     return _table(f"no failure, steps of {step_seconds:g} s", nodes, costs, rows)
 
 
-def _wound_table(
+def _mass_failure_table(
     title: str,
     broken: Sequence[int],
-    wounds: Sequence[tuple[Grid, Sequence[tuple[float, float]]]],
+    timings: Sequence[tuple[Grid, Sequence[tuple[float, float]]]],
     index: int,
 ) -> Table:
-    """Milliseconds from the last report to the plan, a column for each number of replicas."""
+    """Tabulate the milliseconds from the last report to the plan, by number of failed replicas."""
     table = Table(title=f"{title}: last report to plan, ms")
     table.add_column("replicas x TP x stages")
     for count in broken:
         table.add_column(f"W = {count}", justify="right")
-    for grid, seconds in wounds:
+    for grid, seconds in timings:
         table.add_row(
             str(grid), *(_short(1e3 * each[index]) if each[index] else "" for each in seconds)
         )
@@ -425,7 +429,7 @@ def _table(
     costs: Sequence[Cost],
     rows: Sequence[tuple[str, Callable[[Cost], float]]],
 ) -> Table:
-    """A row for each figure, a column for each size of the cluster."""
+    """Return a table with a row for each metric, and a column for each cluster size."""
     table = Table(title=title)
     table.add_column("nodes")
     for number in nodes:
@@ -437,7 +441,7 @@ def _table(
 
 
 def _short(value: float) -> str:
-    """Three digits, or all before the point."""
+    """Format a number with three significant digits, or as an integer from 1,000 on."""
     return f"{value:.3g}" if value < 1000 else f"{value:,.0f}"
 
 

@@ -1,14 +1,15 @@
-"""How long the simulator takes, and how close it comes to the planner and to a real run.
+"""Measure the simulator's speed, and its agreement with the planner and with a real run.
 
     python -m benchmarks.simulate [--parts speed planner replay]
 
-*speed*: one seed of a year under all four policies, for configs/llama-3.1-70b.yaml with more
-replicas and Llama 3's failures. Each size runs in a new process, whose peak memory is reported. The
-time includes drawing the failures, but not reading the job file and measuring its model.
+The part *speed* simulates one year with one seed under all four policies, for
+configs/llama-3.1-70b.yaml with more replicas and Llama 3's failures. Each size runs in a new
+process, whose peak memory is reported. The time includes drawing the failures, but not reading the
+job file and measuring its model.
 
-*planner*: what `everstep simulate JOB --verify 200` prints, for the example jobs.
+The part *planner* prints the output of `everstep simulate JOB --verify 200` for the example jobs.
 
-*replay*: see `benchmarks.lib.replay`.
+The part *replay* is explained in `benchmarks.lib.replay`.
 """
 
 from __future__ import annotations
@@ -37,13 +38,15 @@ TARGETS = {100_000: "10 s", 1_000_000: "60 s, 2 GB"}
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="The simulator's speed and accuracy.")
+    parser = argparse.ArgumentParser(description="Measure the simulator's speed and accuracy.")
     parts = ("speed", "planner", "replay")
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     options = parser.parse_args()
     if "speed" in options.parts:
         job = scenario_of(load(ROOT / "configs/llama-3.1-70b.yaml"), days=365)
-        table = Table("GPUs", "failures", "wall", "CPU", "memory", "target", title="A year")
+        table = Table(
+            "GPUs", "failures", "wall", "CPU", "memory", "target", title="Simulating one year"
+        )
         for gpus, target in TARGETS.items():
             progress(f"a year of {gpus:,} GPUs")
             scenario = job.resized(gpus * job.shape.replicas // job.shape.workers)
@@ -61,9 +64,10 @@ def main() -> None:
             real, simulated = replay(scratch / "run")
         degrees = "the same" if real.degrees == simulated.degrees else "DIFFERENT"
         print(
-            f"Replay: the degrees of {len(real.degrees)} generations are {degrees}. The goodput is "
-            f"{real.goodput:.1%}, and simulated {simulated.goodput:.1%}: off by "
-            f"{abs(simulated.goodput / real.goodput - 1):.1%}; target 5 %"
+            f"Replay: the TP degrees of {len(real.degrees)} generations are {degrees}. The goodput "
+            "is "
+            f"{real.goodput:.1%} in the run and {simulated.goodput:.1%} simulated, an error of "
+            f"{abs(simulated.goodput / real.goodput - 1):.1%} (target 5%)."
         )
 
 

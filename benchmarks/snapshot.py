@@ -1,11 +1,11 @@
-"""What a snapshot costs under Megatron's own loop.
+"""Measure the cost of a snapshot on Megatron's loop.
 
     python -m benchmarks.snapshot [--mebibytes 256] [--rounds 15] [--only copy|host-time]
 
-The copy to the buddy is `SnapshotWriter.finalize` between two agents' servers, each in a process of
-its own, with the checksums on both sides. It is compared with bare TCP transfers of the same bytes
-to another process, by `sendall` and by `sendfile`. All use the loopback interface and memory that
-was touched before. They take turns, so that a change of the machine's speed affects all alike.
+The copy to the buddy node is `SnapshotWriter.finalize` between two agents' servers, each in its own
+process, with checksums on both sides. The baselines are plain TCP transfers of the same bytes to
+another process, by `sendall` and by `sendfile`. All transfers use the loopback interface and memory
+that was touched before. They take turns, so that a change of the machine's speed affects all alike.
 
 The host time in the training thread is measured in a real job, as
 `benchmarks.lib.megatron_jobs.host_time` explains.
@@ -38,14 +38,14 @@ COPY, SENDALL, SENDFILE = "copy to the buddy", "bare TCP, sendall", "bare TCP, s
 
 
 def serve_snapshots(parent: Connection, node: int) -> None:
-    """Be the snapshot memory of a node until the parent hangs up."""
+    """Run a node's snapshot server until the parent closes the connection."""
     parent.send(SnapshotServer(node, TOKEN, print).start(HOST))
     with suppress(EOFError):
         parent.recv()
 
 
 def receive_bare(parent: Connection, size: int) -> None:
-    """Receive `size` bytes again and again into as many buffers as a buddy has, and confirm it."""
+    """Receive and acknowledge `size` bytes repeatedly, into as many buffers as a buddy node has."""
     buffers = [memoryview(mmap.mmap(-1, size)) for _ in range(SLOTS)]
     with socket.create_server((HOST, 0)) as listener:
         parent.send(f"{HOST}:{listener.getsockname()[1]}")
@@ -58,7 +58,7 @@ def receive_bare(parent: Connection, size: int) -> None:
 
 @contextmanager
 def listening(main: Callable[[Connection, int], None], argument: int) -> Iterator[str]:
-    """The address of a process that runs `main` while the block lasts."""
+    """Run `main` in a subprocess during the block, and yield the address on which it listens."""
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
     process = context.Process(target=main, args=(theirs, argument), daemon=True)
@@ -73,7 +73,7 @@ def listening(main: Callable[[Connection, int], None], argument: int) -> Iterato
 
 
 def measure_copies(size: int, rounds: int) -> dict[str, list[float]]:
-    """The seconds that each way to transfer `size` bytes took in each round."""
+    """Return the seconds that each method took to transfer `size` bytes, in each round."""
     with ExitStack() as stack:
         servers = {node: stack.enter_context(listening(serve_snapshots, node)) for node in (0, 1)}
         plan = SnapshotPlan(servers=servers, buddies={0: 1, 1: 0})
@@ -115,7 +115,7 @@ def measure_copies(size: int, rounds: int) -> dict[str, list[float]]:
 
 
 def report_copies(size: int, seconds: dict[str, list[float]]) -> None:
-    """Print the rates, and that of the copy as a fraction of each bare one in the same round."""
+    """Print the transfer rates, and the copy's rate relative to each baseline in the same round."""
     for name, taken in seconds.items():
         print(f"{name:<20}{size / median(taken) / 1e9:6.2f} GB/s")
     for name in (SENDALL, SENDFILE):
@@ -130,12 +130,12 @@ def report_copies(size: int, seconds: dict[str, list[float]]) -> None:
 def main() -> None:
     """Measure, and print the results."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--mebibytes", type=int, default=256, help="size of a rank's share")
-    parser.add_argument("--rounds", type=int, default=15, help="transfers of each kind")
-    parser.add_argument("--only", choices=("copy", "host-time"), help="make one measurement")
+    parser.add_argument("--mebibytes", type=int, default=256, help="Size of a rank's snapshot.")
+    parser.add_argument("--rounds", type=int, default=15, help="Transfers of each kind.")
+    parser.add_argument("--only", choices=("copy", "host-time"), help="Run only this part.")
     arguments = parser.parse_args()
     if arguments.mebibytes < 1 or arguments.rounds < 2:
-        parser.error("--mebibytes must be at least 1, and --rounds at least 2")
+        parser.error("--mebibytes must be at least 1, and --rounds at least 2.")
     if arguments.only != "host-time":
         size = arguments.mebibytes << 20
         report_copies(size, measure_copies(size, arguments.rounds))

@@ -1,12 +1,13 @@
-"""How soon slow devices and hangs are named, how often wrongly, and what relief brings.
+"""Measure the detection of stragglers and hangs, false alarms, and straggler mitigation.
 
     python -m benchmarks.stragglers [--parts slow clean relief bookkeeping hangs] [--trials 20]
 
-The trials of a part follow each other in one job, each on a slot that its seed draws. A device is
-named *within* as many steps as were committed from the fault until the journal had its name.
+The trials of a part run one after another in one job, each on a random slot. The detection time is
+the number of steps committed between the fault and the journal entry that names the device. The
+part *clean* counts false alarms, and the part *relief* measures the throughput after mitigation.
 
-All runs on one core. The cores of a virtual machine may differ by a third for minutes, and a worker
-that stays on the slower one is a straggler that nobody injected.
+Everything runs on one core. The cores of a virtual machine can differ in speed by a third for
+minutes, so a worker on the slower core would be a straggler that was not injected.
 """
 
 from __future__ import annotations
@@ -48,23 +49,26 @@ WAITING = ("-c", "from benchmarks.lib.waiting_devices import main; main()")
 def main() -> None:
     """Measure and print."""
     parts = {each.__name__[1:]: each for each in (_slow, _clean, _relief, _bookkeeping, _hangs)}
-    parser = argparse.ArgumentParser(description="Slow devices and hangs.")
+    parser = argparse.ArgumentParser(description="Measure the detection of stragglers and hangs.")
     parser.add_argument("--parts", nargs="+", choices=parts, default=[*parts])
     parser.add_argument(
-        "--trials", type=int, default=20, help="half as many clean jobs (default 20)"
+        "--trials",
+        type=int,
+        default=20,
+        help="Trials per fault (default: 20). The part clean runs half as many jobs.",
     )
     options = parser.parse_args()
     os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
     with scratch_folder() as scratch:
         for name in options.parts:
-            table = Table("what", "measured", "target", "")
+            table = Table("case", "measured", "target", "")
             for *cells, is_met in parts[name](options.trials, scratch / name):
                 table.add_row(*cells, "met" if is_met else "missed")
             Console().print(table)
 
 
 def _grid(tensor: int, replicas: int, steps: int) -> list[str]:
-    """A node for each replica."""
+    """Return the settings of a job with one node per replica."""
     sizes = {"tensor": tensor, "replicas": replicas}
     nodes = [f"cluster.nodes={replicas}", f"cluster.devices_per_node={tensor}"]
     return [*SMALL, *nodes, f"train.steps={steps}", *(f"parallel.{n}={sizes[n]}" for n in sizes)]
@@ -96,8 +100,10 @@ def _slow(trials: int, scratch: Path) -> Iterator[Row]:
                 else:
                     others += 1
         named = sum(steps <= within for steps in took.values())
-        found = f"{named} of {trials}, median {median(took.values() or [0]):g}; others {others}"
-        what = f"{factor:g} times slower: named within {within} steps"
+        found = (
+            f"{named} of {trials}, median {median(took.values() or [0]):g}; {others} wrongly named"
+        )
+        what = f"{factor:g} times slower: identified within {within} steps"
         yield what, found, f"{share:.0%}; 0", named >= share * trials and not others
 
 
@@ -114,7 +120,7 @@ def _clean(trials: int, scratch: Path) -> Iterator[Row]:
             run = run_everstep(DEMO_CONFIG, settings, [lost], scratch / f"{seed}")
             alarms += sum(each.get("slowness", 1) > 1 for each in run.journal)
     yield (
-        f"false alarms in {jobs} x 1,000 steps, beside two busy loops",
+        f"false alarms in {jobs} x 1,000 steps, next to two busy loops",
         f"{alarms}",
         "0",
         not alarms,
@@ -133,10 +139,10 @@ def _relief(_trials: int, scratch: Path) -> Iterator[Row]:
         folder = scratch / f"{factor:.0f}"
         run = run_everstep(DEMO_CONFIG, [*_grid(2, 2, 45), *own], [slow], folder, program=WAITING)
         before, after = (median(s["seconds"] for s in run.steps[n : n + 10]) for n in (2, 35))
-        # The slowest member sets the pace of its replica.
+        # The slowest worker determines the speed of its replica.
         share = before / after / ((1 + 1 / factor) / 2)
         yield (
-            f"{factor:g} times slower: throughput of what is left",
+            f"{factor:g} times slower: throughput relative to the best possible",
             f"{share:.3f}",
             "0.93",
             share >= 0.93,
@@ -151,7 +157,7 @@ def _bookkeeping(_trials: int, scratch: Path) -> Iterator[Row]:
     seconds = {DeviceId(0, index): 1.0 for index in range(8)}
 
     def step() -> None:
-        """Those of one worker of the demo, rounded up, and of its controller."""
+        """Do one step's bookkeeping of a demo worker (rounded up) and of its controller."""
         collective_log.begin_step()
         for _ in range(100):
             collective_log.add(group, None, "allreduce", 1)
@@ -165,7 +171,7 @@ def _bookkeeping(_trials: int, scratch: Path) -> Iterator[Row]:
     took = min(timeit.repeat(step, number=20)) / 20
     share = took / median(each["seconds"] for each in run.steps)
     yield (
-        "100 waits, of a step of the demo",
+        "logging 100 collectives, relative to a demo step",
         f"{took * 1e6:.0f} us, {share:.2%}",
         "0.2 %",
         share < 0.002,
@@ -180,18 +186,18 @@ def _hangs(trials: int, scratch: Path) -> Iterator[Row]:
         "partition": None,
     }
     for kind, cause in causes.items():
-        faults, strikes, every = [], [], 12 if cause else 45
+        faults, injected, every = [], [], 12 if cause else 45
         for seed in range(trials):
             target, device = _drawn(seed, 2, 2)
             fault: dict[str, Any] = {"at_step": 5 + every * seed, "kind": kind, "target": target}
             if cause:
                 fault |= {"phase": ("forward", "backward")[seed % 2], "heal_at_step": 0}
             else:
-                # The launcher may learn of steps late, and would heal what it has only just cut.
+                # The launcher may learn of steps late, and would then end the partition at once.
                 fault |= {"target": {"node": target["replica"]}, "heal_at_step": 13 + every * seed}
             faults.append(fault)
             devices = [device] if cause else [device[:-1] + slot for slot in "01"]
-            strikes.append(InjectedFault(kind, {}, frozenset(devices)))
+            injected.append(InjectedFault(kind, {}, frozenset(devices)))
         own = (
             ["health.progress_floor_seconds=1"]
             if cause
@@ -199,16 +205,18 @@ def _hangs(trials: int, scratch: Path) -> Iterator[Row]:
         )
         settings = [*_grid(2, 2, 5 + every * trials), *FORGIVING, *own]
         run = run_everstep(DEMO_CONFIG, settings, faults, scratch / kind, program=WAITING)
-        strike = strikes[0]
+        current = injected[0]
         for entry in run.journal:
-            strike = strikes[entry["fault"] - 1] if entry["event"] == "fault_injected" else strike
-            strike.add(entry_from_json(entry))
+            current = (
+                injected[entry["fault"] - 1] if entry["event"] == "fault_injected" else current
+            )
+            current.add(entry_from_json(entry))
             if entry["event"] == "hang" and entry["cause"] != cause:
-                strike.false_alarms.add(entry["cause"])
-        right = [s for s in strikes if s.found_at and not s.wrongly_blamed | s.false_alarms]
+                current.false_alarms.add(entry["cause"])
+        right = [s for s in injected if s.found_at and not s.wrongly_blamed | s.false_alarms]
         took = max(((s.found_at or 0) - (s.fired_at or 0) for s in right), default=0)
         yield (
-            f"{kind}: named rightly",
+            f"{kind}: correctly identified",
             f"{len(right)} of {trials}, within {took:.1f} s",
             "all",
             len(right) == trials,

@@ -1,10 +1,10 @@
-"""The time to plan a change of layout at the size of a large job.
+"""Measure the time to plan a layout change for a large job.
 
     python -m benchmarks.uneven
 
-No process is started. It times the new layouts of the replicas that lost slots, the moves of shards
-and optimizer state in each pipeline stage, and the process groups of a rank, which each rank
-derives for itself.
+No process is started. The time covers the new layouts of the replicas that lost slots, the moves of
+weights and optimizer state in each pipeline stage, and the process groups that each rank derives
+for itself.
 """
 
 from __future__ import annotations
@@ -41,17 +41,17 @@ SHAPE = ModelShape(
 )
 Result = TypeVar("Result")
 PLANNED = (8, 16, 1, 4), (32, 128, 8, 1), (32, 128, 8, 40)
-"""Degree, replicas, stages, failures."""
+"""The TP degree, replicas, pipeline stages and failures of each job."""
 TARGET_SECONDS = 0.050
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="Time to plan uneven replicas.")
-    parser.add_argument("--repetitions", type=int, default=9, help="plans of each (default 9)")
+    parser = argparse.ArgumentParser(description="Measure the time to plan reduced-TP replicas.")
+    parser.add_argument("--repetitions", type=int, default=9, help="Plans per job (default: 9).")
     repetitions = parser.parse_args().repetitions
     if repetitions < 1:
-        parser.error("--repetitions must be at least 1")
+        parser.error("--repetitions must be at least 1.")
     Console().print(_planning(repetitions))
 
 
@@ -63,7 +63,7 @@ def _planning(repetitions: int) -> Table:
         "layouts",
         "moves",
         "groups of a rank",
-        "together",
+        "total",
         "target",
         "",
     )
@@ -86,7 +86,7 @@ def _planning(repetitions: int) -> Table:
 
 
 def _plan(tensor: int, replicas: int, stages: int, failures: int, seed: int) -> list[float]:
-    """CPU seconds of each part of planning, which waits for nothing."""
+    """Return the CPU seconds of each part of planning, which never blocks."""
     counts, sizes = atom_counts(SHAPE), atom_elements_by_axis(tensor_specs(SHAPE))
     full = full_layout(counts, tensor, replicas)
     lost = Random(seed).sample(full.slots(), failures)

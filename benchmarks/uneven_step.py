@@ -1,14 +1,15 @@
-"""Step time of a job with a reduced replica over its uniform self, at equal work per rank.
+"""Compare the step time with and without a reduced-TP replica, at equal work per rank.
 
     python -m benchmarks.uneven_step [--pairs 3] [--steps 40]
 
-Theory of operation. Three replicas at TP4 train twelve samples a step, four each. The same job with
-a slot of one replica lost trains eleven, four, four and three: by the batch split by degree every
-rank then has the work that it had before, as heads, MLP columns and vocabulary divide by four and
-by three. Both run in turns, A B A B, and each pair gives one ratio of median step times.
+Three replicas at TP4 train twelve samples per step, four each. After one replica loses a slot, the
+job trains eleven samples: four, four and three. Every rank then has as much work as before, because
+heads, MLP columns and vocabulary are divisible by both four and three. The two jobs alternate, and
+each pair of runs gives one ratio of median step times.
 
-On fewer cores than ranks a step takes as long as all ranks' work together, of which the reduced job
-has 11/12; so its time is also given per unit of work, and that is what is held against the target.
+With fewer cores than ranks, a step takes as long as the work of all ranks together, and the reduced
+job has 11/12 of that work. So the time per unit of work is also printed, and is compared with the
+target.
 """
 
 from __future__ import annotations
@@ -51,12 +52,12 @@ LOSS = {
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="Step time with a reduced replica.")
-    parser.add_argument("--pairs", type=int, default=3, help="runs of each (default 3)")
-    parser.add_argument("--steps", type=int, default=40, help="steps of a run (default 40)")
+    parser = argparse.ArgumentParser(description="Measure the step time with a reduced-TP replica.")
+    parser.add_argument("--pairs", type=int, default=3, help="Runs of each job (default: 3).")
+    parser.add_argument("--steps", type=int, default=40, help="Steps per run (default: 40).")
     options = parser.parse_args()
     if options.pairs < 1 or options.steps < DROPPED_STEPS + 2:
-        parser.error(f"--pairs must be at least 1 and --steps at least {DROPPED_STEPS + 2}")
+        parser.error(f"--pairs must be at least 1, and --steps at least {DROPPED_STEPS + 2}.")
     pairs = []
     with scratch_folder() as scratch:
         for number in range(1, options.pairs + 1):
@@ -71,7 +72,7 @@ def main() -> None:
                 run = run_everstep(DEMO_CONFIG, (*SHAPE, *sizes), faults, folder)
                 steps = run.steps[DROPPED_STEPS:]
                 degrees = [[4], [4], [3 if faults else 4]]
-                assert all(step["degrees"] == degrees for step in steps), "not the job in question"
+                assert all(step["degrees"] == degrees for step in steps), "Unexpected TP degrees."
                 seconds.append(median(float(step["seconds"]) for step in steps))
             pairs.append((seconds[0], seconds[1]))
     _print(pairs)

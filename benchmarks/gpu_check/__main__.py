@@ -1,7 +1,14 @@
 """Check everstep's guarantees on the NVIDIA GPUs of this machine, in at most 25 minutes.
 
-It prints a table and writes it to a file. The exit code is 0 if all checks pass, 1 if one fails,
-and 2 if there is no GPU. With --cpu it is 3 if the emulator reports a fault, such as a race.
+The results are printed as a table and written to a JSON file. Runs and logs are kept in runs/. The
+exit code is 0 if all checks pass, 1 if a check fails, and 2 if there is no GPU. With --cpu, the
+exit code is 3 if the emulator reports a fault, such as a race. `make gpu-check` exits with 2 in all
+of these error cases.
+
+The checks of Megatron's loop need megatron-core 0.19 or newer. To run them without a GPU, run `make
+conda-install`, and then:
+
+    PYTHONPATH=src .venv-conda/bin/python -m benchmarks.gpu_check --cpu --only Megatron
 """
 
 from __future__ import annotations
@@ -29,19 +36,45 @@ from benchmarks.lib.ranks import rank_server
 from everstep.trainer.launch.preflight import count_accelerators
 
 LIMIT_SECONDS = 1490.0
-NO_GPU = "torch finds no NVIDIA GPU here. Use --cpu to run the checks on emulated GPUs."
+NO_GPU = "PyTorch finds no NVIDIA GPU on this machine. Add --cpu to use emulated GPUs."
 EMULATED_GPUS = 4
+ALIASES = {
+    "abort during a kernel": "abort beside a kernel",
+    "shared GPU, gloo": "shared card, gloo",
+    "shared GPU, NCCL": "shared card, NCCL",
+    "one GPU per worker": "between cards",
+}
+"""The names of checks in version 0.3.0, which --only also accepts."""
 Check = Callable[[Session], Iterator[Row]]
 
 
 def main() -> None:
-    """Check, print, write and exit."""
-    parser = argparse.ArgumentParser("python -m benchmarks.gpu_check", description=__doc__)
-    parser.add_argument("--cpu", action="store_true", help="run on GPUs that CPUs emulate")
-    parser.add_argument("--only", default="", help="the checks whose names have this text")
-    parser.add_argument("--output", type=Path, default="gpu-check.json", help="(%(default)s)")
+    """Run the checks, print and write their results, and exit."""
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks.gpu_check",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument(
-        "--seconds", type=float, default=LIMIT_SECONDS, help="for all (%(default)g)"
+        "--cpu",
+        action="store_true",
+        help="Run on emulated GPUs, which needs g++. This skips FP8, CUDA graphs, the profiler's "
+        "kernel traces and NCCL on a shared GPU.",
+    )
+    parser.add_argument(
+        "--only", default="", metavar="TEXT", help="Run only the checks whose names contain TEXT."
+    )
+    parser.add_argument(
+        "--output",
+        type=Path,
+        default="gpu-check.json",
+        help="Write the results to this file (default: %(default)s).",
+    )
+    parser.add_argument(
+        "--seconds",
+        type=float,
+        default=LIMIT_SECONDS,
+        help="Time limit for all checks together (default: %(default)g).",
     )
     options = parser.parse_args()
     if options.cpu and not is_emulated():
@@ -51,14 +84,21 @@ def main() -> None:
     began = time.monotonic()
     (ROOT / "runs").mkdir(exist_ok=True)
     folder = Path(tempfile.mkdtemp(prefix="gpu-check-", dir=ROOT / "runs"))
-    progress(f"runs and logs are in {folder}")
+    progress(f"Runs and logs are in {folder}.")
     with rank_server(folder) as server:
-        # Only here, as they load torch.
+        # This import is late because it loads torch.
         from benchmarks.gpu_check.machine import look
 
-        checks = {name: check for name, check in _checks().items() if options.only in name}
+        checks = {
+            name: check
+            for name, check in _checks().items()
+            if options.only in name or options.only in ALIASES.get(name, "")
+        }
         if not checks:
-            parser.error(f"--only {options.only}: the checks are {', '.join(_checks())}")
+            parser.error(
+                f"--only: No check has {options.only!r} in its name. "
+                f"The checks are {', '.join(map(repr, _checks()))}."
+            )
         session = Session(look(server, folder), server, folder, began + options.seconds)
         if not session.machine.cards:
             parser.exit(2, NO_GPU + "\n")
@@ -76,12 +116,13 @@ def main() -> None:
         "rows": listed,
     }
     options.output.write_text(json.dumps(report, indent=2) + "\n")
-    print(f"{'all that was tried holds' if holds else 'not all holds'}: {options.output}, {folder}")
+    outcome = "All checks that ran have passed." if holds else "At least one check failed."
+    print(f"{outcome} The results are in {options.output}, and the logs are in {folder}.")
     sys.exit(0 if holds else 1)
 
 
 def _restart_on_emulator() -> NoReturn:
-    # It would hide emulated GPUs too.
+    # This variable would hide the emulated GPUs too.
     os.environ.pop("CUDA_VISIBLE_DEVICES", None)
     emulator = [sys.executable, "-m", "tests.emulator", "--gpus", str(EMULATED_GPUS), "--"]
     os.execv(sys.executable, [*emulator, sys.executable, "-m", __package__, *sys.argv[1:]])
@@ -101,7 +142,7 @@ def _checks() -> dict[str, Check]:
     return {
         "one worker": jobs.alone,
         "profile": profiles.profiled,
-        "abort beside a kernel": aborts.beside_a_kernel,
+        "abort during a kernel": aborts.abort_during_kernel,
         "bfloat16": partial(precisions.uneven, fp8=False),
         "fast paths": partial(precisions.uneven, fp8=False, fast=True),
         "packed, hidden dropout": partial(precisions.uneven, fp8=False, dropout="hidden_dropout"),
@@ -109,17 +150,20 @@ def _checks() -> dict[str, Check]:
             precisions.uneven, fp8=False, dropout="attention_dropout"
         ),
         "FP8": partial(precisions.uneven, fp8=True),
-        **{f"hybrid, {each}": partial(hybrids.beside_cpu, name=each) for each in hybrids.MIXERS},
+        **{
+            f"hybrid, {name}": partial(hybrids.compare_with_cpu, name=name)
+            for name in hybrids.MIXERS
+        },
         "overlapped pipeline messages": jobs.interleaved,
-        "shared card, gloo": jobs.sharing_over_gloo,
-        "shared card, NCCL": jobs.sharing_over_nccl,
-        "between cards": jobs.between_cards,
+        "shared GPU, gloo": jobs.sharing_over_gloo,
+        "shared GPU, NCCL": jobs.sharing_over_nccl,
+        "one GPU per worker": jobs.one_gpu_per_worker,
         "kill in an all-reduce": partial(aborts.peer_killed, connecting=False),
         "kill while connecting": partial(aborts.peer_killed, connecting=True),
         "Megatron's loop": beside_stock.bfloat16,
         "Megatron's loop, delayed scaling": beside_stock.delayed_fp8,
         "Megatron's loop, CUDA graphs": beside_stock.cuda_graphs,
-        "Megatron's loop, guest": guests.beside_dropping,
+        "Megatron's loop, guest": guests.compare_with_dropping,
         **{
             f"state of {name}": partial(beside_stock.rarer_state, name=name)
             for name in beside_stock.RARER_STATE
@@ -128,21 +172,21 @@ def _checks() -> dict[str, Check]:
 
 
 def _rows(name: str, check: Check, session: Session) -> Iterator[Row]:
-    """What a check finds; one that breaks off fails, and the next ones are made all the same."""
+    """Yield the results of a check. An exception fails this check, and does not stop the others."""
     progress(name)
     try:
         yield from check(session)
     except Exception as error:
         progress(traceback.format_exc())
         yield Row(
-            "runs to its end",
+            "the check finishes without an error",
             Verdict.FAILS,
             f"{type(error).__name__}: {error}".strip().splitlines()[-1],
         )
 
 
 def _print(title: str, rows: list[tuple[str, Row]]) -> None:
-    table = Table("check", "what", "figure", "", title=title, title_justify="left")
+    table = Table("check", "item", "value", "result", title=title, title_justify="left")
     before = None
     for name, row in rows:
         figure = f"{row.figure:.4g}" if isinstance(row.figure, float) else str(row.figure)

@@ -1,4 +1,8 @@
-"""NCCL's groups at their worst moments: the survivor believes no result, and connects again."""
+"""Checks that abort NCCL communicators in mid-operation.
+
+The surviving rank must discard the result of the interrupted collective, and must be able to create
+a new communicator.
+"""
 
 from __future__ import annotations
 
@@ -22,36 +26,36 @@ from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
 
 BUSY_CYCLES = 1 << 31
-"""Of a kernel that takes about a second."""
+"""GPU cycles of a kernel that runs for about a second."""
 ELEMENTS = 1 << 22
 
 
-def beside_a_kernel(session: Session) -> Iterator[Row]:
-    """A group is severed while its all-reduce waits behind a kernel that computes."""
-    (found,) = session.ranks("abort", _beside_a_kernel, 1)
+def abort_during_kernel(session: Session) -> Iterator[Row]:
+    """Abort a communicator while its all-reduce is queued after a running kernel."""
+    (found,) = session.ranks("abort", _abort_during_kernel, 1)
     yield from found
 
 
 def peer_killed(session: Session, *, connecting: bool) -> Iterator[Row]:
-    """One of two ranks is killed while the other one is `connecting`, or in an all-reduce."""
+    """Kill one of two ranks while the other is `connecting`, or else in an all-reduce."""
     if len(session.machine.cards) < 2:
-        yield needs("two cards")
+        yield needs("two GPUs")
         return
     name = "connecting" if connecting else "all-reduce"
     yield from session.ranks(name, _peer_killed, 2, connecting)[0]
 
 
-def connect_on_one_card(session: Session) -> None:
-    """Raises BenchmarkError unless two ranks can do that."""
-    session.ranks("one-card", _on_one_card, 2)
+def connect_on_one_gpu(session: Session) -> None:
+    """Raise BenchmarkError unless two NCCL ranks can share one GPU."""
+    session.ranks("one-card", _on_one_gpu, 2)
 
 
 class _Rank:
-    """A process with one group, on a card."""
+    """A process with one GPU and one process group."""
 
-    def __init__(self, rank: int, card: int, address: str) -> None:
-        self.device = torch.device("cuda", card)
-        torch.cuda.set_device(card)
+    def __init__(self, rank: int, gpu: int, address: str) -> None:
+        self.device = torch.device("cuda", gpu)
+        torch.cuda.set_device(gpu)
         self.values = torch.ones(ELEMENTS, device=self.device)
         seconds = 5.0 if is_emulated() else 15.0
         self.groups = ProcessGroups(GroupSettings("nccl", LOOPBACK, seconds, seconds, self.device))
@@ -71,30 +75,38 @@ class _Rank:
     def result(self) -> float:
         return float(self.groups.world.read(self.values)[-1])
 
-    def goes_on(self, error: Exception | None, since: float) -> list[Row]:
-        """What is to be said of a rank whose work ended with `error`, and that goes on alone."""
+    def check_recovery(self, error: Exception | None, since: float) -> list[Row]:
+        """Check that `error` is a connection error, and that this rank can continue alone."""
         self.connect(1)
         self.add_up()
         return [
-            promise("no result is believed", is_connection_error(error), type(error).__name__),
-            promise("a new group works, after s", self.result() == 1, time.monotonic() - since),
+            promise(
+                "the interrupted operation raises an error",
+                is_connection_error(error),
+                type(error).__name__,
+            ),
+            promise(
+                "a new communicator works, seconds until then",
+                self.result() == 1,
+                time.monotonic() - since,
+            ),
         ]
 
 
-def _beside_a_kernel(connection: Connection, rank: int, size: int, address: str) -> None:
+def _abort_during_kernel(connection: Connection, rank: int, size: int, address: str) -> None:
     me = _Rank(rank, rank, address)
     me.connect(size)
     torch.cuda._sleep(BUSY_CYCLES)
     me.add_up()
     since, error = time.monotonic(), None
-    severing = Timer(0.1, me.groups.abort)
-    severing.start()
+    aborting = Timer(0.1, me.groups.abort)
+    aborting.start()
     try:
         me.result()
     except RuntimeError as raised:
         error = raised
-    severing.join()
-    give(connection, me.goes_on(error, since))
+    aborting.join()
+    give(connection, me.check_recovery(error, since))
 
 
 def _peer_killed(
@@ -128,20 +140,21 @@ def _peer_killed(
     try:
         if connecting:
             me.connect(size)
-            # As a worker does, which may have heard of it before it had this group.
+            # Abort again, as a worker does: the first abort may have come before this group
+            # existed.
             agent.join()
             me.groups.abort()
-        # The peer may have given its part of the first one.
+        # The peer may have contributed to the first all-reduce before it died.
         me.add_up()
         me.add_up()
         me.result()
     except Exception as raised:
         error = raised
     agent.join()
-    give(connection, me.goes_on(error, since))
+    give(connection, me.check_recovery(error, since))
 
 
-def _on_one_card(connection: Connection, rank: int, size: int, address: str) -> None:
+def _on_one_gpu(connection: Connection, rank: int, size: int, address: str) -> None:
     os.environ["NCCL_MULTI_RANK_GPU_ENABLE"] = "1"
     me = _Rank(rank, 0, address)
     store = RendezvousStore(address, STORE_TIMEOUT_SECONDS)

@@ -1,4 +1,4 @@
-"""One Megatron script under torchrun and under everstep, on Megatron's own loop."""
+"""Checks that run one Megatron script under torchrun and under everstep, on Megatron's loop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SAVE_INTERVAL, STEPS = 10, 20
 MOST_MEMORY = 1.01
 LARGE = """--num-layers 8 --hidden-size 1024 --num-attention-heads 16 --seq-length 1024
 --max-position-embeddings 1024 --vocab-size 8191"""
-"""110 million parameters."""
+"""Flags of a model with 110 million parameters."""
 DETERMINISTIC = {
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
     "NCCL_ALGO": "Ring",
@@ -23,9 +23,10 @@ DETERMINISTIC = {
 }
 DELAYED_FP8 = """--fp8-format hybrid --fp8-recipe delayed --fp8-amax-history-len 16
 --fp8-amax-compute-algo max"""
-"""The history is longer than the steps that follow the kill, so its loss would show."""
+"""The amax history is longer than the steps after the kill, so losing it would change the result.
+"""
 CUDA_GRAPHS = "--cuda-graph-impl transformer_engine --te-rng-tracker --cuda-graph-warmup-steps 2"
-"""The graphs are captured in both processes, while snapshots are under way."""
+"""The killed process and its replacement both capture graphs while snapshots are in progress."""
 PRECISION_AWARE = "--use-precision-aware-optimizer"
 RARER_STATE = {
     "precision-aware optimizer": f"{PRECISION_AWARE} --exp-avg-dtype bf16 --exp-avg-sq-dtype fp16",
@@ -36,48 +37,54 @@ RARER_STATE = {
         --ckpt-format fsdp_dtensor --megatron-fsdp-main-grads-dtype fp32""",
     "Muon": "--optimizer muon",
 }
-"""Jobs that keep their state in ways of their own. The one with FP8 moments takes no snapshots."""
+"""Flags of jobs that store their state in unusual ways. The job with FP8 moments takes no
+snapshots."""
 
 
 def bfloat16(session: Session) -> Iterator[Row]:
-    """Bits, step time and memory while nothing fails, and bits and time after a kill."""
+    """Compare results, step time and memory without failures, and results and recovery after a
+    kill.
+    """
     if not launchers.has_megatron_training():
         yield needs(launchers.NEEDED)
         return
-    stock, ours = (_run(session, each, "calm") for each in (TORCHRUN, EVERSTEP))
-    yield _same_bits("same bits as under torchrun", ours, stock)
-    yield measured("step, ms", 1e3 * ours.step_seconds)
-    yield measured("step, torchrun: 1", ours.step_seconds / stock.step_seconds)
+    stock, ours = (_run(session, launcher, "calm") for launcher in (TORCHRUN, EVERSTEP))
+    yield _same_bits("bitwise identical to torchrun", ours, stock)
+    yield measured("step time, ms", 1e3 * ours.step_seconds)
+    yield measured("step time relative to torchrun", ours.step_seconds / stock.step_seconds)
     memory = ours.peak_bytes / stock.peak_bytes
-    yield promise("peak memory, torchrun: 1", memory < MOST_MEMORY, memory)
+    yield promise("peak memory relative to torchrun", memory < MOST_MEMORY, memory)
     for launcher in EVERSTEP, TORCHRUN:
         killed = _run(session, launcher, "killed", is_killed=True)
         if launcher is EVERSTEP:
-            yield _same_bits("same bits after a kill", killed, stock)
+            yield _same_bits("bitwise identical after a kill", killed, stock)
         yield measured(f"{launcher.name}: time to recover, s", killed.recovery.seconds)
         yield measured(f"{launcher.name}: steps redone", killed.recovery.lost_steps)
 
 
 def delayed_fp8(session: Session) -> Iterator[Row]:
-    """The scaling factors of FP8 follow from earlier steps, and must survive a kill."""
+    """Check that FP8's delayed scaling factors, which depend on earlier steps, survive a kill."""
     can_run = session.machine.has_fp8 and not session.machine.is_emulated
     return _killed(session, "fp8", DELAYED_FP8, can_run, "a real GPU with FP8")
 
 
 def cuda_graphs(session: Session) -> Iterator[Row]:
-    """Graphs have random states of their own kind, and no other thread may disturb a capture."""
+    """Check that a job with CUDA graphs survives a kill.
+
+    Graphs have their own kind of RNG state, and no other thread may disturb their capture.
+    """
     can_run = launchers.has_engine() and not session.machine.is_emulated
     return _killed(session, "graphs", CUDA_GRAPHS, can_run, "a real GPU")
 
 
 def rarer_state(session: Session, name: str) -> Iterator[Row]:
-    """A job of `RARER_STATE` survives a kill."""
+    """Check that a job of `RARER_STATE` survives a kill."""
     can_run, needed = launchers.has_engine(), "a GPU"
     if "FP8" in name:
         can_run = session.machine.has_fp8 and not session.machine.is_emulated
         needed = "a real GPU with FP8"
     elif name == "Muon":
-        needed = "an emerging-optimizers that this megatron-core accepts"
+        needed = "a version of emerging-optimizers that this megatron-core accepts"
         can_run = can_run and launchers.has_megatron_training() and _has_muon()
     return _killed(session, name.replace(" ", "-"), RARER_STATE[name], can_run, needed)
 
@@ -95,12 +102,12 @@ def _killed(session: Session, name: str, flags: str, can_run: bool, gpu: str) ->
     else:
         stock = _run(session, TORCHRUN, name, flags)
         killed = _run(session, EVERSTEP, name, flags, is_killed=True)
-        yield _same_bits("same bits after a kill", killed, stock)
+        yield _same_bits("bitwise identical after a kill", killed, stock)
         yield measured("time to recover, s", killed.recovery.seconds)
 
 
 def _same_bits(what: str, ours: Records, stock: Records) -> Row:
-    """Of all losses, and of each rank's final weights, master weights and moments."""
+    """Compare all losses, and each rank's final weights, master weights and moments, bitwise."""
     losses = ours.losses
     if different := [number for number, loss in stock.losses.items() if losses.get(number) != loss]:
         return promise(what, False, f"the loss of iteration {different[0]} differs")
@@ -116,7 +123,7 @@ def _run(
     most, sizes = (
         (MOST_EMULATED_GPUS, launchers.TINY) if machine.is_emulated else (MOST_GPUS, LARGE)
     )
-    connections = "8" if any("--use-megatron-fsdp" in each for each in flags) else "1"
+    connections = "8" if any("--use-megatron-fsdp" in flag for flag in flags) else "1"
     return launchers.run(
         launcher,
         folder,

@@ -1,4 +1,4 @@
-"""A replica loses a GPU for good under Megatron's own loop, and continues as a guest."""
+"""A check of reduced TP on Megatron's loop: a replica loses a GPU and continues as a guest."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from benchmarks.lib.megatron_jobs.records import Records
 
 STEPS, EMULATED_STEPS = 20, 8
 TOLERANCE = 0.01
-"""Of the loss, relative. In bfloat16, other shards round otherwise."""
+"""Relative tolerance of the loss. Different shards round differently in bfloat16."""
 FLAGS = "--hidden-dropout 0 --attention-dropout 0 --global-batch-size 32"
 KILL = {"at_step": 1, "phase": "backward", "kind": "sigkill", "target": {"replica": 1, "slot": 0}}
 
 
-def beside_dropping(session: Session) -> Iterator[Row]:
-    """Its losses beside torchrun's, and its step time beside that of dropping the replica."""
+def compare_with_dropping(session: Session) -> Iterator[Row]:
+    """Compare a guest's losses with torchrun's, and its step time with dropping the replica."""
     machine = session.machine
     tensor = 4 if len(machine.cards) >= 8 and not machine.is_emulated else 2
     if not launchers.has_megatron_training():
@@ -39,11 +39,15 @@ def beside_dropping(session: Session) -> Iterator[Row]:
 
     guest, dropped = damaged("guest"), damaged("drop")
     last = read_lines(session.folder / "damaged-guest/run/steps.jsonl")[-1]
-    yield promise(f"ends with a guest at TP{tensor - 1}", [tensor - 1] in last["degrees"])
+    yield promise(
+        f"the replica that lost a GPU continues at TP{tensor - 1}", [tensor - 1] in last["degrees"]
+    )
     error = max(abs(guest.losses[number] / loss - 1) for number, loss in stock.losses.items())
-    yield promise("difference to the losses of torchrun", error < TOLERANCE, error)
-    for what, records in ("with a guest", guest), ("without the replica", dropped):
-        yield measured(f"step {what}, torchrun: 1", records.step_seconds / stock.step_seconds)
+    yield promise("relative loss difference from torchrun", error < TOLERANCE, error)
+    for what, records in ("with reduced TP", guest), ("with the replica dropped", dropped):
+        yield measured(
+            f"step time {what}, relative to torchrun", records.step_seconds / stock.step_seconds
+        )
 
 
 def _run(session: Session, launcher: Launcher, name: str, tensor: int) -> Records:

@@ -1,6 +1,7 @@
-"""The Triton kernels of Mamba and gated delta net layers at TP3 of 4, compared with TP1 on the CPU.
+"""Checks of the Triton kernels of Mamba and gated delta net layers, at TP4 reduced to TP3.
 
-The CPU has the kernels in plain torch with which the tests reach the logits of transformers.
+The reference is TP1 on the CPU. It uses the plain torch kernels that the tests compare with the
+logits of Hugging Face transformers.
 """
 
 from __future__ import annotations
@@ -37,16 +38,16 @@ MIXERS = {
         "linear_value_head_dim: 32, attention_output_gate: true}",
     ),
 }
-"""The modules that each needs, and its `model.megatron`."""
+"""For each layer type, the modules that it needs and its `model.megatron` setting."""
 GRADIENT_ROUNDING = 0.15
-"""Relative, between bfloat16 and float32; a wrong kernel or shard is off by about 1."""
+"""Relative tolerance between bfloat16 and float32. A wrong kernel or shard is off by about 1."""
 
 
-def beside_cpu(session: Session, *, name: str) -> Iterator[Row]:
+def compare_with_cpu(session: Session, *, name: str) -> Iterator[Row]:
     """Compare the loss and gradients of one microbatch."""
-    # The emulator stands in for the kernels, but not for what megatron-core imports beside them.
+    # The emulator replaces the kernels, but not the other modules that megatron-core imports.
     modules = ("einops", "triton") if is_emulated() else MIXERS[name][0]
-    if lacking := [each for each in modules if not find_spec(each)]:
+    if lacking := [module for module in modules if not find_spec(module)]:
         yield needs(" and ".join(lacking))
         return
     model_metadata(_configuration(name))
@@ -54,12 +55,16 @@ def beside_cpu(session: Session, *, name: str) -> Iterator[Row]:
     file = str(session.folder / f"{logs}.pt")
     session.ranks(f"{logs}-cpu", _reference, 1, name, file)
     loss, gradient = torch.tensor(session.ranks(logs, _rank, len(ACTIVE), name, file)).amax(0)
-    yield promise("TP3 of 4 beside the CPU: loss", bool(loss <= LOSS_ROUNDING), float(loss))
-    yield promise("the worst gradient", bool(gradient <= GRADIENT_ROUNDING), float(gradient))
+    yield promise(
+        "loss difference of reduced TP3 from the CPU", bool(loss <= LOSS_ROUNDING), float(loss)
+    )
+    yield promise(
+        "largest relative gradient error", bool(gradient <= GRADIENT_ROUNDING), float(gradient)
+    )
 
 
 def _configuration(name: str, *more: str) -> RunConfig:
-    # Longer than a chunk of either kernel.
+    # The sequence is longer than a chunk of either kernel.
     settings = [f"train.seq_length={136 if is_emulated() else 1024}", *more]
     return load(DEMO_CONFIG, [*MODEL, f"model.megatron={MIXERS[name][1]}", *settings])
 

@@ -17,7 +17,7 @@ FP8_CAPABILITY = (8, 9)
 
 
 def look(server: ForkServer, folder: Path) -> Machine:
-    """Ask a process of `server`, so that this one uses no GPU memory."""
+    """Query the machine in a process of `server`, so that this process uses no GPU memory."""
     machine: Machine = run_forked(server, _look, 1, folder / "machine", limit_seconds=60)[0]
     return machine
 

@@ -1,4 +1,4 @@
-"""Uneven shards in bfloat16 and FP8: TP4 that lost one rank is compared with TP1."""
+"""Checks of uneven shards in bfloat16 and FP8: TP4 that lost one rank is compared with TP1."""
 
 from __future__ import annotations
 
@@ -40,49 +40,51 @@ MODEL = (
     *("model.num_layers=2", "model.kv_channels=32", "model.ffn_hidden_size=384"),
     *("train.dtype=bfloat16", "cluster.share_gpus=gloo"),
 )
-"""Slots have 3, 3 and 2 KV groups. FP8 needs their MLP columns in multiples of 16."""
+"""The ranks get 3, 3 and 2 KV groups. FP8 needs each rank's MLP columns in multiples of 16."""
 RICH = (
     *("model.num_moe_experts=4", "model.moe_router_topk=4", "model.vocab_size=512"),
     "model.ffn_hidden_size=640",
     "model.megatron={moe_layer_freq: [0, 1], columns_per_atom: 128, window_size: [15, 0]}",
 )
-"""A token takes all experts, or rounding would choose others at TP1."""
+"""Each token is routed to all experts, because rounding could change the top k at TP1."""
 FAST = ("moe_grouped_gemm", "gradient_accumulation_fusion")
 FP8 = ("model.megatron={fp8: hybrid, fp8_recipe: tensorwise, columns_per_atom: 16}",)
 """This recipe computes each scale from the current tensor, so it has no state."""
 LOSS_ROUNDING = 1e-2
 GRADIENT_ROUNDING = {False: 0.05, True: 0.4}
-"""Relative, in the norm of a tensor, in bfloat16 and FP8; a shard in a wrong place is off by 1."""
+"""Relative tolerance in a tensor's norm, without and with FP8. A misplaced shard is off by 1."""
 
 
 def uneven(session: Session, *, fp8: bool, fast: bool = False, dropout: str = "") -> Iterator[Row]:
-    """Compare the loss and gradients of one microbatch. With `fast`, only TP3 has fused kernels.
+    """Compare the loss and gradients of one microbatch at TP3 and TP1.
 
-    With `dropout`, the name of a setting, that is on and the sequences are packed. TP3 then has
-    Transformer Engine's layers, if these are installed.
+    With `fast`, only TP3 uses fused kernels. `dropout` names a dropout setting to turn on. With
+    dropout, sequences are packed, and TP3 uses Transformer Engine's layers if they are installed.
     """
     if fp8 and session.machine.is_emulated:
         yield needs("a real GPU")
         return
     if fp8 and not session.machine.has_fp8:
-        yield needs("Transformer Engine, and a card with FP8")
+        yield needs("Transformer Engine, and a GPU with FP8")
         return
     name = "fp8" if fp8 else "fast" if fast else dropout or "bfloat16"
     # This fills the cache. Otherwise each rank would start a process that measures the model.
     for config in configurations(fp8=fp8, fast=fast, dropout=dropout):
         model_metadata(config)
     found = session.ranks(name, _rank, len(ACTIVE), fp8, fast, dropout)
-    # Unlike Python's, torch's maximum is nan if any is.
+    # Unlike Python's max, torch's returns NaN if any value is NaN.
     loss, gradient, repeated, noise = torch.tensor(found).amax(0).tolist()
-    yield promise("TP3 of 4 beside TP1: loss", loss <= LOSS_ROUNDING, loss)
-    yield promise("the worst gradient", gradient <= GRADIENT_ROUNDING[fp8], gradient)
-    again = "a deterministic rerun has the same bits" + ", from cached FP8 weights" * fp8
+    yield promise("loss difference of reduced TP3 from TP1", loss <= LOSS_ROUNDING, loss)
+    yield promise("largest relative gradient error", gradient <= GRADIENT_ROUNDING[fp8], gradient)
+    again = "a deterministic rerun is bitwise identical" + ", with cached FP8 weights" * fp8
     yield promise(again, repeated == 0)
-    yield promise("default kernels within the rerun tolerance", noise <= MOST_TOLERANCE, noise)
+    yield promise(
+        "the default kernels are within the rerun tolerance", noise <= MOST_TOLERANCE, noise
+    )
 
 
 def configurations(*, fp8: bool, fast: bool, dropout: str = "") -> tuple[RunConfig, RunConfig]:
-    """The configuration of the reference at TP1, and that of the uneven shards."""
+    """Return the configurations of the TP1 reference and of the uneven shards."""
     engine = "model.transformer_impl=transformer_engine"
     settings = [*MODEL, f"train.seq_length={32 if is_emulated() else 1024}", *RICH * fast]
     settings += [engine, *FP8] if fp8 else ["model.transformer_impl=local"]
@@ -94,7 +96,7 @@ def configurations(*, fp8: bool, fast: bool, dropout: str = "") -> tuple[RunConf
         return reference, reference
     # With Transformer Engine's layers, its fused cross entropy is the default.
     settings.append(engine if has_engine else "model.megatron.cross_entropy_loss_fusion=true")
-    settings += [f"model.megatron.{each}=true" for each in FAST]
+    settings += [f"model.megatron.{field}=true" for field in FAST]
     return reference, load(DEMO_CONFIG, settings)
 
 
@@ -121,7 +123,7 @@ def _rank(
 def joined(
     config: RunConfig, rank: int, size: int, address: str
 ) -> tuple[torch.device, ProcessGroups]:
-    """The device of a rank, and its groups: the world of all ranks, and a tensor group of one."""
+    """Return a rank's device and its process groups: the world, and a TP group of one rank."""
     device, backend = take_device(DeviceId(0, 0), config)
     seconds = STORE_TIMEOUT_SECONDS
     groups = ProcessGroups(GroupSettings(backend, LOOPBACK, seconds, seconds, device))
@@ -138,7 +140,7 @@ def joined(
 def worst(
     state: ShardState, part: dict[str, torch.Tensor], whole: dict[str, torch.Tensor], group: Any
 ) -> float:
-    """The largest relative difference between a slot's `part` of a gradient and the `whole`."""
+    """Return the largest relative error of a slot's gradient shards (`part`) against `whole`."""
     errors = []
     for spec in state.specs:
         right, found = state.local_part(spec, whole[spec.name]), part[spec.name]
@@ -156,9 +158,10 @@ def computed(
     device: torch.device,
     after_other_weights: bool = False,
 ) -> tuple[float, dict[str, torch.Tensor], ShardState]:
-    """The mean loss of a fixed microbatch in a new model, its gradients by name, and the state.
+    """Build a model, and return the mean loss of a fixed microbatch, the gradients, and the state.
 
-    `after_other_weights`: the model first computes with others, and then caches the right ones.
+    With `after_other_weights`, the model first runs with other weights, and then caches the right
+    ones.
     """
     shape, numerics = model_metadata(config), model_numerics(config)
     state = ShardState(shape.tensors, layout, slot, numerics.dtype, device)
@@ -179,14 +182,14 @@ def computed(
     losses = model(inputs, None, None, labels=labels)
     losses.sum().backward()
     gradients = {
-        each.spec.name: optimizer.gradient(each.spec.name).view(each.shape).clone()
-        for each in state.shards.placements
+        placement.spec.name: optimizer.gradient(placement.spec.name).view(placement.shape).clone()
+        for placement in state.shards.placements
     }
     return float(losses.detach().mean()), gradients, state
 
 
 def _packing(length: int, device: torch.device) -> Packing:
-    """Two sequences with documents of unlike lengths, one of them a single token."""
+    """Return two packed sequences with documents of different lengths, one of a single token."""
     starts = [0, 1, length // 3], [0, length - 5]
     positions = [[at - max(s for s in row if s <= at) for at in range(length)] for row in starts]
     on_device = torch.tensor(positions, device=device)

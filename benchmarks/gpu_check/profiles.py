@@ -1,4 +1,4 @@
-"""`everstep profile`, whose CUDA kernels only a real GPU can show."""
+"""A check of `everstep profile`. Only a real GPU produces CUDA kernels in the trace."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ TIMED_STEPS = 12
 
 
 def profiled(session: Session) -> Iterator[Row]:
-    """`everstep profile` on a job of one worker, with the default deadlines."""
+    """Run `everstep profile` on a job of one worker that has the default timeouts."""
     sizes = SMALL if is_emulated() else LARGE
     settings = (*grid(1, 1), *sizes, NO_BURN_IN, "train.dtype=bfloat16", "train.steps=100000")
     folder, log = session.folder / "profiled", session.folder / "profiled.log"
@@ -40,7 +40,9 @@ def profiled(session: Session) -> Iterator[Row]:
             ended_at: list[float] = []
             while len(ended_at) < TIMED_STEPS:
                 if job.poll() is not None or time.monotonic() > deadline:
-                    raise BenchmarkError(f"the job does not train:\n{log_tail(log)}")
+                    raise BenchmarkError(
+                        f"The job is not training. Its log ends with:\n{log_tail(log)}"
+                    )
                 time.sleep(0.1)
                 ended_at += [line["at"] for line in lines.read()]
             return median(later - earlier for earlier, later in pairwise(ended_at))
@@ -51,17 +53,17 @@ def profiled(session: Session) -> Iterator[Row]:
         after = next_step_seconds()
     shutil.rmtree(folder / "checkpoints", ignore_errors=True)
     failures = [
-        each for each in Tail(folder / "journal.jsonl").read() if each["event"] == "failure"
+        event for event in Tail(folder / "journal.jsonl").read() if event["event"] == "failure"
     ]
-    yield promise("writes a trace, and nothing fails", code == 0 and not failures)
+    yield promise("a trace is written, and no worker fails", code == 0 and not failures)
     for trace in folder.glob("logs/profile-*/*.json.gz"):
         events = json.loads(gzip.decompress(trace.read_bytes()))["traceEvents"]
-        steps = {each["name"] for each in events if each["name"].startswith("ProfilerStep#")}
+        steps = {event["name"] for event in events if event["name"].startswith("ProfilerStep#")}
         yield promise("steps in the trace", len(steps) == 3, len(steps))
-        kernels = sum(each.get("cat") == "kernel" for each in events)
+        kernels = sum(event.get("cat") == "kernel" for event in events)
         if is_emulated():
             yield needs("a profiler that can trace the GPU")
         else:
             yield promise("CUDA kernels in the trace", kernels > 0, kernels)
         yield measured("size of the trace, MB", trace.stat().st_size / MEGABYTE)
-    yield measured("step time after it, over that before", after / before)
+    yield measured("step time after profiling, relative to before", after / before)

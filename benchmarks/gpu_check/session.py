@@ -1,4 +1,4 @@
-"""What each check is given, and what it finds."""
+"""The session that each check receives, and the result rows that it yields."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MOST_SECONDS = 180.0
 
 
 class Verdict(StrEnum):
-    """What a row says of a promise."""
+    """The outcome of one row of a check."""
 
     HOLDS = "holds"
     FAILS = "fails"
@@ -27,7 +27,7 @@ class Verdict(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One finding."""
+    """One result of a check."""
 
     what: str
     verdict: Verdict
@@ -35,17 +35,17 @@ class Row:
 
 
 def promise(what: str, holds: bool, figure: float | str = "") -> Row:
-    """A finding that decides the exit code."""
+    """Return a row that passes or fails, and so determines the exit code."""
     return Row(what, Verdict.HOLDS if holds else Verdict.FAILS, figure)
 
 
 def measured(what: str, figure: float) -> Row:
-    """A finding that does not."""
+    """Return a row that only reports a measurement."""
     return Row(what, Verdict.MEASURED, figure)
 
 
 def needs(what: str) -> Row:
-    """Why a check cannot be made on this machine."""
+    """Return a row that names what this machine lacks for a check."""
     return Row(f"needs {what}", Verdict.NOT_TRIED)
 
 
@@ -73,7 +73,7 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """One run of all checks, whose files go to `folder`; `deadline` is by the monotonic clock."""
+    """One run of all checks. Its files go to `folder`, and `deadline` is a monotonic time."""
 
     machine: Machine
     server: ForkServer
@@ -82,18 +82,20 @@ class Session:
 
     @property
     def limit_seconds(self) -> float:
-        """The timeout of the next program. If it hangs, time is left for the later ones."""
+        """The timeout of the next program, which leaves time for later checks if the program
+        hangs."""
         left = self.deadline - time.monotonic()
         if left < 10:
-            raise BenchmarkError("no time is left for it; --seconds gives more")
+            raise BenchmarkError("No time is left for this check. Increase --seconds.")
         return min(left - 5, MOST_SECONDS)
 
     def ranks(self, name: str, main: RankMain, size: int, *arguments: Any) -> list[Any]:
-        """As `benchmarks.lib.ranks.run_ranks`, with the logs under `name`."""
+        """Run `main` like `benchmarks.lib.ranks.run_ranks`, with the logs in the directory
+        `name`."""
         logs, limit = self.folder / name, self.limit_seconds
         return run_forked(self.server, main, size, logs, *arguments, limit_seconds=limit)
 
 
 def is_emulated() -> bool:
-    """Whether this process runs under ``python -m tests.emulator``."""
+    """Return whether this process runs under ``python -m tests.emulator``."""
     return "EMULATED_GPUS" in os.environ

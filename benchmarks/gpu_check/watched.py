@@ -1,7 +1,7 @@
-"""The command ``everstep``, with workers that are watched and that wait for lost ones.
+"""The ``everstep`` command, with workers that profile a step or wait for lost workers.
 
-A worker that is alone profiles some steps, and leaves what it saw in its run's logs. Others hold
-their job up until a lost worker is back: a GPU would take all steps in the time that this needs.
+A job's only worker profiles one step, and writes the results to the run's logs. In a larger job,
+the workers pause until a lost worker is back. Otherwise a GPU would finish all steps before then.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from everstep.trainer.launch import run_spec
 from everstep.trainer.step.worker_entry import worker_main
 
 ROUND = 6
-"""Steps in which a worker is lost and comes back; the last one waits for it."""
+"""Number of steps in which a worker is lost and returns. The last step waits for that worker."""
 RETURN_SECONDS = 90.0
 PROFILED = 17
 """The step that is profiled."""
@@ -30,7 +30,7 @@ SEEN = "seen.json"
 
 
 def main() -> None:
-    """Carry the command line out."""
+    """Run the everstep command line with the instrumented workers."""
     with patch.object(run_spec, "worker_main", _worker):
         commands.main()
 
@@ -72,8 +72,8 @@ def _watch(loop: Any, take_step: Any) -> dict[str, float | None]:
         take_step(loop)
         torch.cuda.synchronize()
         microseconds = 1e6 * (time.perf_counter() - began)
-    kernels = [each for each in profile.function_events if each.device_type == DeviceType.CUDA]
-    busy = covered((each.time_range.start, each.time_range.end) for each in kernels)
+    kernels = [event for event in profile.function_events if event.device_type == DeviceType.CUDA]
+    busy = covered((event.time_range.start, event.time_range.end) for event in kernels)
     return {
         "held": torch.cuda.memory_allocated(),
         "peak": torch.cuda.max_memory_allocated(),
@@ -82,7 +82,7 @@ def _watch(loop: Any, take_step: Any) -> dict[str, float | None]:
 
 
 def covered(spans: Iterable[tuple[float, float]]) -> float:
-    """The time in which at least one of these (start, end) lasts."""
+    """Return the total time that is covered by at least one of the (start, end) spans."""
     total, reached = 0.0, -float("inf")
     for start, end in sorted(spans):
         total += max(0.0, end - max(start, reached))

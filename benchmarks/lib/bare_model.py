@@ -1,7 +1,8 @@
-"""One rank's share of a float32 training step on a CPU, for benchmarks that need one to run beside.
+"""One rank's part of a float32 training step on a CPU, as a workload for benchmarks.
 
-It has everstep's model, flat state and data, and torch's AdamW. The caller sums `gradients` over
-the replicas. They are then divided by the number of tokens and clipped by their global norm.
+The step uses everstep's model, flat state and data, and torch's AdamW. The caller sums `gradients`
+over the replicas. The gradients are then divided by the number of tokens and clipped by their
+global norm.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ CPU = torch.device("cpu")
 
 
 def layout_of(config: RunConfig) -> ParallelLayout:
-    """The job at full strength."""
+    """Return the job's layout without failures."""
     counts = model_metadata(config).counts
     return full_layout(counts, config.parallel.tensor, config.parallel.replicas)
 
@@ -41,20 +42,21 @@ def layout_of(config: RunConfig) -> ParallelLayout:
 def new_groups(
     degree: int, replicas: int, slot: SlotRef, timeout: timedelta
 ) -> tuple[dist.ProcessGroup, dist.ProcessGroup]:
-    """This rank's tensor-parallel and data-parallel group; every rank takes part in making all."""
+    """Return this rank's TP and data-parallel groups. Every rank takes part in creating all
+    groups."""
     tensor = [
-        dist.new_group([replica * degree + place for place in range(degree)], timeout=timeout)
+        dist.new_group([replica * degree + tp_rank for tp_rank in range(degree)], timeout=timeout)
         for replica in range(replicas)
     ]
     data = [
-        dist.new_group([replica * degree + place for replica in range(replicas)], timeout=timeout)
-        for place in range(degree)
+        dist.new_group([replica * degree + tp_rank for replica in range(replicas)], timeout=timeout)
+        for tp_rank in range(degree)
     ]
     return tensor[slot.replica], data[slot.slot]
 
 
 class BareModel:
-    """State, model, data and optimizer of one slot."""
+    """The state, model, data and optimizer of one slot."""
 
     def __init__(self, config: RunConfig, slot: SlotRef, tensor_group: dist.ProcessGroup) -> None:
         shape, train = model_metadata(config), config.train
@@ -77,11 +79,11 @@ class BareModel:
         share, larger = divmod(train.global_batch_size, config.parallel.replicas)
         start = slot.replica * share + min(slot.replica, larger)
         self._samples = range(start, start + share + (slot.replica < larger))
-        # One slot of a replica counts what all of its slots hold.
+        # Only one slot of a replica adds the replicated tensors to the gradient norm.
         self._counts_replicated = slot.slot == layout.active[0]
 
     def compute_gradients(self, step: int) -> float:
-        """Forward and backward of this replica's samples of `step`; returns the sum of losses."""
+        """Run forward and backward on this replica's samples of `step`, and return the loss sum."""
         train = self._train
         self.gradients.zero_()
         windows = np.array(list(self._data.read(step, self._samples).values()), np.int64)
@@ -95,7 +97,9 @@ class BareModel:
         return torch.stack(losses).sum(dtype=torch.float64).item()
 
     def apply_gradients(self, step: int) -> None:
-        """Clip the gradients, which are summed over all replicas by now, and update."""
+        """Clip the gradients, which the caller has summed over all replicas, and update the
+        weights.
+        """
         train, shards, gradients = self._train, self.state.shards, self.gradients
         counted = gradients if self._counts_replicated else gradients[: shards.sharded]
         square = square_norm([counted]).reshape(1)

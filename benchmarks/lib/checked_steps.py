@@ -1,9 +1,9 @@
-"""The part of a step that the checks of its numbers take.
+"""Measures the fraction of a step that the numerical checks take.
 
-They take less than two runs of the same job differ on a shared machine. So they are timed where
-they run: in steps of one replica (`benchmarks.lib.bare_model`), by the processor time of the
-training thread, with whatever caches forward and backward leave to them. Each worker has a core of
-its own.
+The checks take less time than two runs of one job differ by on a shared machine. So they are timed
+directly, as CPU time of the training thread in the steps of one replica
+(`benchmarks.lib.bare_model`). They see the caches as forward and backward leave them. Each worker
+has its own core.
 """
 
 from __future__ import annotations
@@ -38,24 +38,24 @@ DIGEST_EVERY = 10
 DROPPED_STEPS = 5
 PROGRESS_STEPS = 50
 CHECKS = {
-    "being ready to run a step again": 0.005,
+    "bookkeeping for reruns": 0.005,
     f"digests of the state, every {DIGEST_EVERY} steps": 0.01,
 }
-"""With the most that each may take of a step."""
+"""Each check, with the largest fraction of a step that it may take."""
 
 Costs = tuple[float, float, float]
-"""Seconds of a step, and processor seconds of either check in it."""
+"""The seconds of a step, and the CPU seconds of each of the two checks in it."""
 
 
 def cost_of_checks(config: RunConfig, steps: int, scratch: Path) -> Table:
-    """What the checks take of a step in which nothing is wrong."""
+    """Return a table of the checks' cost in steps without faults."""
     ranks: list[list[Costs]] = run_ranks(
         _train, config.parallel.devices, scratch, config.model_dump_json(), steps
     )
     seconds, *checks = zip(*(costs for rank in ranks for costs in rank), strict=True)
     step = median(seconds)
-    table = Table(title=f"Steps of {step:.2f} s in which nothing is wrong, {len(ranks)} workers")
-    for name in ("check", "ms a step", "quartiles", "% of a step", "at most", ""):
+    table = Table(title=f"Steps of {step:.2f} s without faults, {len(ranks)} workers")
+    for name in ("check", "ms per step", "quartiles", "% of a step", "target", ""):
         table.add_column(name, justify="right")
     for (name, most), taken in zip(CHECKS.items(), checks, strict=True):
         low, middle, high = quantiles(taken, n=4)
@@ -71,7 +71,7 @@ def cost_of_checks(config: RunConfig, steps: int, scratch: Path) -> Table:
 
 
 class _Stopwatch:
-    """Sums the processor time of this thread in some places."""
+    """An accumulator of this thread's CPU time."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
@@ -89,7 +89,7 @@ class _TimedSums(PartialSums):
         self._stopwatch = stopwatch
 
     def gave(self, tensor: torch.Tensor) -> None:
-        # Not `running`, which takes as long as this does.
+        # The context manager `running` would take as long as the timed call.
         began = time.thread_time()
         PartialSums.gave(self, tensor)
         self._stopwatch.seconds += time.thread_time() - began
@@ -98,7 +98,7 @@ class _TimedSums(PartialSums):
 def _train(
     connection: Connection, rank: int, size: int, address: str, payload: str, steps: int
 ) -> None:
-    """One rank: give the costs of its steps."""
+    """Train on one rank, and report the costs of its steps."""
     config = RunConfig.model_validate_json(payload)
     limit, ranks = STORE_TIMEOUT_SECONDS, tuple(range(size))
     groups = ProcessGroups(GroupSettings("gloo", LOOPBACK, limit, limit, CPU))
@@ -126,7 +126,7 @@ def _train(
         seconds = time.perf_counter() - began
         digests = _Stopwatch()
         with digests.running():
-            # One right after an update, and one before the next.
+            # One digest is taken right after an update, and one before the next update.
             for _ in range(2):
                 state_digest(state)
         if step >= DROPPED_STEPS:

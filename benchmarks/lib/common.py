@@ -1,8 +1,8 @@
-"""What every benchmark needs: commands that cannot leak, progress lines, and everstep's own runs.
+"""Helpers of all benchmarks: subprocesses that cannot leak, progress lines, and everstep runs.
 
-A command is started as the leader of its own session and, however the benchmark ends, is asked to
-stop and then killed with its process group. Its output goes to a log, whose end becomes part of the
-error if it fails. Everything is written below one temporary directory, which is removed at the end.
+Each command leads its own session. However the benchmark ends, the command gets SIGTERM, and then
+its process group is killed. Its output goes to a log, and an error includes the end of that log.
+All files are written below one temporary directory, which is removed at the end.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parents[2]
 DEMO_CONFIG = ROOT / "configs" / "demo.yaml"
 
 STOP_SECONDS = 45.0
-"""How long a command may take to end once it was asked to; torchrun gives its ranks 30 s."""
+"""Time that a command may take to exit after SIGTERM. torchrun gives its ranks 30 s."""
 
 PROGRESS_SECONDS = 5.0
 LOG_TAIL_BYTES = 3000
@@ -35,46 +35,47 @@ EVERSTEP = ("-m", "everstep")
 
 
 REFUSED = 2
-"""Exit code of `everstep run` for a configuration or faults file that it cannot carry out."""
+"""Exit code of `everstep run` for a configuration or faults file that it rejects."""
 
 
 class BenchmarkError(RuntimeError):
-    """A measured program failed; the message ends with the end of its log."""
+    """A failure of a measured program. The message includes the end of the program's log."""
 
 
 class RefusedError(BenchmarkError):
-    """everstep cannot be asked that."""
+    """A configuration or faults file that everstep rejected."""
 
 
 def progress(text: str) -> None:
-    """Say on standard error what is going on."""
+    """Print a progress line to standard error."""
     print(f"{time.strftime('%H:%M:%S')}  {text}", file=sys.stderr, flush=True)
 
 
 def log_tail(log: Path) -> str:
-    """The end of a log file, for an error message."""
+    """Return the end of a log file, for an error message."""
     if not log.exists():
-        return f"{log} was never written"
+        return f"{log} was never written."
     return log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace")
 
 
 def run_main(main: Callable[[], None]) -> None:
-    """Run a benchmark's main function; a failed program or Ctrl-C ends it without a traceback."""
-    # What a rank is sent must have a name that it can import, and `__main__` is another file there.
+    """Run a benchmark's main function. A failed program or Ctrl-C ends it without a traceback."""
+    # Objects sent to a rank must be importable by name, and a rank has a different `__main__`.
     program = sys.modules["__main__"].__spec__
     if program is not None:
         main = getattr(import_module(program.name), main.__name__)
     try:
         main()
     except BenchmarkError as error:
-        sys.exit(f"the benchmark failed: {error}")
+        sys.exit(f"The benchmark failed: {error}")
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
 
 
 @contextlib.contextmanager
 def scratch_folder() -> Iterator[Path]:
-    """A temporary directory, which is removed also when SIGTERM or SIGHUP ends the benchmark."""
+    """Yield a temporary directory, which is removed even if SIGTERM or SIGHUP ends the
+    benchmark."""
 
     def interrupt(number: int, frame: object) -> NoReturn:
         raise SystemExit(128 + number)
@@ -90,7 +91,7 @@ def scratch_folder() -> Iterator[Path]:
 def command(
     arguments: Sequence[str], log: Path, environment: dict[str, str] | None = None
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """A command running in the checkout while the block lasts; nothing of it is left after it."""
+    """Run a command in the checkout during the block, and kill its process group afterwards."""
     with log.open("wb") as output:
         process = subprocess.Popen(
             arguments,
@@ -108,7 +109,7 @@ def command(
             process.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(STOP_SECONDS)
-        # Whatever is left of the group, also where its leader ended by itself.
+        # Kill the rest of the group, even if its leader has already exited.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
@@ -121,10 +122,10 @@ def wait_for(
     limit_seconds: float = math.inf,
     expected_code: int = 0,
 ) -> None:
-    """Wait for a command to end, printing every few seconds what `describe` returns.
+    """Wait for a command to exit, and print the result of `describe` every few seconds.
 
     Raises:
-        BenchmarkError: it ended with a code other than the expected one, or not within
+        BenchmarkError: The command exited with an unexpected code, or did not exit within
             `limit_seconds`.
     """
     deadline = time.monotonic() + limit_seconds
@@ -139,12 +140,12 @@ def wait_for(
                 ) from None
             continue
         if code != expected_code:
-            raise BenchmarkError(f"{process.args!r} ended with code {code}:\n{log_tail(log)}")
+            raise BenchmarkError(f"{process.args!r} exited with code {code}:\n{log_tail(log)}")
         return
 
 
 def children_of(pid: int) -> list[int]:
-    """The processes that `pid` started and did not wait for; none if it ended."""
+    """Return the children that `pid` has not yet reaped, or an empty list if `pid` has exited."""
     found: list[int] = []
     for listing in Path(f"/proc/{pid}/task").glob("*/children"):
         with contextlib.suppress(OSError):  # The thread ended; another one has its children now.
@@ -164,7 +165,7 @@ class EverstepRun:
 def everstep_command(
     config: Path, overrides: Sequence[str], run_dir: Path, program: Sequence[str] = EVERSTEP
 ) -> list[str]:
-    """The command line of `everstep run`; `program` is what Python is given for that command."""
+    """Return the command line of `everstep run`. `program` holds the interpreter's arguments."""
     arguments = [sys.executable, *program, "run", str(config), "--run-dir", str(run_dir)]
     for override in overrides:
         arguments += ["--set", override]
@@ -180,13 +181,13 @@ def run_everstep(
     program: Sequence[str] = EVERSTEP,
     checkout: Path | None = None,
 ) -> EverstepRun:
-    """Run `everstep run` to its end. Faults are written as the faults file has them.
+    """Run `everstep run` to its end. `faults` are the entries of its faults file.
 
-    The code is that of `checkout`, or else the installed one.
+    The job uses the code in `checkout` if that is given, and otherwise the installed code.
 
     Raises:
-        RefusedError: it cannot carry out the configuration or the faults.
-        BenchmarkError: the run failed, took longer than `limit_seconds`, or did not complete.
+        RefusedError: everstep rejected the configuration or the faults.
+        BenchmarkError: The run failed, took longer than `limit_seconds`, or did not complete.
     """
     run_dir.mkdir(parents=True)
     arguments = everstep_command(config, overrides, run_dir, program)
@@ -216,10 +217,10 @@ def run_everstep(
 
 
 def line_count(file: Path) -> int:
-    """Lines of a file; 0 if it is not there yet."""
+    """Return the number of lines in a file, or 0 if the file does not exist."""
     return file.read_bytes().count(b"\n") if file.exists() else 0
 
 
 def read_lines(file: Path) -> list[dict[str, Any]]:
-    """The objects of a file of JSON lines."""
+    """Return the objects of a JSONL file."""
     return [json.loads(line) for line in file.read_text().splitlines()]

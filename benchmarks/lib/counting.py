@@ -1,4 +1,4 @@
-"""Counts what a GPU would have to do and to hold, on any device: torch's ``meta`` has no memory."""
+"""Counts kernel launches and peak memory on any device, including torch's ``meta`` device."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ from torch.utils._pytree import tree_leaves
 
 
 class Counted(TorchDispatchMode):
-    """Within ``with``: `launches` are the operations that compute, and `peak_bytes` is the most
-    that the tensors which are made there take at once."""
+    """A context manager that counts the work inside it.
+
+    `launches` is the number of operations that compute. `peak_bytes` is the peak size of the
+    tensors that are created inside the block.
+    """
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -34,7 +37,7 @@ class Counted(TorchDispatchMode):
                 weakref.finalize(storage, self._take, -storage.nbytes())
         wider = (kwargs or {}).get("dtype")
         if func is torch.ops.aten.linalg_vector_norm.default and wider not in (None, args[0].dtype):
-            # It converts what it is given, unseen from here.
+            # The norm converts its input internally, which this dispatch mode cannot see.
             self.launches += 1
             self.peak_bytes = max(self.peak_bytes, self._bytes + args[0].numel() * result.itemsize)
         return result

@@ -1,9 +1,9 @@
-"""everstep under strikes: one run of a job takes all strikes of one kind, some steps apart.
+"""Measures everstep's recovery. One run of a job receives all faults of one kind, some steps apart.
 
-Strikes alternate between replicas, slots and phases of a step, and the device returns a few steps
-later, so that the next one finds a job at full degree. What they cost comes from the files of the
-run: the seconds of summary.json, split at the times in journal.jsonl: the fault, its detection, the
-last worker stopped, the plan, groups built, shards moved, barrier passed, step committed.
+Faults alternate between replicas, slots and phases of a step. The device returns a few steps later,
+so each fault hits a job at its full TP degree. The recovery time comes from summary.json. It is
+split at these times in journal.jsonl: fault, detection, last worker stopped, plan, groups built,
+shards moved, barrier passed, and step committed.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ SPACING = {
     Fault.AGENT_KILL: 120,
     Fault.NODE_LOSS: 120,
 }
-"""Steps between two strikes. What was struck is allowed back five steps later, and must be back
-before the next one; an agent needs seconds for that, as it imports torch anew."""
+"""Steps between two faults. The failed device may return after five steps, and must be back before
+the next fault. An agent needs seconds to return, because it imports torch again."""
 
 HEAL_STEPS = 5
 
@@ -38,14 +38,14 @@ PARTS = ("detect", "quiesce", "plan", "rebuild", "reshard", "resume", "first ste
 
 @dataclass(frozen=True, slots=True)
 class PhasedRecovery:
-    """everstep's answer to one strike. `parts` has the seconds of each part named in PARTS."""
+    """everstep's recovery from one fault. `parts` has the seconds of each phase in PARTS."""
 
     recovery: Recovery
     parts: tuple[float, ...]
 
 
 def shape(workers: int) -> tuple[str, ...]:
-    """The job's settings, as overrides of the demo's: two replicas, each on a node."""
+    """Return the overrides of the demo job for two replicas, each on its own node."""
     degree = workers // REPLICAS
     return (
         "job=recovery",
@@ -54,17 +54,17 @@ def shape(workers: int) -> tuple[str, ...]:
         f"parallel.tensor={degree}",
         f"parallel.replicas={REPLICAS}",
         "train.dtype=float32",
-        # The samples of a replica fit into one pass, also those that it takes over.
+        # The samples of a replica fit into one microbatch, including those that it takes over.
         "train.micro_batch_size=8",
         "train.weights_digest_every=0",
-        # Every device is struck again and again, which is no reason to leave it out here.
+        # Every device fails repeatedly here, and must not be excluded for that.
         "health.flap_window_seconds=0.001",
         "health.quarantine_seconds=0.001",
     )
 
 
 def measure(
-    strike: Fault,
+    kind: Fault,
     workers: int,
     runs: int,
     run_dir: Path,
@@ -72,37 +72,38 @@ def measure(
     settings: Sequence[str] = (),
     checkout: Path | None = None,
 ) -> list[PhasedRecovery]:
-    """Strike a job `runs` times. `settings` override its shape, and `checkout` has its code.
+    """Inject `runs` faults into a job. `settings` override its shape, and `checkout` has its code.
 
     Raises:
-        RefusedError: this version cannot be struck that way.
-        BenchmarkError: the job did not live through all strikes.
+        RefusedError: This version of everstep does not support the fault.
+        BenchmarkError: The job did not survive all faults.
     """
-    steps = FIRST_STEP + runs * SPACING[strike]
-    faults = [_fault(strike, number, workers // REPLICAS) for number in range(runs)]
-    progress(f"everstep: {steps} steps with {runs} x {strike}")
-    overrides = (*shape(workers), f"train.steps={steps}", *_store(strike), *settings)
+    steps = FIRST_STEP + runs * SPACING[kind]
+    faults = [_fault(kind, number, workers // REPLICAS) for number in range(runs)]
+    progress(f"everstep: {steps} steps with {runs} x {kind}")
+    overrides = (*shape(workers), f"train.steps={steps}", *_store(kind), *settings)
     limit = START_SECONDS + steps + runs * limit_seconds
     return _recoveries(
         run_everstep(DEMO_CONFIG, overrides, faults, run_dir, limit, checkout=checkout)
     )
 
 
-def _store(strike: Fault) -> tuple[str, ...]:
-    """Agents are processes of their own, which can be killed, in a run with etcd."""
-    return ("store.kind=etcd",) if strike in (Fault.AGENT_KILL, Fault.NODE_LOSS) else ()
+def _store(kind: Fault) -> tuple[str, ...]:
+    """Return the store settings. Only with etcd are agents separate processes that can be
+    killed."""
+    return ("store.kind=etcd",) if kind in (Fault.AGENT_KILL, Fault.NODE_LOSS) else ()
 
 
-def _fault(strike: Fault, number: int, slots: int) -> dict[str, Any]:
-    step = FIRST_STEP + number * SPACING[strike]
+def _fault(kind: Fault, number: int, slots: int) -> dict[str, Any]:
+    step = FIRST_STEP + number * SPACING[kind]
     fault: dict[str, Any] = {"at_step": step, "heal_at_step": step + HEAL_STEPS}
     phase = PHASES[number % len(PHASES)]
     slot = {
-        # Both replicas and all slots in turn, the first rank of the world among them.
+        # Cycle through both replicas and all slots, including global rank 0.
         "replica": (number + 1) % REPLICAS,
         "slot": (number // REPLICAS + 2 * number + 2) % slots,
     }
-    match strike:
+    match kind:
         case Fault.SIGKILL:
             return {**fault, "phase": phase, "target": slot, "kind": "sigkill"}
         case Fault.SIGSTOP:
@@ -125,8 +126,8 @@ def _recoveries(run: EverstepRun) -> list[PhasedRecovery]:
     ]
     for failure in failures:
         if failure["fault_at"] is None or failure["recover_seconds"] is None:
-            raise BenchmarkError(f"a failure that nobody injected, or without an end: {failure}")
-    # The loss of a node is as many failures as it has devices.
+            raise BenchmarkError(f"A failure was not injected, or never recovered: {failure}")
+    # The loss of a node counts as one failure per device.
     failures.sort(key=lambda failure: (failure["fault"], failure["detected_at"]))
     return [
         _recovery(list(of_one), run.journal)
@@ -137,11 +138,11 @@ def _recoveries(run: EverstepRun) -> list[PhasedRecovery]:
 def _recovery(
     failures: Sequence[Mapping[str, Any]], journal: Sequence[Mapping[str, Any]]
 ) -> PhasedRecovery:
-    struck_at = min(failure["fault_at"] for failure in failures)
+    injected_at = min(failure["fault_at"] for failure in failures)
     stepped_at = max(failure["fault_at"] + failure["recover_seconds"] for failure in failures)
-    # The last one that was made on the way: a failure during a recovery starts another.
+    # Use the last plan, because a failure during a recovery leads to another plan.
     plan = max(
-        (e for e in journal if e["event"] == "plan" and struck_at < e["at"] < stepped_at),
+        (e for e in journal if e["event"] == "plan" and injected_at < e["at"] < stepped_at),
         key=lambda entry: int(entry["generation"]),
     )
     done = {
@@ -150,7 +151,7 @@ def _recovery(
         if entry["event"] == "phase_done" and entry["generation"] == plan["generation"]
     }
     times = (
-        struck_at,
+        injected_at,
         max(failure["detected_at"] for failure in failures),
         done["quiesce"],
         plan["at"],
@@ -159,5 +160,5 @@ def _recovery(
         done["resume"],
         stepped_at,
     )
-    recovery = Recovery(stepped_at - struck_at, plan["lost_steps"])
+    recovery = Recovery(stepped_at - injected_at, plan["lost_steps"])
     return PhasedRecovery(recovery, tuple(after - before for before, after in pairwise(times)))

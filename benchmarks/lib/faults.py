@@ -1,4 +1,4 @@
-"""What `benchmarks.recovery` does to a job, and what it learns from it."""
+"""The faults that `benchmarks.recovery` injects, and the results that it reports."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 
 class Fault(StrEnum):
-    """One way to fail, without a warning."""
+    """A kind of failure that comes without warning."""
 
     SIGKILL = "SIGKILL"
     SIGSTOP = "SIGSTOP"
@@ -22,37 +22,34 @@ class Fault(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """The answer to one strike.
-
-    Attributes:
-        seconds: from the strike to the next completed step of the job; infinite beyond the limit.
-        lost_steps: steps that had been completed before the strike and were done again.
-    """
+    """The recovery from one fault."""
 
     seconds: float
+    """Time from the fault to the job's next completed step, or infinity beyond the limit."""
     lost_steps: int
+    """Number of steps that were completed before the fault, and had to be repeated."""
 
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """Why a cell of the table has no figures."""
+    """The reason why a table cell has no results."""
 
     reason: str
 
 
 Cell: TypeAlias = Sequence[Recovery] | Missing
-"""The runs of one system under one strike: at least one, or the reason why there is none."""
+"""The runs of one system with one fault (at least one), or the reason why there are none."""
 
 
 def median_seconds(cell: Cell) -> float:
-    """Median over the runs of a cell; infinite where most runs, or all, have no end."""
+    """Return the median seconds of a cell, or infinity if most runs never recovered."""
     if isinstance(cell, Missing):
         return math.inf
     return median(recovery.seconds for recovery in cell)
 
 
 def cell_text(cell: Cell, limit_seconds: float) -> str:
-    """Median seconds with their range, and the range of lost steps."""
+    """Format a cell as the median seconds with their range, and the range of lost steps."""
     if isinstance(cell, Missing):
         return cell.reason
     ended = [recovery for recovery in cell if math.isfinite(recovery.seconds)]

@@ -1,4 +1,4 @@
-"""Layouts and moves made slot by slot, for benchmarks and tests, which have no planner."""
+"""Builds layouts and moves slot by slot, for benchmarks and tests that have no planner."""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -12,9 +12,9 @@ from everstep.ntp.reshard.senders import Living
 
 
 def vacate(layout: ParallelLayout, slot: SlotRef) -> ParallelLayout:
-    """The layout after `slot` lost its device: its atoms go to its replica's other slots.
+    """Return the layout after `slot` lost its device. Its atoms go to the replica's other slots.
 
-    Raises ValueError if it is not active, or is its replica's last active slot.
+    Raises ValueError if the slot is not active, or is its replica's last active slot.
     """
     active = layout.replica(slot.replica).active
     if slot.slot not in active:
@@ -25,9 +25,9 @@ def vacate(layout: ParallelLayout, slot: SlotRef) -> ParallelLayout:
 
 
 def heal(layout: ParallelLayout, slot: SlotRef) -> ParallelLayout:
-    """The layout after `slot` got a device again: it takes its home back.
+    """Return the layout after `slot` got a device again, and took back its base shard.
 
-    Raises ValueError if it is active already, or no slot of this layout.
+    Raises ValueError if the slot is already active, or is not in this layout.
     """
     active = layout.replica(slot.replica).active
     if slot.slot in active:
@@ -48,7 +48,7 @@ def _with_replica_active(
 
 
 def places(layout: ParallelLayout, stages: int) -> tuple[Coordinate, ...]:
-    """All places that a worker fills, by rank of the world. All stages have the same layout."""
+    """Return the coordinates of all workers, by global rank. All stages have the same layout."""
     return tuple(
         Coordinate(replica.replica, stage, slot)
         for replica in layout.replicas
@@ -63,17 +63,18 @@ def plan_reshard(
     holders: frozenset[SlotRef],
     sizes: AtomSizes,
 ) -> ReshardPlan:
-    """The moves that turn the living state of `source` into `target`.
+    """Return the moves that turn the surviving state of `source` into `target`.
 
-    `holders` are the slots of `source` whose process is alive and has its state; a target slot that
-    is not among them starts from nothing. `sizes` weighs the axes in the balance of elements sent.
-    Raises NoHolder if state is lost, ValueError if the layouts or holders do not belong together.
+    `holders` are the slots of `source` whose process is alive and has its state. Any other target
+    slot starts empty. `sizes` weighs the axes when the senders' load is balanced.
+
+    Raises NoHolder if state is lost, and ValueError if the layouts and holders do not match.
     """
     return ReshardPlanner(source, target, sizes).plan(by_replica(source, holders))
 
 
 def by_replica(source: ParallelLayout, holders: Iterable[SlotRef]) -> Living:
-    """The slots in `holders` of each replica of `source`."""
+    """Group the slots in `holders` by the replicas of `source`."""
     slots: dict[int, set[int]] = {replica.replica: set() for replica in source.replicas}
     for number, slot in holders:
         slots.setdefault(number, set()).add(slot)
@@ -81,7 +82,7 @@ def by_replica(source: ParallelLayout, holders: Iterable[SlotRef]) -> Living:
 
 
 def inverse(plan: ReshardPlan) -> ReshardPlan:
-    """The plan with the two ends of every move swapped."""
+    """Return the plan with the source and target of every move swapped."""
     swapped = (Move(move.axis, move.atoms, move.target, move.source) for move in plan.moves)
     return ReshardPlan(tuple(sorted(swapped, key=move_order)))
 
@@ -89,9 +90,9 @@ def inverse(plan: ReshardPlan) -> ReshardPlan:
 def kept_ranges(
     source: ParallelLayout, target: ParallelLayout, slot: SlotRef
 ) -> tuple[tuple[Axis, Range], ...]:
-    """Ranges that a surviving `slot` owns in both layouts.
+    """Return the ranges that a surviving `slot` owns in both layouts.
 
-    Ordered by axis and start; each lies inside one owned range of either layout.
+    The ranges are ordered by axis and start, and each lies inside one owned range of either layout.
     """
     return tuple(
         (axis, atoms)
@@ -101,7 +102,7 @@ def kept_ranges(
 
 
 def offset_of(shards: ShardMap, axis: Axis, slot: int, atom_range: Range) -> int:
-    """Local index, in atoms, at which `atom_range` begins in the slot's tensors.
+    """Return the local atom index at which `atom_range` begins in the slot's tensors.
 
     Raises ValueError if the range does not lie inside one owned range: only then is it one
     slice of the local tensor.

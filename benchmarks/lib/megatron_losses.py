@@ -1,8 +1,8 @@
-"""The part *megatron* of `benchmarks.cost_of_loss`: guests beside dropped replicas.
+"""The part *megatron* of `benchmarks.cost_of_loss`, which compares guests with dropped replicas.
 
-GPUs are lost at random, and nothing is replaced. The figures are the planner's estimates, with its
-defaults for the speed of GPUs and network. All jobs train in bfloat16 with the distributed
-optimizer and sequence parallelism, and keep their tensor-parallel groups inside nodes of 8 GPUs.
+GPUs fail at random, and are not replaced. The results are the planner's estimates, with its default
+GPU and network speeds. All jobs train in bfloat16 with the distributed optimizer and sequence
+parallelism, and keep their TP groups inside nodes of 8 GPUs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from everstep.trainer.views.plan_failure_costs import random_places
 
 
 class MegatronJob(NamedTuple):
-    """A job with so many `samples` a replica; `model` is the setting megatron.guests.model."""
+    """A job with `samples` samples per replica. `model` is the setting megatron.guests.model."""
 
     name: str
     tensor: int
@@ -34,7 +34,7 @@ class MegatronJob(NamedTuple):
     model: dict[str, int]
 
     def config(self) -> RunConfig:
-        """Its settings, as `everstep megatron` would write them."""
+        """Return the job's configuration, as `everstep megatron` would write it."""
         gpus = self.tensor * self.stages * self.replicas
         common = {"mlp_matrices": 3, "sequence_parallel": True, "optimizer_instances": 1}
         settings: dict[str, dict[str, Any]] = {
@@ -59,7 +59,8 @@ class MegatronJob(NamedTuple):
 
 
 def llama(layers: int, hidden: int, ffn: int) -> dict[str, int]:
-    """The sizes of a Llama at TP8, with the small vocabulary of the other parts."""
+    """Return the sizes of a Llama at TP8, with the small vocabulary of the benchmark's other
+    parts."""
     return {
         "layers": layers,
         "hidden": hidden,
@@ -75,7 +76,7 @@ def llama(layers: int, hidden: int, ffn: int) -> dict[str, int]:
 
 
 DEEPSEEK_V3 = MegatronJob(
-    "DeepSeek-V3, 2,048 devices",
+    "DeepSeek-V3, 2,048 GPUs",
     tensor=2,
     stages=8,
     replicas=128,
@@ -105,9 +106,16 @@ DEEPSEEK_V3 = MegatronJob(
 
 
 def forecasts(job: MegatronJob, seeds: int) -> Table:
-    """The throughput after the loss of one GPU, of 0.2 % and of 0.4 % of them."""
-    title = f"{job.name}, Megatron's loop: per cent of full strength"
-    table = Table("lost", "ideal", "dropped", "with guests", "guests", title=title)
+    """Tabulate the throughput after losing one GPU, 0.2% of the GPUs, and 0.4% of them."""
+    title = f"{job.name}, Megatron's loop: % of full throughput"
+    table = Table(
+        "GPUs lost",
+        "ideal",
+        "replicas dropped",
+        "reduced TP or EP",
+        "reduced replicas",
+        title=title,
+    )
     config = job.config()
     shape, devices = job_shape(config), cluster_devices(config)
     homes = home_devices(shape, devices)

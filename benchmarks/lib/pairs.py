@@ -1,13 +1,16 @@
-"""Two jobs that train at the same time, in turns, so that a ratio of their speeds can be trusted.
+"""Compares the speed of two jobs that train in alternating turns.
 
-A shared machine drifts by ten times what is to be measured. So two jobs have turns of a second
-(`benchmarks.lib.turns`), and a pair gives one ratio: of the seconds that the same steps took of the
-turns of either. A second ratio, of the processor seconds of all processes, leaves out what other
-guests of the host took of the cores. Either scatters by a hundredth, so several pairs are started,
-each in the other order than the one before: who starts first is slower by a hundredth and more,
-even in kernels that both jobs share. So it is two pairs, one in either order, that give a figure.
+The speed of a shared machine drifts by ten times the difference to be measured. So the two jobs
+take turns of one second (`benchmarks.lib.turns`), and each pair gives the ratio of their times for
+the same steps. A second ratio uses the CPU time of all processes, which excludes other load on the
+host.
 
-The first steps are dropped, and a step ends when the last rank that reports it at once has done it.
+Both ratios scatter by 1%, so several pairs are run. The job that starts first is at least 1%
+slower, even in kernels that both jobs share. The pairs therefore alternate the start order, and two
+pairs give one sample.
+
+The first steps are not timed. A step ends when the last rank that reports it immediately has
+finished it.
 """
 
 from __future__ import annotations
@@ -46,22 +49,23 @@ SHAPE = (
     "train.micro_batch_size=2",
     "train.dtype=float32",
     "train.weights_digest_every=0",
-    # Far longer than everstep stands still, the other job's start included. Its agent never sees a
-    # worker stopped, as it stops first and goes on last.
+    # These timeouts are far longer than any pause, including the other job's startup. The agent
+    # never sees a stopped worker, because the agent is stopped first and continued last.
     "health.heartbeat_timeout_seconds=300",
     "health.progress_floor_seconds=300",
     "health.progress_initial_seconds=300",
 )
-"""Overrides of the demo's job, for one that runs in turns."""
+"""Overrides of the demo job, for a job that runs in turns."""
 
 STEPS = "steps.jsonl"
 WITH, WITHOUT = "with", "without"
 FIRST_TURN_STEPS = 5
 DROPPED_STEPS = 8
-"""Those of the first turn, which begins with the start of the job, and of the first seconds."""
+"""Number of untimed steps: those of the first turn, which includes startup, and a few more."""
 
 SPARE_STEPS = 0.2
-"""Of the steps that count: what the faster job does while the slower one ends its last."""
+"""Extra steps, as a fraction of the timed ones, that keep the faster job busy until both are done.
+"""
 
 LEAST_SPARE_STEPS = 10
 START_SECONDS = 120.0
@@ -71,7 +75,7 @@ POLL_SECONDS = 0.1
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One of the two jobs: a command that adds a line to the file `steps` with each step."""
+    """One of the two jobs: a command that appends a line to the file `steps` after each step."""
 
     name: str
     process: subprocess.Popen[bytes]
@@ -80,27 +84,26 @@ class Job:
     turns: Turns
 
     def progress(self) -> str:
-        """How far it is."""
+        """Return a progress line."""
         return f"{self.name}: {line_count(self.steps)} steps done"
 
     def check(self, deadline: float) -> None:
-        """Raises BenchmarkError if it ended, or `deadline` (of time.monotonic) is over."""
+        """Raise BenchmarkError if the job has exited, or if the monotonic `deadline` has passed."""
         if self.process.poll() is not None or time.monotonic() > deadline:
-            raise BenchmarkError(f"{self.progress()}, then no more:\n{log_tail(self.log)}")
+            raise BenchmarkError(
+                f"{self.progress()}, and then the job stopped. Its log ends "
+                f"with:\n{log_tail(self.log)}"
+            )
 
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """What a job did.
-
-    Attributes:
-        had: seconds that the job had had of its turns at the end of each step that counts, and of
-            the last before them.
-        used: processor seconds of all of its processes at the same moments.
-    """
+    """A job's times at the start of its first timed step, and at the end of each timed step."""
 
     had: list[float]
+    """Seconds for which the job had run in its turns."""
     used: list[float]
+    """CPU seconds that all the job's processes had used."""
 
     @property
     def speed(self) -> float:
@@ -109,22 +112,22 @@ class Done:
 
     @property
     def frugality(self) -> float:
-        """Steps per processor second."""
+        """Steps per CPU second."""
         return (len(self.used) - 1) / (self.used[-1] - self.used[0])
 
 
 def steps_of_job(counted: int) -> int:
-    """How many steps a job must have so that this many count."""
+    """Return the number of steps that a job needs in order to have `counted` timed steps."""
     return DROPPED_STEPS + counted + max(LEAST_SPARE_STEPS, ceil(SPARE_STEPS * counted))
 
 
 def run_in_turns(
     commands: Mapping[str, tuple[Sequence[str], Path]], counted: int
 ) -> dict[str, Job]:
-    """Run jobs to their ends, in turns until all have done the steps that count.
+    """Run jobs in turns until all have finished their timed steps, and then let them complete.
 
-    `commands` has the command line and the folder of each by its name, in the order in which they
-    start and have their turns.
+    `commands` maps each job's name to its command line and directory. The jobs start and take turns
+    in that order.
     """
     with ExitStack() as stack:
         jobs = {
@@ -140,7 +143,7 @@ def run_in_turns(
 
 @contextmanager
 def _stopped_job(name: str, arguments: Sequence[str], folder: Path) -> Iterator[Job]:
-    """A job that has done its first steps and stands still; nothing of it is left afterwards."""
+    """Start a job, pause it after its first steps, and yield it. The job is killed afterwards."""
     log = folder.with_suffix(".log")
     progress(f"{name} starts")
     with command(arguments, log) as process:
@@ -153,7 +156,7 @@ def _stopped_job(name: str, arguments: Sequence[str], folder: Path) -> Iterator[
             job.turns.stop()
             yield job
         finally:
-            # A process that stands still would not hear that it is to end.
+            # A stopped process would not handle SIGTERM.
             job.turns.release()
 
 
@@ -171,14 +174,14 @@ def _take_turns(jobs: Sequence[Job], steps: int) -> None:
 
 
 def done_by(job: Job, ended_at: Sequence[float], counted: int) -> Done:
-    """What `job` did in the steps that count; `ended_at`: when each of its steps did."""
+    """Return the times of a job's timed steps. `ended_at` has the end time of each of its steps."""
     ends = ended_at[DROPPED_STEPS - 1 : DROPPED_STEPS + counted]
     had, used = ([of(moment) for moment in ends] for of in (job.turns.had, job.turns.used))
     return Done(had, used)
 
 
 def done_by_everstep(job: Job, counted: int) -> Done:
-    """The same of a job of `everstep run`, by the files of its run."""
+    """Return the times of the timed steps of an `everstep run` job, from the run's files."""
     steps = read_lines(job.steps)
     ends = _everstep_ends(read_lines(job.steps.with_name("journal.jsonl")), steps)
     return done_by(job, ends, counted)
@@ -187,7 +190,7 @@ def done_by_everstep(job: Job, counted: int) -> Done:
 def run_everstep_pair(
     settings: Mapping[str, Sequence[str]], counted: int, scratch: Path
 ) -> dict[str, Done]:
-    """Run the demo's job with each of the settings, by name; the first one is started first."""
+    """Run the demo job once with each of the named settings, in turns and in the given order."""
     of_size = ("train.global_batch_size=8", f"train.steps={steps_of_job(counted)}")
     commands = {}
     for name, overrides in settings.items():
@@ -201,11 +204,11 @@ def run_everstep_pair(
 def _everstep_ends(
     journal: Sequence[dict[str, Any]], steps: Sequence[dict[str, Any]]
 ) -> list[float]:
-    """When each step ended, by the monotonic clock of this host, on which the job ran."""
+    """Return the end time of each step, by the monotonic clock of this host."""
     start = next(entry for entry in journal if entry["event"] == "start")
     first, *later = [entry["at"] for entry in journal if entry["event"] == "resumed"]
     if later:
-        raise BenchmarkError(f"everstep had to recover {len(later)} times: see its journal")
+        raise BenchmarkError(f"everstep had to recover {len(later)} times. See its journal.")
     return list(
         accumulate((step["seconds"] for step in steps[1:]), initial=first - start["booted_at"])
     )
@@ -219,10 +222,13 @@ def cost_table(
     scratch: Path,
     settings: Callable[[], AbstractContextManager[Mapping[str, Sequence[str]]]],
 ) -> Table:
-    """The speed of jobs WITH something, beside those WITHOUT it. `settings` gives those of a pair,
-    by these names, while it runs; `counted` steps of each job count."""
+    """Tabulate the speed of jobs WITH a feature, compared with jobs WITHOUT it.
+
+    `settings` is entered while a pair runs, and yields the overrides under those two names. Each
+    job has `counted` timed steps.
+    """
     table = Table(title=title)
-    for name in ("pair", "with, steps/s", "without, steps/s", "ratio", "of CPU time"):
+    for name in ("pair", "with, steps/s", "without, steps/s", "ratio", "CPU time ratio"):
         table.add_column(name, justify="right")
     ratios, ratios_of_use = [], []
     for number in range(1, pairs + 1):
@@ -237,14 +243,14 @@ def cost_table(
         table.add_row(str(number), *speeds, f"{ratios[-1]:.4f}", f"{ratios_of_use[-1]:.4f}")
     verdict = "met" if mean(ratios_of_use) >= least_speed else "missed"
     table.caption = (
-        f"ratio: {mean_text(ratios)}; of CPU time: {mean_text(ratios_of_use)}; "
+        f"ratio: {mean_text(ratios)}; CPU time ratio: {mean_text(ratios_of_use)}; "
         f"target >= {least_speed}: {verdict}"
     )
     return table
 
 
 def mean_text(ratios: Sequence[float]) -> str:
-    """The mean, and its error as the figures of both orders together show it."""
+    """Format the mean and median of `ratios`, with the standard error over both start orders."""
     both_orders = [mean(two) for two in zip(ratios[::2], ratios[1::2], strict=True)]
     error = stdev(both_orders) / sqrt(len(both_orders))
     return f"mean {mean(ratios):.4f} +- {error:.4f}, median {median(ratios):.4f}"

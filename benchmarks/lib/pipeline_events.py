@@ -1,8 +1,8 @@
-"""A pipeline's step, played pass by pass: the slow oracle of `elastic.planning.pace`.
+"""Simulates a pipeline's step pass by pass, as a slow reference for `elastic.planning.pace`.
 
-Each stage takes its forward and backward passes in the order of megatron-core's schedules, and
-begins one when it is free and the input is there. Messages take no time, and a backward pass twice
-as long as the forward one.
+Each stage runs its forward and backward passes in the order of megatron-core's schedules. A pass
+starts when the stage is free and its input has arrived. Messages take no time, and a backward pass
+takes twice as long as a forward pass.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from functools import cache
 from everstep.ntp.layout.micro_batches import group_size, micro_batch_sizes
 
 _Pass = tuple[bool, int, int]
-"""Whether it is backward, its microbatch, and its chunk of the whole model."""
+"""A pass: whether it is backward, its microbatch, and its chunk of the whole model."""
 
 
 @cache
 def played(paces: tuple[float, ...], samples: int, most: int = 1, chunks: int = 1) -> float:
-    """The time for so many samples, where one takes `paces` in each stage, there and back."""
+    """Return the time of a step. `paces` has each stage's forward and backward time per sample."""
     stages = len(paces)
     sizes = micro_batch_sizes(samples, most, stages, chunks)
     sizes += [0] * (stages - len(sizes)) * (chunks > 1)
@@ -44,16 +44,16 @@ def _order(stage: int, stages: int, count: int, chunks: int) -> list[_Pass]:
     ]
     forward = [(False, number, chunk * stages + stage) for number, chunk in turns]
     backward = [(True, number, (chunks - 1 - chunk) * stages + stage) for number, chunk in turns]
-    behind = stages - 1 - stage
-    ahead = behind if chunks == 1 else 2 * behind + (chunks - 1) * group
+    later_stages = stages - 1 - stage
+    ahead = later_stages if chunks == 1 else 2 * later_stages + (chunks - 1) * group
     passes = forward[:ahead]
-    for number, each in enumerate(backward):
-        passes += [*forward[ahead + number : ahead + number + 1], each]
+    for number, backward_pass in enumerate(backward):
+        passes += [*forward[ahead + number : ahead + number + 1], backward_pass]
     return passes
 
 
-def _input(each: _Pass, chunks: int) -> _Pass | None:
-    is_backward, number, chunk = each
+def _input(one_pass: _Pass, chunks: int) -> _Pass | None:
+    is_backward, number, chunk = one_pass
     if not is_backward:
         return (False, number, chunk - 1) if chunk else None
     return (True, number, chunk + 1) if chunk + 1 < chunks else (False, number, chunk)

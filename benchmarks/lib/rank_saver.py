@@ -1,6 +1,6 @@
-"""everstep's saver on one rank, without the runtime around it.
+"""everstep's checkpoint saver on one rank, without the runtime around it.
 
-The rank asks for saves and has them sealed, as the controller does in a job.
+The rank itself requests and finalizes the saves, as the controller does in a job.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from everstep.trainer.checkpoint.writer import Writer
 from everstep.trainer.config.run import RunConfig
 
 WRITER_SECONDS = 60.0
-"""For a writer that has to be replaced."""
+"""Time limit for replacing a writer process."""
 
 
 class RankSaver:
-    """Saves `state`, which is that of a slot without pipeline stages."""
+    """A saver for the `state` of one slot, in a job without pipeline parallelism."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class RankSaver:
         self._saver.prepare(layout, _place(slot), [state])
 
     def begin(self, number: int) -> None:
-        """Save the present state as that of step `number`."""
+        """Start saving the current state as the checkpoint of step `number`."""
         self._saver.save(CheckpointId(number, 1))
 
     def wait_for_copy(self) -> None:
@@ -50,12 +50,12 @@ class RankSaver:
         self._saver.wait_for_copy()
 
     def finalize(self, number: int) -> None:
-        """Have a checkpoint sealed of which all shares are written."""
+        """Finalize a checkpoint whose shards are all written."""
         self._saver.finalize(self._layout, Finalize(CheckpointId(number, 1), 0))
 
     @property
     def has_report(self) -> bool:
-        """Whether `expect` would not wait."""
+        """Whether a report has arrived, so that `expect` would not block."""
         return not self._reports.empty()
 
     def expect(self, kind: type[SaveReport]) -> None:
@@ -68,7 +68,7 @@ class RankSaver:
 def share_of(
     config: RunConfig, layout: ParallelLayout, slot: SlotRef, state: SlotState
 ) -> tuple[StateChunk, ...]:
-    """What a slot writes of its state."""
+    """Return the chunks of its state that a slot writes."""
     _, chunks = _job(config).share_of(layout, _place(slot), [state])
     return chunks
 

@@ -1,8 +1,8 @@
-"""Worker processes of a benchmark: forked as everstep forks its own, with nothing of its runtime.
+"""Worker processes for benchmarks, forked like everstep's workers but without its runtime.
 
-The processes come from the same kind of fork server with the same modules imported, lead their own
-process groups, and die with the benchmark. A rendezvous store is served by one more process. Each
-rank sends any number of progress texts and then one result over its line to the benchmark.
+The processes come from the same kind of fork server, with the same modules imported. They lead
+their own process groups, and die with the benchmark. One more process serves a rendezvous store.
+Each rank sends the benchmark any number of progress lines, and then one result.
 """
 
 from __future__ import annotations
@@ -24,14 +24,13 @@ LOOPBACK = "127.0.0.1"
 STORE_TIMEOUT_SECONDS = 60.0
 
 RankMain = Callable[..., None]
-"""Called as ``main(connection, rank, size, store_address, *arguments)`` in a process of its own."""
+"""A rank's entry point, called as ``main(connection, rank, size, store_address, *arguments)``."""
 
 
 def run_ranks(main: RankMain, size: int, logs: Path, *arguments: Any) -> list[Any]:
-    """Run `main` on ranks 0..size-1; returns their results by rank.
+    """Run `main` on `size` ranks, and return their results by rank.
 
-    Raises:
-        BenchmarkError: a rank ended without a result.
+    Raises BenchmarkError if a rank exits without a result.
     """
     with rank_server(logs) as server:
         return run_forked(server, main, size, logs, *arguments)
@@ -39,7 +38,7 @@ def run_ranks(main: RankMain, size: int, logs: Path, *arguments: Any) -> list[An
 
 @contextmanager
 def rank_server(logs: Path) -> Iterator[ForkServer]:
-    """What forks the ranks of any number of runs, once it has done its imports."""
+    """Yield a fork server, which imports once and then forks the ranks of any number of runs."""
     # As in a run of everstep: more threads than cores would slow every rank.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     logs.mkdir(parents=True, exist_ok=True)
@@ -57,9 +56,9 @@ def run_forked(
     *arguments: Any,
     limit_seconds: float = math.inf,
 ) -> list[Any]:
-    """What `run_ranks` does, with ranks that `server` forks.
+    """Run `main` like `run_ranks`, on ranks that `server` forks.
 
-    Also raises BenchmarkError when there are not all results after `limit_seconds`.
+    Also raises BenchmarkError if a result is still missing after `limit_seconds`.
     """
     logs.mkdir(parents=True, exist_ok=True)
     with _started(server, serve, logs / "store.log", LOOPBACK) as store:
@@ -76,14 +75,14 @@ def run_forked(
 
 
 def say(connection: Connection, text: str) -> None:
-    """In a rank: have the benchmark print a progress line."""
+    """Send a progress line from a rank to the benchmark, which prints it."""
     connection.send(("progress", text))
 
 
 def give(connection: Connection, result: Any) -> None:
-    """In a rank, at its end: hand the result over, and stay until the benchmark ends it.
+    """Send a rank's result to the benchmark, and wait until the benchmark ends the rank.
 
-    The others may still have to read what this rank sent them last.
+    The rank stays alive because other ranks may still need to read its last messages.
     """
     connection.send(("result", result))
     with suppress(EOFError, OSError):
@@ -113,14 +112,14 @@ def _results(children: list[Child], logs: list[Path], limit_seconds: float) -> l
         left = None if math.isinf(deadline) else max(0.0, deadline - time.monotonic())
         ready = wait(list(waiting), left)
         if not ready:
-            raise BenchmarkError(f"not done after {limit_seconds:g} s")
+            raise BenchmarkError(f"The ranks did not finish within {limit_seconds:g} s.")
         for connection in ready:
             assert isinstance(connection, Connection)
             rank = waiting[connection]
             try:
                 kind, value = connection.recv()
             except (EOFError, OSError):
-                raise BenchmarkError(f"rank {rank} failed:\n{log_tail(logs[rank])}") from None
+                raise BenchmarkError(f"Rank {rank} failed:\n{log_tail(logs[rank])}") from None
             if kind == "progress":
                 progress(value)
             else:

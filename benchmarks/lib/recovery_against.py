@@ -1,8 +1,8 @@
-"""Recovery in this checkout beside that of an earlier commit, without and with shard_optimizer.
+"""Compares recovery in this checkout with an earlier commit, without and with shard_optimizer.
 
-`benchmarks.recovery --against COMMIT` runs it. The two versions run the same job alternately, each
-time in the other order. A run loses a worker to SIGKILL once in each phase of a step, and has no
-spare, so each loss changes the number of optimizer shards of a job that has any.
+`benchmarks.recovery --against COMMIT` runs this module. The two versions run the same job in turns,
+in alternating order. A run loses a worker to SIGKILL once in each phase of a step. There is no
+spare, so with shard_optimizer each loss changes the number of optimizer shards.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ OURS = "this checkout"
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """The job of `benchmarks.recovery` on two nodes, with other degrees."""
+    """The job of `benchmarks.recovery` on two nodes, with other parallel sizes."""
 
     replicas: int
     tensor: int
@@ -34,7 +34,7 @@ class Job:
 
     @property
     def settings(self) -> tuple[str, ...]:
-        """Overrides of that job's."""
+        """Overrides of the settings that `benchmarks.recovery` uses."""
         return (
             f"cluster.devices_per_node={self.replicas * self.tensor // REPLICAS}",
             f"parallel.replicas={self.replicas}",
@@ -44,22 +44,22 @@ class Job:
 
     @property
     def most_ratio(self) -> float:
-        """The target for its median recovery, over that of the other commit."""
+        """The target for this checkout's median recovery time, relative to the other commit's."""
         return 1.5 if self.shards_optimizer else 1.0
 
 
 JOBS = {
     "tp2-dp2": Job(2, 2, False),
     "tp4-dp2": Job(2, 4, False),
-    # After a loss every replica holds all of the state, where there were two shards.
+    # The optimizer has two shards. After a loss, every replica holds the whole state.
     "tp2-dp4-sharded": Job(4, 2, True),
-    # After a loss three shards are cut into two, and one replica is a guest.
+    # After a loss, three shards become two, and one replica is a guest.
     "tp1-dp6-sharded": Job(6, 1, True),
 }
 
 
 def compare(commit: str, names: Sequence[str], runs: int, limit_seconds: float) -> Table:
-    """Strike each version of each job at least `runs` times."""
+    """Inject at least `runs` faults into each version of each job, and tabulate the medians."""
     rounds = ceil(runs / len(PHASES))
     title = f"Seconds from SIGKILL to the next committed step, medians of {rounds * len(PHASES)}"
     table = Table("job", "version", *PARTS, "total", "ratio", "target", title=title)
@@ -98,6 +98,6 @@ def _export(commit: str, folder: Path) -> Path:
 
 
 def _medians(found: Sequence[PhasedRecovery]) -> list[float]:
-    """Of each part, and last of the whole recovery."""
+    """Return the median seconds of each phase, followed by that of the whole recovery."""
     rows = ((*each.parts, each.recovery.seconds) for each in found)
     return [median(column) for column in zip(*rows, strict=True)]

@@ -1,4 +1,4 @@
-"""Where the ranks of benchmarks and tests meet, which have no agent."""
+"""A rendezvous store for the ranks of benchmarks and tests, which have no agent."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from everstep.elastic.rendezvous.server import RendezvousServer
 
 
 def serve(connection: Connection, host: str) -> None:
-    """Serve a store, for ranks without an agent, until the other end of `connection` closes.
+    """Serve a store until the other end of `connection` closes.
 
-    The main function of a process of its own; first sends host:port. The token is empty.
+    Run this function in its own process. It first sends its host:port. The store's token is empty.
     """
     asyncio.run(_serve_until_closed(connection, host))
 

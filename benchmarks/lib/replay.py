@@ -1,8 +1,8 @@
-"""A real job with faults, and the same failures in the simulator, at the costs that the job had.
+"""Runs a real job with faults, and replays the same failures in the simulator with measured costs.
 
-Four CPU workers lose single workers and a node, get them back, and have one quarantined. Their
-work is a wait in proportion to their shard (`benchmarks.lib.waiting_devices`), as they share the
-cores. `python -m benchmarks.simulate` prints the comparison.
+Four CPU workers lose single workers and a node, get them back, and have one device quarantined. The
+workers share the cores, so they sleep in proportion to their shard instead of computing
+(`benchmarks.lib.waiting_devices`). `python -m benchmarks.simulate` prints the comparison.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ Degrees = tuple[tuple[int, int], ...]
 
 
 class Course(NamedTuple):
-    """Each new set of degrees, as in a `Layout`, and the goodput."""
+    """A run's successive sets of TP degrees, as in a `Layout`, and its goodput."""
 
     degrees: list[Degrees]
     goodput: float
@@ -59,10 +59,10 @@ def record(run_dir: Path) -> None:
 
 
 def replay(run_dir: Path) -> tuple[Course, Course]:
-    """The real course of the job, and the simulated one.
+    """Return the course of the real job, and the simulated course.
 
-    The simulator is given only the times at which GPUs failed and returned, and the mean costs. It
-    has no startup, so the real one is added to its wall time.
+    The simulator gets only the times at which GPUs failed and returned, and the mean costs. It does
+    not model startup, so the real startup time is added to its wall time.
     """
     config = load(DEMO_CONFIG, SETTINGS)
     journal, steps = read_lines(run_dir / "journal.jsonl"), read_lines(run_dir / "steps.jsonl")
@@ -89,16 +89,19 @@ def replay(run_dir: Path) -> tuple[Course, Course]:
 
 
 def _failures(journal: Sequence[dict[str, Any]], began: float, node: int) -> list[Failure]:
-    """A GPU is out from its fault until it has a new worker and no quarantine. Faults that one plan
-    answers, such as those of a node's workers, count as simultaneous."""
+    """Return the journal's failures in the simulator's format.
+
+    A GPU is down from its fault until it has a new worker and is out of quarantine. Faults that one
+    plan handles, such as those of a node's workers, count as simultaneous.
+    """
     failures, first = [], 0.0
-    for place, entry in enumerate(journal):
+    for position, entry in enumerate(journal):
         if entry["event"] == "plan":
             first = 0.0
         elif entry["event"] == "failure":
             first = first or entry["fault_at"] or entry["detected_at"]
             host, index = map(int, re.findall(r"\d+", entry["device"]))
-            back = _return_of(entry, journal[place:])
+            back = _return_of(entry, journal[position:])
             failures.append(Failure(first - began, host * node + index, 1, back - first))
     return sorted(failures)
 

@@ -1,9 +1,10 @@
-"""Seconds until a job takes its next step: started anew, started again, and in living processes.
+"""Measures the time to a job's next step after a cold start, a restart, and an in-process rollback.
 
-A job is started, and killed as a whole once it has saved a checkpoint; then the same command starts
-it again. Both times run from the command to the first step that is committed. In another job, both
-replicas lose the same slot again and again, so that no worker holds its state any more: there the
-seconds run from the first of the two failures.
+A job is started, and killed entirely once it has saved a checkpoint. The same command then restarts
+it. Both times run from the command to the first committed step.
+
+In another job, both replicas repeatedly lose the same slot, so that no worker holds that slot's
+state. There the time runs from the first of the two failures.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from benchmarks.lib.peers.offspring import no_offspring
 
 POLL_SECONDS = 0.02
 FIRST_FAULT, FAULT_SPACING, HEAL_STEPS = 8, 12, 3
-"""Steps until the first loss, from one to the next, and until devices are allowed back."""
+"""Steps until the first loss, between two losses, and until a lost device may return."""
 
 ENDLESS = ("train.steps=1000000", "checkpoint.every_steps=2")
 
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """Seconds to the first committed step."""
+    """Seconds to the first committed step, after a cold start and after a restart."""
 
     cold: float
     again: float
@@ -44,7 +45,7 @@ class Restart:
 def restart(overrides: Sequence[str], run_dir: Path, limit_seconds: float) -> Restart:
     """Start a job, kill it, and start it again.
 
-    Raises BenchmarkError if it does not get as far as it should within `limit_seconds`.
+    Raises BenchmarkError if a start has no committed step and checkpoint within `limit_seconds`.
     """
     run_dir.mkdir(parents=True)
     settings = (*ENDLESS, *overrides)
@@ -55,16 +56,17 @@ def restart(overrides: Sequence[str], run_dir: Path, limit_seconds: float) -> Re
     cold = _seconds_to_step(settings, run_dir, 1, is_saved, limit_seconds)
     again = _seconds_to_step(settings, run_dir, 2, is_saved, limit_seconds)
     if not any(entry["event"] == "restored" for entry in _journal(run_dir)):
-        raise BenchmarkError("the job began anew, although it had a checkpoint")
+        raise BenchmarkError("The job started from scratch, although it had a checkpoint.")
     return Restart(cold, again)
 
 
 def restore(
     overrides: Sequence[str], runs: int, run_dir: Path, limit_seconds: float
 ) -> list[float]:
-    """Seconds from the loss of a slot in both replicas to the next committed step, `runs` times.
+    """Kill a slot in both replicas `runs` times, and return the seconds to each next committed
+    step.
 
-    Raises BenchmarkError if the job does not live through that.
+    Raises BenchmarkError if the job does not survive.
     """
     faults = [
         {
@@ -82,13 +84,15 @@ def restore(
         *overrides,
         f"train.steps={FIRST_FAULT + runs * FAULT_SPACING}",
         "checkpoint.every_steps=2",
-        # Every device is struck again and again, which is no reason to leave it out here.
+        # Every device fails repeatedly here, and must not be excluded for that.
         "health.flap_window_seconds=0.001",
         "health.quarantine_seconds=0.001",
     )
     summary = run_everstep(DEMO_CONFIG, settings, faults, run_dir, limit_seconds).summary
     if len(summary["restores"]) != runs:
-        raise BenchmarkError(f"{runs} losses, but these were answered: {summary['restores']}")
+        raise BenchmarkError(
+            f"Expected {runs} rollbacks, but the job had these: {summary['restores']}"
+        )
     seconds: dict[int, float] = defaultdict(float)
     for failure in summary["failures"]:
         step = failure["at_step"]
@@ -103,14 +107,17 @@ def _seconds_to_step(
     may_end: Callable[[], bool],
     limit_seconds: float,
 ) -> float:
-    """Run the job for the `start`th time until it may end, then kill all of it."""
+    """Run the job for the `start`th time until `may_end`, kill it, and return its startup
+    seconds."""
     log = run_dir.with_suffix(f".{start}.log")
     with no_offspring():
         began = time.monotonic()
         with command(everstep_command(DEMO_CONFIG, settings, run_dir), log) as process:
             while not (len(_steps_resumed(run_dir)) == start and may_end()):
                 if process.poll() is not None or time.monotonic() > began + limit_seconds:
-                    raise BenchmarkError(f"no step, or no checkpoint:\n{log_tail(log)}")
+                    raise BenchmarkError(
+                        f"The job committed no step or saved no checkpoint:\n{log_tail(log)}"
+                    )
                 time.sleep(POLL_SECONDS)
             process.kill()
             process.wait()
@@ -118,7 +125,7 @@ def _seconds_to_step(
 
 
 def _steps_resumed(run_dir: Path) -> list[float]:
-    """When the first step of each start was committed, by the monotonic clock of this host."""
+    """Return when the first step of each start was committed, by this host's monotonic clock."""
     found = []
     booted_at = 0.0
     for entry in _journal(run_dir):
@@ -131,6 +138,6 @@ def _steps_resumed(run_dir: Path) -> list[float]:
 
 def _journal(run_dir: Path) -> list[dict[str, Any]]:
     file = run_dir / "journal.jsonl"
-    # The last line may not be whole yet.
+    # The last line may be incomplete.
     text = file.read_text().rpartition("\n")[0] if file.exists() else ""
     return [json.loads(line) for line in text.splitlines()]

@@ -1,7 +1,7 @@
-"""Runs of systems that take turns, and how their figures are printed.
+"""Runs several systems in turns, and formats their results.
 
-The speed of a shared machine drifts. So each system runs once, then each a second time, and so on,
-and what is compared comes from the same minutes.
+The speed of a shared machine drifts. So every system runs once, then a second time, and so on, and
+the compared results come from the same minutes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """Each system has so many `runs`, but no further one after `seconds`."""
+    """The number of `runs` per system. A system starts no new run once it has used `seconds`."""
 
     runs: int
     seconds: float
@@ -33,10 +33,10 @@ class Budget:
 def take_turns(
     names: Sequence[str], budget: Budget, run: Callable[[str, Path], Result], scratch: Path
 ) -> tuple[dict[str, list[Result]], dict[str, str]]:
-    """The results of all systems that have some, and why the others have none.
+    """Run the systems in turns. Return their results, and the errors of systems without results.
 
-    `run` gets a system's name and a folder below `scratch`, which is removed afterwards. A system
-    that fails has no further run.
+    `run` gets a system's name and a directory below `scratch`, which is removed afterwards. A
+    system that fails is not run again.
     """
     found: dict[str, list[Result]] = defaultdict(list)
     missing: dict[str, str] = {}
@@ -64,13 +64,13 @@ def take_turns(
 
 
 def _reason(error: BenchmarkError) -> str:
-    """What failed, and the last line of its log, which says why."""
+    """Return the first line of an error, and the last line of its log, which gives the cause."""
     lines = str(error).strip().splitlines()
     return " ".join(dict.fromkeys((lines[0], lines[-1])))
 
 
 def spread(values: Sequence[float], factor: float = 1.0) -> str:
-    """Median, least and most."""
+    """Format the median, minimum and maximum of `values`."""
     middle, *ends = (_short(of(values) * factor) for of in (median, min, max))
     return f"{middle} ({' .. '.join(ends)})" if len(values) > 1 else middle
 
@@ -80,12 +80,12 @@ def _short(value: float) -> str:
 
 
 def verdict(found: float, most: float) -> str:
-    """Whether a figure meets its target."""
+    """Return "met" if a value is within its target, and "missed" otherwise."""
     return "met" if found <= most else "missed"
 
 
 def figures_table(title: str, *columns: str) -> Table:
-    """A table whose first column names the rows; the others have figures."""
+    """Return a table whose first column names the rows, and whose other columns hold numbers."""
     table = Table(title=title)
     table.add_column("")
     for name in columns:

@@ -1,9 +1,11 @@
-"""A rank that saves three times in one of the `benchmarks.lib.ways_to_save`, beside bare copies.
+"""A rank that saves three times with one of `benchmarks.lib.ways_to_save`, and times the stalls.
 
-It saves a first time; again, when all buffers have been used; and once more with a pause for the
-forward and backward of the next step, which only reads the state. Before each save there is a bare
-copy of the same tensors, into memory that was used before. Before either one the state is updated,
-so that the caches hold the same for both. What counts is how long the slowest rank stands still.
+The first save is cold. The second save reuses the buffers. The third is followed by a pause for the
+next step's forward and backward passes, which only read the state.
+
+Before each save, the same tensors are copied into memory that was used before, as a baseline. The
+state is updated before the copy and before the save, so both see the same caches. The result is the
+stall of the slowest rank.
 """
 
 from __future__ import annotations
@@ -33,18 +35,18 @@ from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.step.shard_state import ShardState
 
 STEP_SECONDS = 0.25
-"""Forward and backward of a step, on a GPU, so they need no processor."""
+"""Duration of a step's forward and backward passes. They run on a GPU, and need no CPU."""
 
-PAUSES = {"first": 0.0, "later": 0.0, "beside a step": STEP_SECONDS}
-"""Each save, and the seconds that the state stays as it is behind it."""
+PAUSES = {"first": 0.0, "later": 0.0, "overlapped": STEP_SECONDS}
+"""For each save, the seconds after it during which the state stays unchanged."""
 
 BEFORE_SECONDS = 0.5
-"""Steps before the first save, in which all systems may prepare what they will."""
+"""Time before the first save, which every system may use to prepare."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stall:
-    """Seconds for which a save, and the bare copy before it, kept one rank from its next update."""
+    """Seconds by which a save, and the baseline copy before it, delayed a rank's next update."""
 
     bare: float
     save: float
@@ -52,9 +54,9 @@ class Stall:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """What one rank did: its stalls by the names of `PAUSES`.
+    """One rank's stalls, by the names in `PAUSES`, and the bytes that it wrote and read.
 
-    Bytes are 0 where they are not measured, or counted by another rank.
+    Bytes are 0 if they are not measured, or are counted by another rank.
     """
 
     stalls: dict[str, Stall]
@@ -65,9 +67,9 @@ class Saved:
 def save_thrice(
     connection: Connection, rank: int, size: int, _address: str, payload: str, name: str
 ) -> None:
-    """One rank: save in the way `name`, and give what was `Saved`."""
+    """Save three times on one rank with the method `name`, and report a `Saved`."""
     config = RunConfig.model_validate_json(payload)
-    # To be forked before this process has threads.
+    # The writer must be forked before this process has threads.
     writer = Writer(new_memory(), WRITER_SECONDS) if name == EVERSTEP else None
     torch.set_num_threads(1)
     location = Path(config.checkpoint.location)
@@ -136,7 +138,7 @@ def _update(state: ShardState) -> None:
 
 
 def _restore(state: ShardState, folder: Path) -> None:
-    """Read all that the slot holds, as `trainer.step.restoring` does, and check it."""
+    """Read the slot's whole state, as `trainer.step.restoring` does, and check it."""
     expected = [flat.clone() for flat in state.persistent]
     for flat in state.persistent:
         flat.zero_()
@@ -144,11 +146,11 @@ def _restore(state: ShardState, folder: Path) -> None:
     read_chunks(checkpoint, held_chunks(state.shards, state.persistent))
     for flat, saved in zip(state.persistent, expected, strict=True):
         if not torch.equal(flat, saved):
-            raise BenchmarkError(f"other values than were saved are in {folder}")
+            raise BenchmarkError(f"The values in {folder} differ from those that were saved.")
 
 
 def _bytes_read(action: Callable[[], None]) -> int:
-    """Bytes that this process reads from files while an action runs."""
+    """Return the bytes that this process reads from files while `action` runs."""
 
     def so_far() -> int:
         return int(Path("/proc/self/io").read_text().split()[1])

@@ -1,4 +1,4 @@
-"""GPTs by their sizes alone, for what needs tensors and no job."""
+"""GPT models defined by their sizes, for code that needs tensor specs but no job."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ from everstep.trainer.model.request import Request
 
 @dataclass(frozen=True, slots=True)
 class ModelShape:
-    """``bias``: the linear layers have one. ``norm_bias``: norms are LayerNorms. With ``experts``
-    every layer is a mixture of so many, of ``expert_ffn`` columns each."""
+    """The sizes of a GPT.
+
+    With ``bias``, linear layers have a bias. With ``norm_bias``, norms are LayerNorms. With
+    ``experts``, every layer has that many experts of ``expert_ffn`` columns each.
+    """
 
     layers: int
     hidden: int
@@ -35,7 +38,7 @@ class ModelShape:
 
     @property
     def request(self) -> Request:
-        """The model by megatron-core's names."""
+        """The model's configuration, under megatron-core's names."""
         return Request(
             {
                 "num_layers": self.layers,
@@ -59,12 +62,12 @@ class ModelShape:
 
     @property
     def measured(self) -> ModelMetadata:
-        """Its tensors."""
+        """The model's metadata, including its tensors."""
         return metadata_of(self.request)
 
 
 def atom_counts(shape: ModelShape) -> AtomCounts:
-    """Number of atoms on each axis."""
+    """Return the number of atoms on each axis."""
     return AtomCounts(
         shape.kv_groups, 0 if shape.experts else shape.ffn, shape.vocab, shape.experts
     )
@@ -72,5 +75,5 @@ def atom_counts(shape: ModelShape) -> AtomCounts:
 
 @cache
 def tensor_specs(shape: ModelShape, sequence_parallel: bool = False) -> tuple[TensorSpec, ...]:
-    """All tensors, in the model's order."""
+    """Return the specs of all tensors, in the model's order."""
     return stage_specs(shape.measured, stage_chunks(shape.layers, 1, 0, 1), sequence_parallel)

@@ -1,7 +1,6 @@
-"""The jobs whose checkpoints are measured, and how long saves stop them, in all ways to save.
+"""Measures how long each save method stalls training, and defines the jobs that are measured.
 
-`benchmarks.lib.saves` is what each rank does. A second table has everstep's saves beside their
-targets.
+Each rank runs `benchmarks.lib.saves`. A second table compares everstep's saves with their targets.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.step.shard_state import ShardState
 
 LIMIT_SECONDS = 120.0
-"""For one run of a system, or it has failed."""
+"""Time limit for one run of a system."""
 
-FIRST, LATER, BESIDE = PAUSES
-MOST_OVER_COPY = {FIRST: 1.3, LATER: 1.3, BESIDE: 1.0}
+FIRST, LATER, OVERLAPPED = PAUSES
+MOST_OVER_COPY = {FIRST: 1.3, LATER: 1.3, OVERLAPPED: 1.0}
 MOST_MS = 125.0
-"""Half a step of 0.25 s, for the small state."""
+"""Target for the first stall with the small state: half of a 0.25 s step."""
 
 MOST_OVER_OTHERS = {FIRST: 0.25, LATER: 1.0}
 MOST_OVER_STATE = 1.01
@@ -42,7 +41,7 @@ REPLICAS = 2
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """A model by the size of its state in float32, and the settings that make it."""
+    """A model's settings, named for the size of its state in float32."""
 
     name: str
     settings: tuple[str, ...]
@@ -56,7 +55,7 @@ LARGE = Size(
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A model on so many ranks, in two replicas."""
+    """A job with two replicas and `ranks` ranks in total."""
 
     ranks: int
     size: Size
@@ -66,7 +65,7 @@ class Job:
 
     @property
     def settings(self) -> tuple[str, ...]:
-        """Overrides of the demo's."""
+        """Overrides of the demo job's settings."""
         degree = self.ranks // REPLICAS
         return (
             "job=checkpoint",
@@ -86,7 +85,7 @@ class Job:
         return sum(flat.nbytes for flat in state.persistent)
 
     def payload(self, location: Path) -> str:
-        """The configuration, with checkpoints under `location`, which is made."""
+        """Create the directory `location`, and return the JSON of a job that saves there."""
         location.mkdir(parents=True)
         settings = (*self.settings, f"checkpoint.location={location}")
         return load(DEMO_CONFIG, settings).model_dump_json()
@@ -94,21 +93,22 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Stalls:
-    """Milliseconds for which the slowest rank stood still in each run, and that over its copy."""
+    """The slowest rank's stall in each run, in milliseconds and relative to the baseline copy."""
 
     saves: list[float]
     over_copy: list[float]
 
     @classmethod
     def of(cls, moment: str, runs: Sequence[Sequence[Saved]]) -> Stalls:
-        """Those of one of the saves."""
+        """Collect the stalls of the save `moment` from all runs."""
         saves = [1e3 * max(rank.stalls[moment].save for rank in run) for run in runs]
         copies = [1e3 * max(rank.stalls[moment].bare for rank in run) for run in runs]
         return cls(saves, [save / copy for save, copy in zip(saves, copies, strict=True)])
 
 
 def measure_stalls(job: Job, budget: Budget, scratch: Path, server: ForkServer) -> Iterator[Table]:
-    """Save in all ways in turns; gives a table of all, and one of everstep's targets."""
+    """Run all save methods in turns. Yield a table of all methods, and one of everstep's
+    targets."""
 
     def run(way: str, folder: Path) -> list[Saved]:
         payload = job.payload(folder / "saves")
@@ -128,8 +128,8 @@ def measure_stalls(job: Job, budget: Budget, scratch: Path, server: ForkServer) 
 def _all_ways(
     job: Job, stalls: Mapping[str, Mapping[str, Stalls]], missing: Mapping[str, str]
 ) -> Table:
-    columns = [column for moment in PAUSES for column in (f"{moment}, ms", "over copy")]
-    table = figures_table(f"How long a save stops training: {job}", "runs", *columns)
+    columns = [column for moment in PAUSES for column in (f"{moment}, ms", "/ plain copy")]
+    table = figures_table(f"How long a save stalls training: {job}", "runs", *columns)
     for way, moments in stalls.items():
         cells = [
             cell for of in moments.values() for cell in (spread(of.saves), spread(of.over_copy))
@@ -142,23 +142,25 @@ def _all_ways(
 
 
 def _targets(job: Job, stalls: Mapping[str, Mapping[str, Stalls]], run: Sequence[Saved]) -> Table:
-    table = figures_table(f"everstep's saves against their targets: {job}", "found", "at most", "")
+    table = figures_table(
+        f"everstep's saves against their targets: {job}", "measured", "target", ""
+    )
 
     def add(what: str, values: Sequence[float], most: float) -> None:
         table.add_row(what, spread(values), f"{most:g}", verdict(median(values), most))
 
     ours = stalls[EVERSTEP]
     for moment, most in MOST_OVER_COPY.items():
-        add(f"{moment}, over a bare copy", ours[moment].over_copy, most)
+        add(f"{moment}, relative to a plain copy", ours[moment].over_copy, most)
     if job.size is SMALL:
         add(f"{FIRST}, ms", ours[FIRST].saves, MOST_MS)
     for moment, most in MOST_OVER_OTHERS.items():
         others = {way: median(of[moment].saves) for way, of in stalls.items() if way != EVERSTEP}
         if others:
             best = min(others, key=others.__getitem__)
-            add(f"{moment}, over {best}", [median(ours[moment].saves) / others[best]], most)
+            add(f"{moment}, relative to {best}", [median(ours[moment].saves) / others[best]], most)
     for what in ("written", "read"):
         ratio = sum(getattr(rank, what) for rank in run) / job.state_bytes
         found = f"{ratio:.4f}", f"{MOST_OVER_STATE:g}", verdict(ratio, MOST_OVER_STATE)
-        table.add_row(f"bytes {what}, over the state's", *found)
+        table.add_row(f"bytes {what}, relative to the state's size", *found)
     return table

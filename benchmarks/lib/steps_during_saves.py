@@ -1,14 +1,14 @@
-"""Training steps while a checkpoint is saved, and the same number of them while none is.
+"""Times training steps during a checkpoint save, and the same number of steps without a save.
 
-The ranks train `benchmarks.lib.bare_model`, and save with everstep's saver, as its workers do: the
-copy goes on beside forward and backward, and the update waits for it. Each save is sealed, as a
-controller would have it. A save lasts as many steps as it takes, and as many follow without one. So
-what else slows the machine strikes both alike.
+The ranks train `benchmarks.lib.bare_model` and save with everstep's saver, as its workers do. The
+copy overlaps forward and backward, and the update waits for it. Each save is finalized, as in a
+job. A save lasts some number of steps, and as many steps without a save follow. So other load on
+the machine affects both alike.
 
-Writers share the cores with the training here, which costs steps whatever they do. How much, is
-known from the processor time of the least that a save can be: a copy of the share, its checksum,
-and a plain write. With enough cores that would cost no step. `sleep_seconds` simulates them:
-writers sleep for so long instead of writing.
+Writers share the cores with training here, which slows the steps in any case. That unavoidable cost
+is estimated from the CPU time of a minimal save: a copy of the shard, its checksum, and a plain
+write. With enough cores it would not slow training. `sleep_seconds` simulates idle cores: the
+writers sleep for that long instead of writing.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ TIMEOUT = timedelta(minutes=5)
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """`steps` steps while a checkpoint was saved, and as many without, on one rank, in seconds.
+    """One rank's seconds for `steps` steps during a save (`saving`), and without one (`calm`).
 
-    `written` is the processor time of the rank's writer.
+    `written` is the CPU time of the rank's writer.
     """
 
     steps: int
@@ -57,14 +57,14 @@ class Round:
 
 @dataclass(frozen=True, slots=True)
 class Rounds:
-    """What a rank did; `least` is the processor time that a save of its share takes at least."""
+    """One rank's rounds. `least` is the CPU time of a minimal save of its checkpoint shard."""
 
     rounds: list[Round]
     least: float
 
 
 def by_round(ranks: Sequence[Rounds]) -> list[tuple[Round, ...]]:
-    """What all ranks did in each round."""
+    """Regroup the ranks' results by round."""
     return list(zip(*(rank.rounds for rank in ranks), strict=True))
 
 
@@ -78,10 +78,10 @@ def step_beside_saves(
     seconds: float,
     sleep_seconds: float | None,
 ) -> None:
-    """One rank: give its `Rounds`, of which none begins after `seconds`."""
+    """Train and save on one rank, and report its `Rounds`. No round starts after `seconds`."""
     deadline = time.monotonic() + seconds
     config = RunConfig.model_validate_json(payload)
-    # To be forked before this process has threads.
+    # The writer must be forked before this process has threads.
     writer = Writer(new_memory(), WRITER_SECONDS)
     carry_out = writer.carry_out if sleep_seconds is None else partial(_sleep, sleep_seconds)
     with patch.object(writer, "carry_out", carry_out):
@@ -106,7 +106,7 @@ def step_beside_saves(
 
 
 def _sleep(seconds: float, order: WriteShard | WriteManifest, _timeout_seconds: float) -> Written:
-    """Stands for `Writer.carry_out`."""
+    """Replace `Writer.carry_out` with a sleep."""
     if isinstance(order, WriteShard):
         time.sleep(seconds)
     return Written(0)
@@ -124,7 +124,7 @@ class _Training:
         self._writer = writer
 
     def measure(self, number: int) -> Round:
-        """Step while a checkpoint is saved, and then without."""
+        """Time the steps during one save, and then as many steps without a save."""
         first, used, began = self.step, processor_seconds(self._writer), time.perf_counter()
         self._save(number)
         saved, written = time.perf_counter(), processor_seconds(self._writer) - used
@@ -133,7 +133,7 @@ class _Training:
         return Round(steps, saved - began, time.perf_counter() - saved, written)
 
     def step_until(self, is_over: Callable[[], bool]) -> None:
-        """Step until it is over on all ranks, which they find out with a vote in each step."""
+        """Train until `is_over` is true on all ranks, which vote after each step."""
         while True:
             self._model.compute_gradients(self.step)
             dist.all_reduce(self._model.gradients, group=self._data_group)
@@ -143,9 +143,9 @@ class _Training:
             if self.all_find(is_over()):
                 return
 
-    def all_find(self, so: bool) -> bool:
-        """Whether all ranks find something to be so."""
-        others = torch.tensor(float(not so))
+    def all_find(self, condition: bool) -> bool:
+        """Return whether `condition` is true on all ranks."""
+        others = torch.tensor(float(not condition))
         dist.all_reduce(others)
         return not others
 
@@ -162,7 +162,7 @@ class _Training:
 
 
 def _least_seconds(share: tuple[StateChunk, ...], path: Path) -> float:
-    """Processor time of copying, checking and writing the values of a share."""
+    """Return the CPU time of copying, checksumming and writing a checkpoint shard."""
     used = [chunk.values.clone() for chunk in share]
     began = time.process_time()
     with path.open("wb", buffering=0) as file:

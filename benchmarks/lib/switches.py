@@ -21,7 +21,8 @@ CPU = torch.device("cpu")
 
 
 class CountingGroup:
-    """Counts the `messages` to each rank and the bytes `received`, without confirmations."""
+    """A process group wrapper that counts `messages` per rank and bytes `received`, without
+    acks."""
 
     def __init__(self, group: Any) -> None:
         self._group, self.messages, self.received = group, Counter[int](), 0
@@ -30,19 +31,20 @@ class CountingGroup:
         return getattr(self._group, name)
 
     def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> Any:
-        """Count, and delegate."""
+        """Count the message, and send it."""
         if tag < SENTINEL_TAG:
             self.messages[peer] += 1
         return self._group.send(tensors, peer, tag)
 
     def recv(self, tensors: list[torch.Tensor], peer: int, tag: int) -> Any:
-        """Count, and delegate."""
+        """Count the bytes, and receive them."""
         self.received += tensors[0].nbytes * (tag < SENTINEL_TAG)
         return self._group.recv(tensors, peer, tag)
 
 
 class Exchange:
-    """Receives, in float32, what `slot` lacks for the layout `target` beside what it `held`."""
+    """An exchange in which `slot` receives the float32 state that `held` lacks for layout
+    `target`."""
 
     def __init__(
         self,
@@ -70,7 +72,7 @@ class Exchange:
         self._changes = Resharding(groups, limits, torch.float32, CPU).exchange(plan, had, wanted)
 
     def complete(self) -> ShardState:
-        """The next state. That uses up the one that was held, if it differs."""
+        """Return the new state. This consumes the old state if the two differ."""
         for change in self._changes:
             change.complete()
         return self._state

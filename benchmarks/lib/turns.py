@@ -1,11 +1,11 @@
-"""Two running jobs that take turns on one machine, so that its drift strikes both alike.
+"""Runs two jobs in turns on one machine, so that changes in its speed affect both alike.
 
-A shared machine changes its speed by a tenth within a minute, in wall-clock and in processor time:
-runs one after the other cannot show a difference of a hundredth. Here both jobs are alive, and one
-is stopped (SIGSTOP, all of its processes) while the other has its turn of a second. The time of
-a job is what it had in its turns. Whatever changes more slowly than the turns do cancels out.
+The speed of a shared machine changes by 10% within a minute, in wall time and in CPU time. So
+consecutive runs cannot show a difference of 1%. Here both jobs are alive, and all processes of one
+job are stopped with SIGSTOP while the other job runs for a second. A job's time is the sum of its
+turns. Any drift that is slower than the turns cancels out.
 
-The jobs must bear to stand still: no timeout of theirs may be near the length of a turn.
+The jobs must tolerate the pauses, so their timeouts must be much longer than a turn.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _SCHEDULER_CLOCK = 2
 
 
 class Turns:
-    """The turns of one job, of which the process `pid` is the first. It begins in a turn."""
+    """The turns of one job, whose root process is `pid`. The first turn starts immediately."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
@@ -34,8 +34,9 @@ class Turns:
         self._used = [0.0]
 
     def stop(self) -> None:
-        """End the turn: stop the processes of the job, parents first, as they watch the others."""
-        # To find them takes milliseconds, and in its steady state a job starts no processes.
+        """End the turn by stopping the job's processes. Parents go first, as they monitor the
+        rest."""
+        # The list is cached: finding the processes is slow, and a running job starts no new ones.
         self._members = self._members or list(_tree(self._pid))
         self._had.append(self._had[-1] + time.monotonic() - self._began[-1])
         for pid in self._members:
@@ -50,23 +51,23 @@ class Turns:
         self._began.append(time.monotonic())
 
     def release(self) -> None:
-        """Let the job run from now on; no turn is counted."""
+        """Let the job run freely, without counting any more turns."""
         # A member whose parent is gone is no longer in the tree.
         for pid in {*self._members, *_tree(self._pid)}:
             _signal(pid, signal.SIGCONT)
 
     def had(self, moment: float) -> float:
-        """Seconds that the job had in its turns until `moment`, of the monotonic clock."""
+        """Return the seconds for which the job had run in its turns at the monotonic `moment`."""
         turn = bisect_right(self._began, moment) - 1
         assert turn >= 0, "the job had not begun"
         running = self._had[turn] + moment - self._began[turn]
-        # Between two turns, and after the last one.
+        # The time does not advance between turns, or after the last turn.
         return min([running, *self._had[turn + 1 : turn + 2]])
 
     def used(self, moment: float) -> float:
-        """Processor seconds that the job had used until `moment`, in a turn that is over.
+        """Return the CPU seconds that the job had used at `moment`, in a turn that has ended.
 
-        They are known at the ends of turns, and taken to grow evenly within one.
+        CPU time is known at the ends of turns, and is interpolated linearly within a turn.
         """
         turn = bisect_right(self._began, moment) - 1
         (had, at_end), (used, used_at_end) = (
@@ -76,7 +77,7 @@ class Turns:
 
 
 def _tree(root: int) -> Iterator[int]:
-    """A process and its descendants, parents before their children."""
+    """Yield a process and its descendants, parents before their children."""
     waiting = [root]
     while waiting:
         pid = waiting.pop()
@@ -85,7 +86,7 @@ def _tree(root: int) -> Iterator[int]:
 
 
 def processor_seconds(pid: int) -> float:
-    """Processor time that a process has used; 0 if it ended."""
+    """Return the CPU time that a process has used, or 0 if it has exited."""
     try:
         return time.clock_gettime((~pid << 3) | _SCHEDULER_CLOCK)
     except OSError:

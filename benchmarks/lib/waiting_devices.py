@@ -1,6 +1,7 @@
-"""The command ``everstep``, with workers whose work is a wait in proportion to samples and shard.
+"""The ``everstep`` command, with workers that sleep in proportion to their samples and shard.
 
-Workers that share two cores would gain what a slow one loses; real devices do not.
+Workers that compute on two shared cores would gain the time that a slow worker leaves unused. Real
+GPUs do not.
 """
 
 from __future__ import annotations
@@ -16,14 +17,17 @@ from everstep.trainer.launch import run_spec
 from everstep.trainer.step.worker_entry import worker_main
 
 SAMPLE_SECONDS = 0.04
-"""For the whole model."""
+"""Simulated time of one sample through the whole model."""
 WEIGHT_SECONDS = 6e-6
-"""For each weight that a sample meets in the forward pass."""
+"""Simulated forward time per weight and sample."""
 
 
 def main(in_layers: bool = False) -> None:
-    """Carry the command line out. `in_layers`: each product waits by its size, so that slots wait
-    for each other and pipelines fill."""
+    """Run the everstep command line with the sleeping workers.
+
+    With `in_layers`, each matmul sleeps in proportion to its size, so that slots wait for each
+    other and pipelines fill.
+    """
     with patch.object(run_spec, "worker_main", _in_layers if in_layers else _worker):
         commands.main()
 

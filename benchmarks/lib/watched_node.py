@@ -1,8 +1,8 @@
-"""Watches the hardware of a node with eight devices, and prints what that costs as JSON.
+"""Monitors the hardware of a node with eight GPUs, and prints the overhead as JSON.
 
     python -m benchmarks.lib.watched_node FOLDER SECONDS SAMPLES
 
-`benchmarks.health` runs this in a process of its own, with a stand-in for the driver.
+`benchmarks.health` runs this module in its own process, with a mock driver.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ from everstep.health.probes.process import read_exit
 DEVICES = tuple(DeviceId(0, index) for index in range(8))
 LINKS = 18
 CALL_MICROSECONDS = 500
-"""About what nvmlDeviceGetFieldValues takes on a real device."""
+"""Approximate duration of nvmlDeviceGetFieldValues on a real GPU."""
 SETTLING_SECONDS = 12.0
-"""In which each device was read twice."""
+"""Warm-up time, in which each GPU is polled twice."""
 MEBIBYTE = 1 << 20
 
 
 class Watched:
-    """A node that is watched, and the failures that are concluded."""
+    """A monitored node, and the failures that are detected on it."""
 
     def __init__(self, folder: Path, probe_seconds: float) -> None:
         self.rules = load_rules()
@@ -84,19 +84,19 @@ class Watched:
                 if isinstance(outcome, FailureEvent):
                     self.found.put_nowait(outcome)
 
-    async def latency(self, strike: Callable[[], object]) -> float:
-        """Seconds from `strike` to the failure that follows."""
-        # What was concluded before is over.
+    async def latency(self, inject: Callable[[], object]) -> float:
+        """Call `inject`, and return the seconds until the failure is detected."""
+        # Forget the earlier failures.
         self.health = HardwareHealth(0, 1, DEVICES, self.rules)
         while not self.found.empty():
             self.found.get_nowait()
         began = time.monotonic()
-        strike()
+        inject()
         await self.found.get()
         return time.monotonic() - began
 
     async def close(self) -> None:
-        """Watch no more."""
+        """Stop monitoring."""
         self.watching.cancel()
         await asyncio.gather(self.watching, return_exceptions=True)
         self.hardware.close()
@@ -123,11 +123,11 @@ async def _measured(folder: Path, seconds: float, samples: int) -> dict[str, Any
         "threads": threading.active_count() - 1,
     }
 
-    async def repeated(strike: Callable[[int], object]) -> list[float]:
+    async def repeated(inject: Callable[[int], object]) -> list[float]:
         times = []
         for number in range(samples):
             await asyncio.sleep(chance.random())
-            times.append(await node.latency(partial(strike, number)))
+            times.append(await node.latency(partial(inject, number)))
         return times
 
     def report(number: int) -> None:
@@ -141,7 +141,7 @@ async def _measured(folder: Path, seconds: float, samples: int) -> dict[str, Any
     result["log"] = await repeated(write)
     await node.close()
 
-    # A shorter interval, so that twenty of them do not take minutes.
+    # Poll at a shorter interval, so that twenty samples do not take minutes.
     node = Watched(folder, 1.0)
     await asyncio.sleep(2.5)
 
@@ -159,7 +159,7 @@ async def _measured(folder: Path, seconds: float, samples: int) -> dict[str, Any
 
 
 async def _exit_latency(server: ForkServer, folder: Path, number: int) -> float:
-    """Seconds from the end of a worker process to the failure."""
+    """Return the seconds from killing a worker process until the failure is classified."""
     loop, log = asyncio.get_running_loop(), folder / "worker.log"
     child = server.start(_no_worker, log)
     ended = loop.create_future()
@@ -174,12 +174,12 @@ async def _exit_latency(server: ForkServer, folder: Path, number: int) -> float:
 
 
 def _no_worker(*_: object) -> None:
-    """Stands for a worker process, and waits to be killed."""
+    """Wait to be killed, in place of a worker process."""
     signal.pause()
 
 
 def _healthy() -> dict[str, object]:
-    """What a driver says of devices with nothing wrong."""
+    """Return the driver's answers for healthy GPUs."""
     values: dict[str, object] = {"count": len(DEVICES), "microseconds": CALL_MICROSECONDS}
     for board in range(len(DEVICES)):
         values |= {f"field.{board}.{field}.0": 0 for field in (RECOVERY_ACTION, REMAP_FAILURE)}
@@ -193,8 +193,7 @@ def _healthy() -> dict[str, object]:
 
 
 def _make_host(folder: Path) -> int:
-    """Files like those of a host whose devices have a network card each; returns where its kernel
-    log is written."""
+    """Create the files of a host with one network card per GPU, and return its kernel log's fd."""
     for name in "dev", "sys/bus/pci/devices", "sys/class/infiniband":
         (folder / name).mkdir(parents=True)
     (folder / "proc").symlink_to("/proc")
@@ -211,12 +210,12 @@ def _make_host(folder: Path) -> int:
             (port / "counters" / counter).write_text("0\n")
         (port.parent.parent / "device").symlink_to(switch / f"0000:e{number}:00.0")
     os.mkfifo(folder / "dev/kmsg")
-    # A log does not end, so this end is open for both.
+    # Open the FIFO for reading and writing, so that its reader never sees an end of file.
     return os.open(folder / "dev/kmsg", os.O_RDWR)
 
 
 def _memory() -> float:
-    """MiB that this process has in memory."""
+    """Return this process's resident memory in MiB."""
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return pages * resource.getpagesize() / MEBIBYTE
 

@@ -1,8 +1,8 @@
-"""The ways to save that `benchmarks.lib.saves` compares: everstep's, torch's and megatron-core's.
+"""The save methods that `benchmarks.lib.saves` compares: everstep's, torch's and megatron-core's.
 
-All write the same bytes: the share of each slot, as everstep divides the state. The other systems
-get it as the tensors that they like best: contiguous, each with a name of its own, and none of them
-on two ranks. So none has to find out what not to write twice.
+All methods write the same bytes: each slot's checkpoint shard, as everstep splits the state. The
+other systems get that shard in the form that suits them best. The tensors are contiguous, have
+unique names, and are each on one rank, so no system has to deduplicate them.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ Tensors = dict[str, torch.Tensor]
 
 
 class Way(Protocol):
-    """A way to save, on one rank. Saves are numbered from 0."""
+    """A save method on one rank. Saves are numbered from 0."""
 
     def begin(self, number: int) -> None:
-        """Save the present state."""
+        """Start saving the current state."""
 
     def wait_for_copy(self) -> None:
         """Return once the state may change."""
@@ -45,7 +45,7 @@ class Way(Protocol):
 
 
 class Everstep:
-    """everstep's saver, and what the controller does in a save."""
+    """everstep's saver, together with the controller's part of a save."""
 
     def __init__(self, saver: RankSaver) -> None:
         self.begin = saver.begin
@@ -53,7 +53,7 @@ class Everstep:
         self._saver = saver
 
     def complete(self, number: int) -> None:
-        """Return once the checkpoint is sealed."""
+        """Return once the checkpoint is finalized."""
         self._saver.expect(ShardWritten)
         dist.barrier()
         if dist.get_rank() == 0:
@@ -62,7 +62,8 @@ class Everstep:
 
 
 class Torch:
-    """torch.distributed.checkpoint with the settings that it comes with; synchronous for None."""
+    """torch.distributed.checkpoint with its default settings. If `kind` is None, it is
+    synchronous."""
 
     def __init__(
         self, tensors: Tensors, location: Path, kind: AsyncCheckpointerType | None
@@ -73,7 +74,7 @@ class Torch:
         self._saving: Future[Any] | None = None
 
     def begin(self, number: int) -> None:
-        """Save, or begin to."""
+        """Save synchronously, or start an asynchronous save."""
         folder = str(self._location / str(number))
         if self._kind is None:
             torch_checkpoint.save(self._tensors, checkpoint_id=folder)
@@ -85,7 +86,7 @@ class Torch:
         self._saving = saving
 
     def wait_for_copy(self) -> None:
-        """The state is copied already."""
+        """Return immediately, because `begin` has copied the state."""
 
     def complete(self, _number: int) -> None:
         """Wait for the thread or process."""
@@ -94,9 +95,9 @@ class Torch:
 
 
 class Megatron:
-    """megatron-core's asynchronous save, with the caller that it has for jobs of one node.
+    """megatron-core's asynchronous save, with its caller for single-node jobs.
 
-    It waits for a GPU in every case. Here there is none to wait for, so that call does nothing.
+    The save always synchronizes with a GPU. There is no GPU here, so that call is patched out.
     """
 
     def __init__(self, tensors: Tensors, location: Path) -> None:
@@ -110,7 +111,7 @@ class Megatron:
         self._calls = AsyncCallsQueue()
 
     def begin(self, number: int) -> None:
-        """Begin to save."""
+        """Start an asynchronous save."""
         from megatron.core import dist_checkpointing
 
         folder = self._location / str(number)
@@ -122,7 +123,7 @@ class Megatron:
             self._calls.schedule_async_request(request)
 
     def wait_for_copy(self) -> None:
-        """The state is copied already, or forked."""
+        """Return immediately, because `begin` has copied the state or forked."""
 
     def complete(self, _number: int) -> None:
         """Wait for the process."""
@@ -132,7 +133,7 @@ class Megatron:
 
 @contextmanager
 def _without_gpu() -> Iterator[None]:
-    """Let megatron-core wait for no GPU, and not ask how much memory it has (by psutil)."""
+    """Patch out megatron-core's GPU synchronization, and its memory query through psutil."""
     from megatron.core.dist_checkpointing.strategies import filesystem_async
 
     with (

@@ -1,21 +1,22 @@
-"""Runs Megatron-LM's functional suite under `everstep megatron`, without GPUs.
+"""Run Megatron-LM's functional tests under `everstep megatron`, without GPUs.
 
     python -m benchmarks.megatron_suite CHECKOUT [--part PART] [--only PATTERN] [--folder DIR]
 
-The part ``dry-run`` checks that `everstep megatron --dry-run` accepts every launch line that
-Megatron's own parser and validation accept on this machine. The lines are the training cases of the
-checkout's suite, or the files ``*.args`` of --lines, with mock data.
+The part ``dry-run`` checks that `everstep megatron --dry-run` accepts every command line that
+Megatron's own parser and validation accept on this machine. The command lines are the training
+cases of the checkout's suite, or the ``*.args`` files of --lines, with mock data.
 
-The part ``training`` shrinks the cases and runs each on emulated GPUs: as stock Megatron, and under
-everstep with a rank killed in a backward pass. It fails if less than 90 % of those that run as
-stock end on the same bits. It needs the environment of `make conda-test`. The same --folder
-resumes it.
+The part ``training`` shrinks the cases and runs each twice on emulated GPUs: as stock Megatron, and
+under everstep with a rank killed in a backward pass. It fails if fewer than 90% of the cases that
+run as stock Megatron end bitwise identical. It needs the environment of `make conda-test`. Pass the
+same --folder to resume it.
 
-The part ``guests`` asks the planner, for each GPT and MoE case with TP or EP above 1, whether a
-guest can follow the loss of one GPU. It lists the reasons of the others, and fails below 80 %.
+The part ``guests`` covers the GPT and MoE cases with TP or EP above 1. It asks the planner whether
+a replica that loses one GPU can continue at a reduced size, as a "guest". It lists the reasons why
+some cases cannot, and fails if fewer than 80% can.
 
-The part ``guest-training`` trains the shrunk cases that differ most, and takes a GPU away for good.
-With its guest, each must agree with stock Megatron within the rounding of its precision.
+The part ``guest-training`` trains a varied selection of the shrunk cases, and permanently removes a
+GPU. Each case must then agree with stock Megatron within the rounding error of its precision.
 
 The exit code is 1 if a part fails.
 """
@@ -43,7 +44,7 @@ WRONGLY_REFUSED = "REFUSED, though Megatron accepts it"
 
 
 def check_dry_runs(cases: list[Case], checkout: Path, loop: str) -> bool:
-    """Print a line for each case, and the totals; returns whether none is wrongly refused."""
+    """Print a line for each case, and the totals. Return whether no case is wrongly rejected."""
     preload(checkout)
     totals = Counter[str]()
     with tempfile.TemporaryDirectory() as folder:
@@ -58,44 +59,61 @@ def check_dry_runs(cases: list[Case], checkout: Path, loop: str) -> bool:
                 kind, details = WRONGLY_REFUSED, outcome.said.strip().splitlines()[-1]
             totals[kind] += 1
             print(f"{case.name}: {kind}{': ' * bool(details)}{details[:300]}", flush=True)
-    print(f"\n{len(cases)} lines")
+    print(f"\n{len(cases)} command lines")
     for kind, count in totals.most_common():
         print(f"{count:5} {kind}")
     return WRONGLY_REFUSED not in totals
 
 
-def _apart(check: Callable[..., bool], *arguments: object) -> bool:
-    """Dry runs import Megatron and hide the GPUs, which the trainings must not inherit."""
+def _in_subprocess(check: Callable[..., bool], *arguments: object) -> bool:
+    """Run `check` in a subprocess. Dry runs import Megatron and hide the GPUs, which training
+    needs.
+    """
     with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
         return process.submit(check, *arguments).result()
 
 
 def main() -> int:
-    """Returns the exit code."""
+    """Run the selected parts, and return the exit code."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("checkout", type=Path, help="a checkout of Megatron-LM")
-    parser.add_argument("--lines", type=Path, metavar="DIR", help="read these instead of its suite")
-    parser.add_argument("--only", default="", metavar="PATTERN", help="the names that match")
+    parser.add_argument("checkout", type=Path, help="A checkout of Megatron-LM.")
+    parser.add_argument(
+        "--lines",
+        type=Path,
+        metavar="DIR",
+        help="Read the cases from the *.args files in DIR instead of the checkout.",
+    )
+    parser.add_argument(
+        "--only",
+        default="",
+        metavar="PATTERN",
+        help="Run only the cases whose names match this regular expression.",
+    )
     parser.add_argument("--loop", default="auto", choices=("auto", "megatron", "everstep"))
-    parser.add_argument("--part", choices=PARTS, help="run only this one")
-    parser.add_argument("--folder", type=Path, metavar="DIR", help="keep the trainings here")
-    parser.add_argument("--most-ranks", type=int, default=8, help="train no larger case")
+    parser.add_argument("--part", choices=PARTS, help="Run only this part.")
+    parser.add_argument("--folder", type=Path, metavar="DIR", help="Keep the training runs in DIR.")
+    parser.add_argument(
+        "--most-ranks",
+        type=int,
+        default=8,
+        help="Skip training the cases that need more ranks (default: 8).",
+    )
     options = parser.parse_args()
     checkout = options.checkout.resolve()
     found = line_cases(options.lines) if options.lines else suite_cases(checkout)
     cases = [case for case in found if re.search(options.only, case.name)]
     if not cases:
-        parser.error(f"{options.lines or checkout} has no launch line that matches")
+        parser.error(f"{options.lines or checkout} has no matching case.")
     parts, has_passed = [options.part] if options.part else PARTS, True
     if "dry-run" in parts:
-        has_passed &= _apart(check_dry_runs, cases, checkout, options.loop)
+        has_passed &= _in_subprocess(check_dry_runs, cases, checkout, options.loop)
     if "guests" in parts:
-        has_passed &= _apart(check_reductions, cases, checkout)
+        has_passed &= _in_subprocess(check_reductions, cases, checkout)
     if {"training", "guest-training"} & {*parts}:
         folder = (options.folder or Path(tempfile.mkdtemp(prefix="megatron-suite-"))).resolve()
-        print(f"\nThe trainings are in {folder}; resume them with --folder {folder}")
+        print(f"\nThe training runs are in {folder}. Resume them with --folder {folder}")
         if "training" in parts:
             has_passed &= check_training(cases, checkout, folder, options.most_ranks)
         if "guest-training" in parts:

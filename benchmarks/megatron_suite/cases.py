@@ -1,4 +1,4 @@
-"""Reads launch lines: the training cases of a Megatron-LM checkout, or a folder of ``*.args``."""
+"""Reads the training cases of a Megatron-LM checkout, or of a directory of ``*.args`` files."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _VARIABLE = re.compile(r"\$\{?(\w+)(:-[^}]*)?\}?")
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """`script` is relative to the checkout. `ranks` is 0 where the source does not give it."""
+    """One training command. `script` is relative to the checkout, and `ranks` is 0 if unknown."""
 
     name: str
     script: str
@@ -35,7 +35,8 @@ class Case:
         return [word for flag, values in self.flags.items() for word in (flag, *values)]
 
     def with_mock_data(self, folder: Path) -> Case:
-        """The case without files of data and tokenizer. Its other paths are below `folder`."""
+        """Return the case without data or tokenizer files, and with its other paths below
+        `folder`."""
 
         def filled(variable: re.Match[str]) -> str:
             return "1" if variable[1] == "REPEAT" else str(folder / variable[1].lower())
@@ -54,7 +55,7 @@ class Case:
 
 
 def suite_cases(checkout: Path) -> Iterator[Case]:
-    """The cases of the functional suite that train with a script of the checkout."""
+    """Yield the cases of the functional suite that train with a script of the checkout."""
     root, launched = checkout / "tests/functional_tests/test_cases", _launched(checkout)
     scripts = {name.partition("/")[0]: script for name, (script, _) in launched.items()}
     for file in sorted(root.rglob("model_config.yaml")):
@@ -76,7 +77,8 @@ def suite_cases(checkout: Path) -> Iterator[Case]:
 
 
 def line_cases(folder: Path) -> Iterator[Case]:
-    """A case for each file with flags, whose comments may give ``script:`` and ``workers:``."""
+    """Yield a case for each ``*.args`` file, whose comments may set ``script:`` and
+    ``workers:``."""
     for file in sorted(folder.glob("*.args")):
         text, flags, values = file.read_text(), Flags(), list[str]()
         for word in shlex.split(text, comments=True):
@@ -91,7 +93,7 @@ def line_cases(folder: Path) -> Iterator[Case]:
 
 
 def _launched(checkout: Path) -> dict[str, tuple[str, int]]:
-    """The script and the number of ranks with which the suite's recipes run each case."""
+    """Return the script and the number of ranks with which the suite's recipes run each case."""
     found = {}
     for file in sorted((checkout / "tests/test_utils/recipes").glob("*/*.yaml")):
         recipe = _read(file)
@@ -108,7 +110,7 @@ def _launched(checkout: Path) -> dict[str, tuple[str, int]]:
 
 
 def _values(value: Any) -> list[str]:
-    """The words that follow a flag: none for true, and one for each item of a list."""
+    """Return the words that follow a flag: none for true, and one for each item of a list."""
     if isinstance(value, list):
         return [str(each) for each in value]
     text = " ".join(shlex.split(str(value)))

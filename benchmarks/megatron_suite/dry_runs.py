@@ -1,4 +1,4 @@
-"""Tries `everstep megatron --dry-run` on cases, each in a fork that has the imports."""
+"""Runs `everstep megatron --dry-run` on cases, each in a fork that inherits the imports."""
 
 from __future__ import annotations
 
@@ -23,18 +23,20 @@ GPUS_PER_NODE = 8
 
 
 class Outcome(NamedTuple):
-    """`loop` is the one that the dry run chose, or None if it refused. `said` is its output.
-    `stock` is why Megatron by itself does not accept a case that was refused; empty if it does."""
+    """The result of a dry run."""
 
     loop: str | None
+    """The loop that the dry run chose, or None if it rejected the case."""
     said: str
+    """The dry run's output."""
     stock: str = ""
+    """For a rejected case, stock Megatron's error, or an empty string if Megatron accepts it."""
 
 
 def preload(checkout: Path) -> None:
-    """Import Megatron from the checkout, and what the dry run needs."""
+    """Import Megatron from the checkout, and the modules that the dry run needs."""
     sys.path.insert(0, str(checkout))
-    # As for a checkout that is installed: scripts in its subfolders need that too.
+    # Scripts in the checkout's subdirectories need it on the path, as if it were installed.
     os.environ.update(PYTHONPATH=str(checkout), CUDA_VISIBLE_DEVICES="", TORCHDYNAMO_DISABLE="1")
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
     # Leave the checkout clean.
@@ -60,13 +62,13 @@ def preload(checkout: Path) -> None:
         runpy.run_path(str(checkout / "pretrain_gpt.py"))
     json_schema()
     in_subprocess._ask = reply  # type: ignore[assignment]
-    # Searching the imports for garbage would copy every page in each fork.
+    # Garbage collection over the imported modules would copy every page in each fork.
     gc.freeze()
     atexit.register(gc.unfreeze)
 
 
 def outcome_of(case: Case, checkout: Path, loop: str) -> Outcome:
-    """Run the dry run, and ask Megatron's own parser if that refuses. Call `preload` first."""
+    """Run the dry run, and Megatron's own parser if the case is rejected. Call `preload` first."""
     from everstep.trainer.inspection.copies import in_copies
 
     ((code, said),) = in_copies(1, lambda _: _dry_run(case, checkout, loop))

@@ -1,4 +1,4 @@
-"""What the cases of other scripts than pretrain_gpt.py need, beyond the rules for all."""
+"""Additional shrinking rules for the cases of scripts other than pretrain_gpt.py."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from benchmarks.megatron_suite.cases import Flags
 
 SENTENCES: Final = "-sentences"
-"""The suffix of a corpus whose documents have several sentences, of the tokens `WORDS`."""
+"""The suffix of a corpus whose documents have several sentences, made of the tokens `WORDS`."""
 WORDS: Final = range(6, 100)
 WORD_PIECES: Final = """
 
@@ -18,7 +18,8 @@ for _number, _name in enumerate(("cls_id", "sep_id", "mask_id", "bos_id", "eos_i
 NullTokenizer.additional_special_tokens_ids = list(range(100, 110))
 NullTokenizer.inv_vocab = property(lambda self: {n: str(n) for n in range(self.vocab_size)})
 """
-"""Gives Megatron's tokenizer of numbers the special tokens of a WordPiece vocabulary."""
+"""Source code that adds the special tokens of a WordPiece vocabulary to Megatron's NullTokenizer.
+"""
 
 
 def _with_word_pieces(flags: Flags) -> None:
@@ -27,7 +28,8 @@ def _with_word_pieces(flags: Flags) -> None:
 
 
 def _bert(flags: Flags) -> None:
-    """Its output layer always has the local layer norm, which is torch's without Apex."""
+    """Adjust a BERT case. Its output layer always uses the local layer norm, torch's without
+    Apex."""
     _with_word_pieces(flags)
     flags["--no-persist-layer-norm"] = []
     flags.pop("--use-checkpoint-args", None)
@@ -44,7 +46,7 @@ def _t5(flags: Flags) -> None:
 
 
 def _llava(flags: Flags) -> None:
-    """An image has four patches. The script takes only mock data."""
+    """Adjust a LLaVA case to images of four patches. The script accepts only mock data."""
     del flags["--data-path"]
     flags |= {"--mock-data": [], "--img-h": ["28"], "--img-w": ["28"]}
     if "--dataloader-seq-length" in flags:
@@ -52,7 +54,7 @@ def _llava(flags: Flags) -> None:
 
 
 def _hybrid(flags: Flags) -> None:
-    """Each stage keeps one layer of each kind. A pipeline has two ranks."""
+    """Adjust a hybrid case to two pipeline ranks at most, and one layer of each kind per stage."""
     layers, *predicting = flags["--hybrid-layer-pattern"][0].split("/")
     stages, ranks = layers.split("|"), int(flags.get("--pipeline-model-parallel-size", ["1"])[0])
     count = len(stages) // ranks * min(ranks, 2)
@@ -69,7 +71,7 @@ RULES: Final[dict[str, Callable[[Flags], None]]] = {
     "pretrain_vlm.py": _llava,
     "pretrain_hybrid.py": _hybrid,
 }
-"""By the script, what changes the flags of a shrunk case."""
+"""For each script, the function that adjusts the flags of a shrunk case."""
 IMPOSSIBLE: Final = {
     "examples/mimo/train.py": "needs LLaVA's weights, tokenizer and data",
     "megatron/elastification/pretrain_hybrid_flex.py": "needs ModelOpt and a teacher's checkpoint",

@@ -1,4 +1,4 @@
-"""Trains a selection of the suite's cases with a guest, on emulated GPUs, beside stock Megatron."""
+"""Trains selected cases with a guest on emulated GPUs, and compares them with stock Megatron."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 
 from benchmarks.megatron_suite import shrinking
 from benchmarks.megatron_suite.cases import Case
-from benchmarks.megatron_suite.training import Result, Workshop
+from benchmarks.megatron_suite.training import CaseRunner, Result
 
 Changes = dict[str, str | None]
 AGREES, DIFFERENT = "agrees with stock Megatron", "DIFFERS FROM STOCK MEGATRON"
@@ -29,7 +29,7 @@ SELECTION: Final[dict[str, Changes]] = {
     "gpt/gpt3_mcore_te_tp2_pp2_mla": {**_FLOAT32, **_ONE_STAGE, _TP: "4"},
     # Like DeepSeek-V3: MLA, MTP, expert bias, shared experts, recomputation, virtual stages.
     "moe/gpt3_mcore_te_tp2_pp2_ep4_etp1_selective_recompute_experimental": {},
-    # The same with padding.
+    # The same features, with padding.
     "moe/gpt3_mcore_te_tp2_pp2_ep4_etp1_memory_speed": {
         **_FLOAT32,
         **_ONE_STAGE,
@@ -40,7 +40,7 @@ SELECTION: Final[dict[str, Changes]] = {
     },
     # Experts with a tensor-parallel size of their own.
     "moe/gpt3_moe_mcore_te_tp4_ep2_etp2_pp2_resume_torch_dist_dist_optimizer_1node": {_TP: "4"},
-    # Sinkhorn routing, with which the guest keeps its degree and adopts the experts.
+    # Sinkhorn routing, with which the guest keeps its TP degree and adopts the experts.
     "moe/gpt3_mcore_te_tp2_pp1_te_8experts2parallel_dist_optimizer": {},
     # Megatron's local layers in float16, without the distributed optimizer.
     "gpt/gpt3_mcore_tp4_pp1_resume_torch_dist": {_TP: "4"},
@@ -63,9 +63,10 @@ SELECTION: Final[dict[str, Changes]] = {
     # Squared ReLU, query groups and a growing batch.
     "gpt/gpt3_15b_8t_release": {"--tp-comm-overlap": None},
 }
-"""The cases that differ most, each with the flags that change after it was shrunk. None removes a
-flag. Shrinking leaves degrees of 2, from which a guest needs no padding, so some get 4. Some run in
-float32, where an error in an auxiliary loss is not lost in rounding."""
+"""A varied selection of cases, each with the flags to change after shrinking. None removes a flag.
+
+Shrinking leaves parallel sizes of 2, at which a guest needs no padding, so some cases get 4. Some
+cases run in float32, where rounding does not hide an error in an auxiliary loss."""
 
 _FOR_ALL: Final[Changes] = {
     # The masks of dropout depend on the layout.
@@ -78,20 +79,20 @@ _FOR_ALL: Final[Changes] = {
 
 
 def check_guest_training(cases: Sequence[Case], checkout: Path, folder: Path) -> bool:
-    """Print each selected case as it ends; returns whether all agree with stock Megatron."""
-    # The emulator and the oracle belong to the tests, which have no types.
+    """Train and print each selected case. Return whether all agree with stock Megatron."""
+    # The emulator and the oracle belong to the tests, which are untyped.
     runs = import_module("tests.gpu.megatron_loop.suite_runs")
 
     def compare(*job: object) -> Result:
         agrees, figures = runs.difference_with_a_guest(*job)
         return Result(AGREES if agrees else DIFFERENT, figures)
 
-    workshop, by_name = Workshop(folder, checkout, compare, AGREES), {c.name: c for c in cases}
+    runner, by_name = CaseRunner(folder, checkout, compare, AGREES), {c.name: c for c in cases}
     results = []
     for name in filter(by_name.__contains__, SELECTION):
         small = shrinking.with_two_groups(_changed(shrinking.shrunk(by_name[name])))
         print(f"\n{name}, {small.ranks} ranks\n  {shrinking.changes(by_name[name], small)}")
-        results.append(result := workshop.result_of(small))
+        results.append(result := runner.result_of(small))
         print(f"  => {result.kind}: {result.reason}", flush=True)
     agreeing = sum(result.kind == AGREES for result in results)
     print(f"\n{agreeing} of {len(results)} cases with a guest agree with stock Megatron")

@@ -1,4 +1,4 @@
-"""Counts the GPT and MoE cases with TP or EP above 1 whose damaged replica can run as a guest."""
+"""Counts the GPT and MoE cases with TP or EP above 1 that can keep a replica that lost a GPU."""
 
 from __future__ import annotations
 
@@ -28,14 +28,16 @@ _WHOLE_CONTEXT: Final = "a guest needs all replicas of a context-parallel group"
 
 
 class Reduction(NamedTuple):
-    """What a case can do after the loss of one GPU, and why it can do no more."""
+    """The kind of guest that a case allows after losing one GPU, and why no larger guest is
+    possible.
+    """
 
     kind: str
     reason: str = ""
 
 
 def check_reductions(cases: Sequence[Case], checkout: Path) -> bool:
-    """Print a line for each case, and the totals; returns whether enough can be reduced."""
+    """Print a line for each case, and the totals. Return whether enough cases can be reduced."""
     preload(checkout)
     totals = Counter[Reduction]()
     with tempfile.TemporaryDirectory() as folder:
@@ -53,7 +55,7 @@ def check_reductions(cases: Sequence[Case], checkout: Path) -> bool:
 
 
 def is_divided(case: Case) -> bool:
-    """Whether it is a GPT or MoE case with TP or EP above 1."""
+    """Return whether a case is a GPT or MoE case with TP or EP above 1."""
     flags = ("--tensor-model-parallel-size", "--expert-model-parallel-size")
     return case.script == USUAL_SCRIPT and any(case.flags.get(f, ["1"]) != ["1"] for f in flags)
 
@@ -78,9 +80,9 @@ def _reduction(case: Case, checkout: Path) -> Reduction:
 
 
 def _with_a_group_to_lose(job: dict[str, Any]) -> RunConfig:
-    """The job with twice its replicas and batch, and with a guest whatever that gains.
+    """Return the job with twice the replicas and batch size, and with guests forced on.
 
-    Most cases have a single group of replicas, and a guest needs a whole one beside it.
+    Most cases have a single group of replicas, and a guest needs a second, full group.
     """
     job["parallel"]["replicas"] *= 2
     job["script"]["world_size"] *= 2

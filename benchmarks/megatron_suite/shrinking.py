@@ -1,6 +1,6 @@
-"""Shrinks a case of the suite, by the same rules for all, until it trains in seconds on a CPU.
+"""Shrinks each case of the suite by the same rules, until it trains in seconds on a CPU.
 
-A flag that no rule names stays as it is, so a case keeps what it is about.
+Flags that no rule names are unchanged, so a case keeps the features that it tests.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from benchmarks.megatron_suite.cases import Case, Flags
 STEPS: Final = 4
 SEQUENCE, VOCABULARY, MICRO_BATCH = 16, 120, 2
 CORPUS: Final = "$CORPUS"
-"""Stands for the prefix of a small file of random tokens."""
+"""A placeholder for the path prefix of a small file of random tokens."""
 
 _IMPOSSIBLE: Final = {
     r"--fp[48]-format": "FP8",
@@ -31,14 +31,14 @@ _IMPOSSIBLE: Final = {
     r"--export-kd-": "needs ModelOpt and a teacher's checkpoint",
     r"--fim-data": "needs a tokenizer with tokens for fill-in-the-middle",
 }
-"""What the emulator lacks, by a pattern of the command line."""
+"""The features that the emulator lacks, by a pattern in the command line."""
 
 _DROPPED: Final = re.compile(
     r"--((\w+-)?data(-cache)?-path|mock-data|(vocab|merge)-file|tokenizer-model|load|finetune"
     r"|.*tensorboard.*|wandb-.*|timing-log-level|logging-level|log-throughput|seed"
     r"|distributed-(backend|timeout-minutes)|use-mcore-models|eval-global-batch-size)"
 )
-"""Files that only NVIDIA has, loggers, and defaults."""
+"""Flags to remove: files that only NVIDIA has, loggers, and defaults."""
 _OF_SAVING: Final = re.compile(r"--(save.*|.*ckpt.*|.*checkpoint.*|async-.*|verify-integrity)")
 _OF_ASYNC_SAVING: Final = re.compile(r"--(async-.*|use-persistent-ckpt-worker)")
 
@@ -110,7 +110,7 @@ _KEPT_VARIABLES: Final = re.compile(
 
 
 def why_impossible(case: Case) -> str | None:
-    """What the case's flags ask for that the emulator does not have, if anything."""
+    """Return the reason why the emulator cannot run a case, or None if it can."""
     if "async" in case.name and "--use-persistent-ckpt-worker" in case.flags:
         # Stock Megatron would wait for that worker until the time is up.
         return "the persistent checkpoint worker needs CUDA IPC"
@@ -120,7 +120,7 @@ def why_impossible(case: Case) -> str | None:
 
 
 def shrunk(case: Case) -> Case:
-    """The case with a tiny model, few ranks and `STEPS` steps. Its flags are sorted."""
+    """Return the case with a tiny model, few ranks, `STEPS` steps and sorted flags."""
     flags = {flag: words for flag, words in case.flags.items() if not _DROPPED.fullmatch(flag)}
     flags = _with_saves_only_if_tested(flags, case.name)
     for flag, value in _WHERE_GIVEN.items():
@@ -131,7 +131,7 @@ def shrunk(case: Case) -> Case:
     if _number(flags, "--moe-router-topk") > 2:
         flags["--moe-router-topk"] = ["2"]
     if "--fp16" in flags:
-        # From the default on, all of these steps would overflow.
+        # With the default loss scale, all of these steps would overflow.
         flags["--initial-loss-scale"] = ["4096"]
     _shrink_layers(flags)
     if rule := families.RULES.get(case.script):
@@ -146,8 +146,7 @@ def shrunk(case: Case) -> Case:
 
 
 def with_two_groups(case: Case) -> Case:
-    """A shrunk case with as many replicas as a guest needs: one group to lose a GPU, and a whole
-    one. Its flags are sorted."""
+    """Return a shrunk case with two groups of replicas, as a guest needs, and sorted flags."""
     flags = dict(case.flags)
     tensor, pipeline, context, experts = (_number(flags, flag) for flag in _DEGREES[:4])
     instances = _number(flags, "--num-distributed-optimizer-instances")
@@ -158,7 +157,7 @@ def with_two_groups(case: Case) -> Case:
 
 
 def changes(case: Case, small: Case) -> str:
-    """How `small` differs from the case."""
+    """Describe how the flags of `small` differ from those of `case`."""
     before, after = case.flags, small.flags
     changed = [
         " ".join((flag, *words)) for flag, words in after.items() if before.get(flag) != words
@@ -168,7 +167,9 @@ def changes(case: Case, small: Case) -> str:
 
 
 def _with_saves_only_if_tested(flags: Flags, name: str) -> Flags:
-    """Nearly all cases have the same flags for saves. Only its name says whether one tests them."""
+    """Keep the checkpoint flags, which nearly all cases have, only if the name says they are
+    tested.
+    """
     if not re.search(r"resume|ckpt|async", name):
         needed = "--ckpt-format" if flags.get("--ckpt-format") != ["torch_dist"] else None
         return {f: words for f, words in flags.items() if f == needed or not _OF_SAVING.match(f)}
@@ -178,7 +179,7 @@ def _with_saves_only_if_tested(flags: Flags, name: str) -> Flags:
 
 
 def _shrink_layers(flags: Flags) -> None:
-    """Two layers, or one for each stage of a pipeline with two ranks."""
+    """Reduce the model to two layers, or to one per stage of a pipeline with two ranks."""
     layers = 2
     if layout := flags.get("--pipeline-model-parallel-layout"):
         groups = re.sub(r"\((.*?)\)\*(\d+)", lambda found: found[1] * int(found[2]), layout[0])
@@ -196,7 +197,7 @@ def _shrink_layers(flags: Flags) -> None:
 
 
 def _shrink_parallelism(flags: Flags) -> tuple[int, int]:
-    """Degrees above 2 become 2. Returns the numbers of ranks and of data-parallel replicas."""
+    """Cap the parallel sizes at 2, and return the numbers of ranks and data-parallel replicas."""
     for flag in _DEGREES:
         needs_four = "context" in flag and "--hierarchical-context-parallel-sizes" in flags
         if _number(flags, flag) > 2 and not needs_four:
@@ -219,7 +220,9 @@ def _shrink_parallelism(flags: Flags) -> tuple[int, int]:
 
 
 def _shrink_batches(flags: Flags, replicas: int) -> None:
-    """Two microbatches a step, or one group of them. With --exit-interval, the job exits early."""
+    """Use two microbatches per step, or one group of them. With --exit-interval, the job exits
+    early.
+    """
     microbatches = _number(flags, "--microbatch-group-size-per-virtual-pipeline-stage", 2)
     batch = MICRO_BATCH * replicas * microbatches
     steps = 2 * STEPS if "--exit-interval" in flags else STEPS
@@ -239,7 +242,7 @@ def _shrink_batches(flags: Flags, replicas: int) -> None:
 
 
 def _avoid_missing_kernels(flags: Flags) -> None:
-    """There is no Apex and no flash-attn. Megatron has other kernels for the same mathematics."""
+    """Replace the kernels of Apex and flash-attn, which are not installed, with equivalent ones."""
     flags["--no-gradient-accumulation-fusion"] = []
     if flags.get("--attention-backend") == ["flash"]:
         flags["--attention-backend"] = ["fused"]

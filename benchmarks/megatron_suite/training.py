@@ -1,8 +1,8 @@
-"""Trains the suite's cases on emulated GPUs: as stock Megatron, and with a kill.
+"""Trains the suite's cases on emulated GPUs, as stock Megatron and under everstep with a kill.
 
-The folder of a run has a copy of the checkout's code, the logs of each case, the stock results, and
-``results.jsonl``. With the same folder, cases that ended on the same bits are not run again, and
-the others use their stock results again.
+The output directory holds a copy of the checkout's code, the logs of each case, the stock results,
+and ``results.jsonl``. A rerun in the same directory skips the cases that ended bitwise identical,
+and reuses the stock results of the others.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ DATASETS: Final = "megatron/core/datasets"
 TOKENIZER: Final = "megatron/core/tokenizers/text/libraries/null_tokenizer.py"
 DOCUMENTS, DOCUMENT_TOKENS, DOCUMENT_SENTENCES = 400, 50, 10
 WANTED: Final = 0.9
-"""The share of the cases that run as stock Megatron which must end on the same bits."""
+"""The fraction of the cases that run as stock Megatron that must end bitwise identical."""
 
 
 class Result(NamedTuple):
@@ -49,7 +49,7 @@ class Result(NamedTuple):
 
 
 def check_training(cases: Sequence[Case], checkout: Path, folder: Path, most_ranks: int) -> bool:
-    """Print each case as it ends, and the totals; returns whether enough have the same bits."""
+    """Train and print each case, and the totals. Return whether enough are bitwise identical."""
     results: list[tuple[Result, int]] = []
     alike = defaultdict[str, list[Case]](list)
     for case in cases:
@@ -61,15 +61,15 @@ def check_training(cases: Sequence[Case], checkout: Path, folder: Path, most_ran
             results.append((result, 1))
         else:
             alike[_digest(small)].append(case)
-    workshop = Workshop(folder, checkout, _with_a_kill, SAME)
+    runner = CaseRunner(folder, checkout, _with_a_kill, SAME)
     firsts = _unlike_first([shrinking.shrunk(first) for first, *_ in alike.values()])
     for number, small in enumerate(firsts, 1):
         first, *others = alike[_digest(small)]
         print(f"\n[{number}/{len(alike)}] {first.name}, {small.ranks} ranks, {_digest(small)}")
         print(f"  {shrinking.changes(first, small)}", flush=True)
         for other in others:
-            print(f"  {other.name} shrinks to the same")
-        result = workshop.result_of(small)
+            print(f"  {other.name} shrinks to the same case")
+        result = runner.result_of(small)
         print(f"  => {result.kind}{': ' * bool(result.reason)}{result.reason}", flush=True)
         results.append((result, 1 + len(others)))
     _print_totals(results)
@@ -77,8 +77,8 @@ def check_training(cases: Sequence[Case], checkout: Path, folder: Path, most_ran
     runnable = same + sum(count for result, count in results if result.kind == DIFFERENT)
     share = same / max(1, runnable)
     print(
-        f"\n{same} of the {runnable} cases that run as stock Megatron end on the same bits "
-        f"after a kill: {share:.1%} (at least {WANTED:.0%} must)"
+        f"\n{same} of the {runnable} cases that run as stock Megatron end bitwise identical "
+        f"after a kill: {share:.1%} (target {WANTED:.0%})"
     )
     return share >= WANTED
 
@@ -88,9 +88,12 @@ def _with_a_kill(*job: object) -> Result:
     return Result(DIFFERENT, difference) if difference else Result(SAME)
 
 
-class Workshop:
-    """Runs cases as stock Megatron, and keeps their results. `compare` runs a case under everstep.
-    One that has ended with the kind `passed` is not run again."""
+class CaseRunner:
+    """A runner that trains cases as stock Megatron, and stores their results.
+
+    `compare` runs a case under everstep. A case whose stored result has the kind `passed` is not
+    run again.
+    """
 
     def __init__(
         self, path: Path, checkout: Path, compare: Callable[..., Result], passed: str
@@ -110,7 +113,7 @@ class Workshop:
         }
 
     def result_of(self, case: Case) -> Result:
-        """How a shrunk case ends."""
+        """Return the result of a shrunk case, running the case unless it has already passed."""
         if (digest := _digest(case)) in self._passed:
             return self._passed[digest]
         result = self._run(case, self._path / digest)
@@ -119,7 +122,7 @@ class Workshop:
         return result
 
     def _run(self, case: Case, folder: Path) -> Result:
-        # The emulator and the oracle belong to the tests, which have no types.
+        # The emulator and the oracle belong to the tests, which are untyped.
         runs = import_module("tests.gpu.megatron_loop.suite_runs")
         arguments = [word.replace(shrinking.CORPUS, self._corpus) for word in case.arguments]
         arguments += ["--data-cache-path", "indexes"]
@@ -136,7 +139,7 @@ def _digest(case: Case) -> str:
 
 
 def _unlike_first(cases: list[Case]) -> Iterator[Case]:
-    """Next comes the case with the most flags, for each of its ranks, that none before it had."""
+    """Yield the cases greedily, by the number of flags per rank that no earlier case had."""
     seen = set[str]()
 
     def traits(case: Case) -> set[str]:
@@ -150,9 +153,10 @@ def _unlike_first(cases: list[Case]) -> Iterator[Case]:
 
 
 def _built_copy(checkout: Path, copy: Path) -> Path:
-    """The checkout's code with its dataset helpers and bytecode, so that the checkout stays clean.
+    """Copy the checkout's code, and build its dataset helpers and bytecode in the copy.
 
-    The installed wheel has the helpers compiled, which will do if their source is the same.
+    This keeps the checkout clean. The installed wheel's compiled helpers are reused if their source
+    is the same.
     """
     helpers = copy / DATASETS / f"helpers_cpp{sysconfig.get_config_var('EXT_SUFFIX')}"
     if helpers.exists():
@@ -177,7 +181,7 @@ def _add_other_scripts(checkout: Path, copy: Path) -> None:
 
 
 def _write_corpus(prefix: Path) -> str:
-    """Megatron's mock data has 200 million tokens, whose indexes would take most of the time."""
+    """Write a small corpus. Indexing Megatron's 200 million mock tokens would dominate the time."""
     shape = DOCUMENTS, DOCUMENT_TOKENS
     tokens = np.random.default_rng(0).integers(shrinking.VOCABULARY - 1, size=shape, dtype="u2")
     tokens.tofile(prefix.with_suffix(".bin"))
@@ -187,7 +191,8 @@ def _write_corpus(prefix: Path) -> str:
 
 
 def _write_sentences(prefix: Path) -> None:
-    """BERT needs documents of several sentences. The index ends with where each document begins."""
+    """Write a corpus of multi-sentence documents for BERT. The index ends with the document
+    starts."""
     count, length = DOCUMENTS * DOCUMENT_SENTENCES, DOCUMENT_TOKENS // DOCUMENT_SENTENCES
     tokens = np.random.default_rng(0).choice(np.array(families.WORDS, "u2"), count * length)
     tokens.tofile(prefix.with_suffix(".bin"))

@@ -1,1 +1,1 @@
-"""What everstep's own loop costs while nothing fails, beside megatron-core's own."""
+"""The failure-free overhead of everstep's loop, compared with megatron-core's training step."""

@@ -1,14 +1,16 @@
-"""What everstep's own loop costs while nothing fails, beside megatron-core's own training step.
+"""Measure the failure-free overhead of everstep's loop against megatron-core's training step.
 
     python -m benchmarks.overhead [--parts counts times] [--layouts DP4 EP4] [--sites]
 
-One side is a real `everstep run`. The other (`stock.py`) has megatron-core's model, DDP, optimizer
-and schedule, and nothing of everstep. `jobs.py` has the model.
+One side is a real `everstep run`. The other side (`stock.py`) uses only megatron-core's model, DDP,
+optimizer and schedule. `jobs.py` defines the model.
 
-counts: one ordinary step of each side runs on emulated GPUs, with a sharded optimizer and one
-mirror. `tests/emulator/meter.py` defines the figures, which do not depend on the machine's load.
+The part *counts* runs one ordinary step of each side on emulated GPUs, with the distributed
+optimizer and one backup copy of each optimizer shard. `tests/emulator/meter.py` defines the counts,
+which do not depend on the machine's load.
 
-times: both sides train on CPUs over gloo, in turns, without and with a sharded optimizer.
+The part *times* trains both sides in turns on CPUs over gloo, without and with the distributed
+optimizer.
 
 The exit code is 1 if a target is missed.
 """
@@ -51,30 +53,43 @@ def _options() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="default: both")
     parser.add_argument(
-        "--layouts", nargs="+", choices=LAYOUTS, default=[*LAYOUTS], help="to count (default: both)"
+        "--parts", nargs="+", choices=PARTS, default=PARTS, help="Parts to run (default: both)."
     )
     parser.add_argument(
-        "--sites", action="store_true", help="list the call sites of all counts, not only of misses"
+        "--layouts",
+        nargs="+",
+        choices=LAYOUTS,
+        default=[*LAYOUTS],
+        help="Layouts to count (default: both).",
     )
-    parser.add_argument("--pairs", type=int, default=6, help="timed runs of each side (default 6)")
-    parser.add_argument("--steps", type=int, default=20, help="timed steps of a run (default 20)")
     parser.add_argument(
-        "--seq-length", type=int, default=256, help="tokens of a timed sample (default 256)"
+        "--sites",
+        action="store_true",
+        help="List the call sites of all counts, and not only of missed targets.",
+    )
+    parser.add_argument(
+        "--pairs", type=int, default=6, help="Timed runs of each side (default: 6)."
+    )
+    parser.add_argument("--steps", type=int, default=20, help="Timed steps per run (default: 20).")
+    parser.add_argument(
+        "--seq-length",
+        type=int,
+        default=256,
+        help="Sequence length of the timed runs (default: 256).",
     )
     options = parser.parse_args()
     if options.pairs < 4 or options.pairs % 2:
-        parser.error("--pairs must be even and at least 4")
+        parser.error("--pairs must be even and at least 4.")
     if min(options.steps, options.seq_length) < 1:
-        parser.error("--steps and --seq-length must be at least 1")
+        parser.error("--steps and --seq-length must be at least 1.")
     return options
 
 
 def _print_counts(console: Console, layout: str, all_sites: bool, scratch: Path) -> bool:
-    """Returns whether all targets are met."""
+    """Print the counts of one layout, and return whether all targets are met."""
     rows = list(count(layout, scratch))
-    table = Table("", title=f"One step at {layout}, on the rank with the most")
+    table = Table("", title=f"One step at {layout}, maximum over the ranks")
     for name in ("everstep", "Megatron", "target", ""):
         table.add_column(name, justify="right")
     for row in rows:
@@ -94,7 +109,7 @@ def _print_counts(console: Console, layout: str, all_sites: bool, scratch: Path)
 def _print_times(
     console: Console, is_sharded: bool, options: argparse.Namespace, scratch: Path
 ) -> bool:
-    """Returns whether the target is met."""
+    """Print the step times, and return whether the target is met."""
     title = f"Step time at DP4 on CPUs, {'with' if is_sharded else 'without'} shard_optimizer"
     table = Table(title=title)
     for name in ("pair", "everstep, s", "Megatron, s", "ratio", "ratio of CPU time"):

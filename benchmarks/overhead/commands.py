@@ -1,4 +1,4 @@
-"""The command lines that train a job on either side. Each writes its input into `folder`."""
+"""The command lines that train a job with everstep or Megatron. Each writes its job file first."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from everstep.trainer.config.run import TrainConfig
 
 
 def with_everstep(job: Job, folder: Path) -> list[str]:
-    """Its run directory is `folder / "run"`."""
+    """Return the everstep command line, whose run directory is `folder / "run"`."""
     folder.mkdir(parents=True)
     (folder / JOB_FILE).write_text(json.dumps(job.everstep_config()))
     bucket_bytes = TrainConfig.model_fields["gradient_bucket_bytes"].default // SCALE
@@ -23,7 +23,7 @@ def with_everstep(job: Job, folder: Path) -> list[str]:
 
 
 def with_megatron(job: Job, folder: Path) -> list[str]:
-    """Its results are in `folder` too."""
+    """Return the Megatron command line, which writes its results to `folder`."""
     folder.mkdir(parents=True)
     (folder / JOB_FILE).write_text(json.dumps(asdict(job)))
     return [sys.executable, "-m", "benchmarks.overhead.stock", str(folder)]

@@ -1,4 +1,4 @@
-"""One step of either side on emulated GPUs, counted and compared with the targets."""
+"""Counts one step of everstep and of Megatron on emulated GPUs, and compares with the targets."""
 
 from __future__ import annotations
 
@@ -26,13 +26,14 @@ FIGURES = {
 }
 PER_STEP = ("launches", "syncs")
 TARGETS = {"DP4": {"sent": 5.0, "exposed": 0.7, "traffic": 35, "syncs": 2, "state": 12}}
-"""With one mirror. Launches have a target in every layout."""
+"""everstep's targets with one mirror. Kernel launches also have a target in every layout."""
 LAUNCHES_RATIO = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A figure of the rank where it is largest, to one decimal. `sites` are everstep's causes."""
+    """One count, as the maximum over the ranks to one decimal. `sites` are everstep's call
+    sites."""
 
     figure: str
     everstep: float
@@ -42,12 +43,12 @@ class Row:
 
     @property
     def is_missed(self) -> bool:
-        """Whether it has a target, and exceeds it."""
+        """Whether the count has a target, and exceeds it."""
         return self.target is not None and self.everstep > self.target
 
 
 def count(layout: str, scratch: Path) -> Iterator[Row]:
-    """Run both sides. Raises BenchmarkError if one fails, or if the emulator reports a mistake."""
+    """Run both sides. Raises BenchmarkError if one fails, or if the emulator reports a fault."""
     job, folders = LAYOUTS[layout], (scratch / "everstep", scratch / "megatron")
     progress(f"counting {layout}")
     ours = _results(with_everstep(job, folders[0]), folders[0])
@@ -68,9 +69,9 @@ def _results(arguments: Sequence[str], folder: Path) -> list[Any]:
     log, journal = folder.with_suffix(".log"), folder / "run" / "journal.jsonl"
 
     def state() -> str:
-        # everstep would replace its failing workers for ever.
+        # everstep would replace its failing workers forever.
         if journal.exists() and '"event":"failure"' in journal.read_text():
-            raise BenchmarkError(f"a worker failed:\n{log_tail(log)}")
+            raise BenchmarkError(f"A worker failed. The log ends with:\n{log_tail(log)}")
         return f"{folder.name} is running"
 
     with command([*emulator, *arguments], log) as process:

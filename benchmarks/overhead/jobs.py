@@ -1,4 +1,4 @@
-"""The jobs that both sides train.
+"""The jobs that everstep and Megatron both train.
 
 The model has Llama's proportions at a sixteenth of the width. Buckets and windows are scaled with
 it, so that a step has as many launches as one of the real model.
@@ -25,13 +25,16 @@ EXPERTS = {"num_moe_experts": 32, "moe_ffn_hidden_size": 128, "moe_router_topk":
 
 JOB_FILE, RESULT_FILE = "job.json", "rank{}.json"
 COUNTED_STEP = 2
-"""From 0. The first steps allocate, and DDP overlaps nothing in its first one."""
+"""The zero-based step that is counted. Earlier steps allocate, and DDP's first one has no overlap.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """Four replicas at TP1. With `expert` above 1, every layer is a mixture of experts. A job is
-    counted on emulated GPUs in bfloat16, or else it runs on CPUs in float32."""
+    """A job of four replicas at TP1. With `expert` above 1, every layer is a mixture of experts.
+
+    A counted job runs on emulated GPUs in bfloat16. A timed job runs on CPUs in float32.
+    """
 
     expert: int = 1
     shards_optimizer: bool = True
@@ -41,11 +44,11 @@ class Job:
 
     @property
     def sizes(self) -> dict[str, int]:
-        """By megatron-core's names, which are everstep's too."""
+        """The model's sizes under megatron-core's names, which everstep also uses."""
         return DENSE | (EXPERTS if self.expert > 1 else {})
 
     def everstep_config(self) -> dict[str, Any]:
-        """Its job file. What decides the cost of a step has its default."""
+        """Return the job file. Settings that affect the cost of a step keep their defaults."""
         # The emulator is slow, and a timed job is stopped while the other one has its turn.
         deadlines = ("heartbeat_timeout", "progress_floor", "progress_initial", "spawn_timeout")
         return {

@@ -1,4 +1,4 @@
-"""Has the emulator's meter count one step of a rank, on either side."""
+"""Counts one step of an everstep or Megatron rank with the emulator's meter."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from typing import Any
 from benchmarks.overhead.jobs import COUNTED_STEP
 
 Counts = dict[str, dict[str, float]]
-"""For each figure of `tests.emulator.meter`, the amount of each call site."""
+"""For each metric of `tests.emulator.meter`, the amount at each call site."""
 
 
 class MeteredSteps:
-    """`counts` is there once the second step after COUNTED_STEP has begun."""
+    """A meter for one step. `counts` is set when the second step after COUNTED_STEP begins."""
 
     def __init__(self) -> None:
         self.counts: Counts | None = None
         self._meter: Any = None
 
     def begin_step(self, step: int) -> None:
-        """Call it as every step begins."""
+        """Advance the meter. Call this method at the start of every step."""
         if step == COUNTED_STEP:
             self._meter = import_module("tests.emulator.meter").Meter()
         elif step == COUNTED_STEP + 1:

@@ -1,4 +1,4 @@
-"""The command ``everstep``, with workers that count one step and write that beside the job file."""
+"""The ``everstep`` command, with workers that write one step's counts next to the job file."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from everstep.trainer.step.worker_entry import worker_main
 
 
 def main() -> None:
-    """Carry out ``run JOB_FILE ...``."""
+    """Run ``everstep run JOB_FILE ...`` with the metered workers."""
     with patch.object(run_spec, "worker_main", partial(_worker, Path(sys.argv[2]).parent)):
         commands.main()
 

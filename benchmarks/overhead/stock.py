@@ -1,11 +1,12 @@
-"""The baseline: megatron-core's own model, DDP, optimizer and schedule, with nothing of everstep.
+"""The baseline: megatron-core's own model, DDP, optimizer and schedule, without everstep.
 
     python -m benchmarks.overhead.stock FOLDER
 
-FOLDER has the job, and gets a line in steps.jsonl with each step and a result from each rank.
+The job is read from FOLDER. Each step adds a line to steps.jsonl there, and each rank writes a
+result file.
 
-Transformer Engine is not needed. torch's RMSNorm and fused attention take the place of its modules,
-and on GPUs torch's fused AdamW and foreach functions take that of its multi-tensor kernels.
+Transformer Engine is not needed. torch's RMSNorm and fused attention replace its modules. On GPUs,
+torch's fused AdamW and foreach functions replace its multi-tensor kernels.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from benchmarks.overhead.jobs import Job
 from benchmarks.overhead.metered import MeteredSteps
 
 BUCKET_ELEMENTS = 40_000_000
-"""Megatron's default."""
+"""Megatron's default bucket size."""
 
 
 def main() -> None:
@@ -110,7 +111,7 @@ def _join(job: Job, rank: int, folder: Path) -> torch.device:
     parallel_state.initialize_model_parallel(
         expert_model_parallel_size=job.expert, create_gloo_process_groups=False
     )
-    # Nothing is drawn, as there is no dropout.
+    # No random numbers are needed, because there is no dropout.
     random.initialize_rng_tracker(inference_rng_tracker=True)
     return torch.device("cuda", rank) if job.is_counted else torch.device("cpu")
 
@@ -130,7 +131,7 @@ def _use_fused_kernels() -> None:
 
 
 def _build(job: Job, device: torch.device) -> tuple[Any, Any]:
-    """The model within DDP, and its optimizer."""
+    """Return the model wrapped in DDP, and its optimizer."""
     from megatron.core import distributed, optimizer
     from megatron.core.transformer.module import Float16Module
 

@@ -1,5 +1,4 @@
-"""The step time of everstep over Megatron's, on CPUs over gloo, in turns
-(`benchmarks.lib.pairs`)."""
+"""Times everstep and Megatron in turns (`benchmarks.lib.pairs`), on CPUs over gloo."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ MOST_RATIO = 1.03
 def time_pair(
     shards_optimizer: bool, length: int, steps: int, everstep_first: bool, scratch: Path
 ) -> tuple[Done, Done]:
-    """What everstep and Megatron did in so many `steps`. Both shard the optimizer, or neither."""
+    """Time `steps` steps of everstep and of Megatron. Both shard the optimizer, or neither does."""
     job = Job(1, shards_optimizer, is_counted=False, length=length, steps=steps_of_job(steps))
     ours, theirs = scratch / "everstep", scratch / "megatron"
     commands = [

@@ -1,4 +1,4 @@
-"""Lets megatron-core's DDP, optimizer and schedule run on a CPU, where they name the GPU."""
+"""Patches that let megatron-core's DDP, optimizer and schedule run on a CPU."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CPU = torch.device("cpu")
 
 
 def install() -> None:
-    """For the rest of this process."""
+    """Apply the patches for the rest of this process's life."""
     from megatron.core.models.common.embeddings import rotary_pos_embedding
 
     patch.multiple(
@@ -21,7 +21,7 @@ def install() -> None:
     ).start()
     for name in ("zeros", "tensor"):
         patch.object(torch, name, _on_cpu(getattr(torch, name))).start()
-    # Newer versions make a device of the current one, which they take for a number.
+    # Newer versions pass current_device() to torch.device, and expect it to be an integer.
     rotary_pos_embedding.torch = SimpleNamespace(**vars(torch) | {"device": lambda *_: CPU})
     plain_type = torch.Tensor.type
 

@@ -1,7 +1,7 @@
-"""A library in the place of the NVIDIA driver's, for hosts without a GPU.
+"""A mock of the NVIDIA driver's NVML library, for tests and benchmarks on hosts without a GPU.
 
-The real package nvidia-ml-py calls it, so all of that runs too. A C compiler makes it from nvml.c,
-which also explains the keys. Tests and benchmarks use it.
+The real nvidia-ml-py package calls the mock, so that package's code runs too. The library is
+compiled from nvml.c, which also documents the keys.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 
 LIBRARY = "libnvidia-ml.so.1"
 VARIABLE = "FAKE_NVML"
-"""Names the file with the answers."""
+"""The environment variable that names the file with the mock's answers."""
 COMPILER = "cc"
 FLAGS = ("-std=gnu11", "-Wall", "-Wextra", "-Werror", "-O1", "-shared", "-fPIC")
 SOURCE = Path(__file__).with_name("nvml.c")
@@ -22,14 +22,14 @@ RECOVERY_ACTION, LINK_STATE, LINK_CRC, ECC_ERRORS, REMAP_FAILURE = 230, 165, 163
 
 
 def build(folder: Path) -> Path:
-    """Make the library in `folder`, which LD_LIBRARY_PATH may name."""
+    """Compile the library into `folder`, which can then be put on LD_LIBRARY_PATH."""
     library = folder / LIBRARY
     subprocess.run([COMPILER, *FLAGS, "-o", library, SOURCE], check=True)
     return library
 
 
 class FakeDriver:
-    """What the library answers, as keys and values in the file `script`."""
+    """The mock's answers, as keys and values in the file `script`."""
 
     def __init__(self, script: Path, values: Mapping[str, object]) -> None:
         self.script = script
@@ -37,7 +37,7 @@ class FakeDriver:
         self.write({})
 
     def write(self, changes: Mapping[str, object]) -> None:
-        """Change some values; None removes one."""
+        """Change some values. None removes a value."""
         self.values |= changes
         lines = (f"{key} {value}\n" for key, value in self.values.items() if value is not None)
         new = self.script.with_suffix(".new")

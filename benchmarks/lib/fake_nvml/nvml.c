@@ -1,13 +1,13 @@
-/* A library in the place of NVIDIA's libnvidia-ml.so.1, for hosts without a GPU.
+/* A mock of NVIDIA's libnvidia-ml.so.1, for hosts without a GPU.
  *
- * Every call looks its answer up in the file that FAKE_NVML names, so a test changes what the driver
- * says by writing that file anew. Each line has a key and its value:
+ * Every call looks up its answer in the file that FAKE_NVML names, so a test changes the driver's
+ * answers by rewriting that file. Each line has a key and its value:
  *
  *   count 2                    number of devices
  *   index.0 1                  the first device is board 1; a board keeps its UUID and PCI address
  *   field.1.230.0 2            board 1 has 2 in field 230 of scope 0; a field without a line is not
  *                              supported
- *   value.1.margin 30          another figure of board 1
+ *   value.1.margin 30          another reading of board 1
  *   error.board.1 15           calls about board 1 return 15
  *   error.nvmlDeviceGetUUID 9  this call returns 9
  *   event.0 1 8 79             the first event: board 1, type 8, data 79; only XIDs have data
@@ -78,10 +78,10 @@ typedef struct {
     int degrees;
 } Margin;
 
-/* What this thread read last. */
+/* The file contents that this thread read last. */
 static _Thread_local Script script;
 
-/* Read the file, unless it is the same: each change is a new one. */
+/* Read the file, unless it is unchanged. Each change replaces the file. */
 static void load(Script *script) {
     const char *path = getenv("FAKE_NVML");
     struct stat found;
@@ -102,7 +102,7 @@ static void load(Script *script) {
     script->text[length + 1] = '\0';
 }
 
-/* The text behind a key, or NULL. */
+/* Return the text after a key, or NULL. */
 static const char *find(const Script *script, const char *format, ...) {
     char key[80] = "\n";
     va_list arguments;
@@ -120,7 +120,7 @@ static long number(const char *found, long otherwise) {
 
 static long board_of(const void *device) { return (long)(intptr_t)device - 1; }
 
-/* Take as long as a call takes, and return what it returns. */
+/* Wait for the configured duration of a call, and return its configured result. */
 static int begin(Script *script, const char *call, const void *device) {
     load(script);
     while (find(script, "hangs") != NULL) {
@@ -137,7 +137,7 @@ static int begin(Script *script, const char *call, const void *device) {
     int result = begin(&script, __func__, (device));   \
     if (result != SUCCESS) return result;
 
-/* Write a figure of a board, unless it has none. */
+/* Store a board's reading in `value`, or return NOT_SUPPORTED if it has none. */
 static int figure(const Script *script, void *device, const char *name, unsigned int *value) {
     const char *found = find(script, "value.%ld.%s", board_of(device), name);
     if (found == NULL) return NOT_SUPPORTED;

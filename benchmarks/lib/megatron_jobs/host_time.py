@@ -1,13 +1,13 @@
-"""The time that everstep's code takes in an ordinary step of a real job on Megatron's own loop.
+"""Measures the time that everstep's code takes in an ordinary step of a job on Megatron's loop.
 
-This module is also the command ``everstep``, with a probe in each rank. The job has one rank, which
+This module is also the ``everstep`` command, with a probe in each rank. The job has one rank, which
 therefore has all duties: it counts the votes, reads the loss, and writes to TensorBoard if that is
 installed.
 
-In the training thread a clock runs from the moment that any function of everstep is entered until
-it returns, with all that it calls. It stops only in the functions of Megatron that everstep wraps.
-So a new wrapper is counted without being named here. `sys.monitoring` tells of these moments, and
-its own cost stays in the figures. The background threads are measured in later steps, without it.
+In the training thread, a clock runs while any everstep function is active, including its callees.
+The clock pauses only in the Megatron functions that everstep wraps, so a new wrapper is counted
+without being listed here. `sys.monitoring` reports these calls, and its overhead is included in the
+results. The background threads are measured in later steps, without `sys.monitoring`.
 """
 
 from __future__ import annotations
@@ -53,12 +53,13 @@ WRAPPED: Final = {
     "RerunStateMachine.should_checkpoint_and_exit",
     "FileWriter.add_event",
 }
-"""What the job would call without everstep too. One that is missing here counts as everstep's."""
+"""Functions that the job also calls without everstep. An unlisted one counts as everstep's time."""
 
 
 class Probe:
-    """Measures the thread that makes it, and then the other threads. It calls `done` with what it
-    has found."""
+    """A profiler of its own thread and then of the other threads, which passes its results to
+    `done`.
+    """
 
     def __init__(self, done: Callable[[dict[str, Any]], None]) -> None:
         self._done, self._thread, self._step = done, threading.get_ident(), 0
@@ -85,7 +86,7 @@ class Probe:
             register(self._tool, event, leaves)
 
     def step_begins(self) -> None:
-        """Call it outside of everstep's wrappers."""
+        """Note the start of a step. Call this method outside of everstep's wrappers."""
         monitoring, self._step = self._monitoring, self._step + 1
         if self._step == LEARNING_STEPS - 1:
             monitoring.set_events(self._tool, self._events | monitoring.events.PY_UNWIND)
@@ -142,7 +143,7 @@ class Probe:
 
 
 def _background_seconds() -> Counter[str]:
-    """The CPU time of Python's other threads, by name."""
+    """Return the CPU time of Python's other threads, by name."""
     seconds: Any = Counter()
     for thread in threading.enumerate():
         if thread.ident and thread is not threading.current_thread():
@@ -184,9 +185,9 @@ def _probed_worker(connection: Connection, spec: WorkerSpec) -> None:
 
 
 def report() -> None:
-    """Run the job, and print its figures."""
+    """Run the job, and print the results."""
     if not launchers.has_megatron_training():
-        progress(f"The host time is left out: it needs {launchers.NEEDED}.")
+        progress(f"The host time is not measured, because it needs {launchers.NEEDED}.")
         return
     # A layer has 12 parameters. Each has a master weight and two moments, and in torch a step.
     layers = -(-TARGET_TENSORS // (12 * (3 if launchers.has_engine() else 4)))
@@ -213,19 +214,19 @@ def report() -> None:
             f"training thread, {name}: {middle:.2f} ms (quartiles {low:.2f} and {high:.2f}; "
             f"target {TARGET_MILLISECONDS:g})"
         )
-    print(f"The probe's own cost is in these figures, for {median(spans):.0f} spans a step.")
+    print(f"The probe's own cost is in these times, for {median(spans):.0f} spans per step.")
     _print_means("training thread, around Megatron's functions", found["parts"])
     _print_means("background threads", found["threads"])
 
 
 def _print_means(title: str, seconds: dict[str, float]) -> None:
-    print(f"{title}: {1e3 * sum(seconds.values()) / STEPS:.2f} ms of CPU time in the mean")
+    print(f"{title}: {1e3 * sum(seconds.values()) / STEPS:.2f} ms of CPU time per step")
     for name in sorted(seconds, key=seconds.__getitem__, reverse=True):
         print(f"{1e3 * seconds[name] / STEPS:8.2f}  {name}")
 
 
 def main() -> None:
-    """Carry out a command line of everstep."""
+    """Run the everstep command line with the probed workers."""
     with patch.object(entry, "worker_main", _probed_worker):
         commands.main()
 

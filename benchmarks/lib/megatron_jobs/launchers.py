@@ -1,4 +1,4 @@
-"""Runs `pretrain.py` by a real command of everstep, torchrun or ft_launcher, on one host.
+"""Runs `pretrain.py` with everstep, torchrun or ft_launcher, on one host.
 
 The job runs on this machine's GPUs, or on emulated ones if it has none.
 """
@@ -23,8 +23,8 @@ from everstep.trainer.launch import preflight
 
 SCRIPT = Path(__file__).with_name("pretrain.py")
 NVRX = ROOT / ".venv-nvrx"
-"""`make nvrx-install` puts nvidia-resiliency-ext here, since Megatron imports it where it can."""
-NEEDED = "megatron.training, which megatron-core has from 0.19 on (Python 3.12 or later)"
+"""The directory of `make nvrx-install`. It is separate because Megatron imports NVRx if it can."""
+NEEDED = "megatron-core 0.19 or newer (and Python 3.12 or newer) for megatron.training"
 MICROBATCHES = 4
 
 COMMON = """--bf16 --lr 0.0001 --lr-warmup-iters 2 --hidden-dropout 0.1 --attention-dropout 0.1
@@ -39,7 +39,9 @@ WITHOUT_ENGINE = "--transformer-impl local --no-persist-layer-norm --no-rope-fus
 
 @dataclass(frozen=True, slots=True)
 class Launcher:
-    """`arguments` are Python's, for a job's folder; `flags` are the script's."""
+    """A launcher. `arguments` returns Python's arguments for a job directory. `flags` go to the
+    script.
+    """
 
     name: str
     arguments: Callable[[Path], Sequence[str]]
@@ -49,7 +51,9 @@ class Launcher:
 
 
 def everstep(program: Sequence[str] = common.EVERSTEP, options: Sequence[str] = ()) -> Launcher:
-    """It has no spare. With the burn-in, the GPU of a killed rank would be tested for a minute."""
+    """Return the everstep launcher, without a spare, and without the minute of burn-in after a
+    kill.
+    """
     options = "--loop", "megatron", "--set", "health.burn_in='off'", *options
     return Launcher(
         "everstep", lambda folder: (*program, "megatron", *options, f"--run-dir={folder}/run")
@@ -74,22 +78,22 @@ FT_LAUNCHER = Launcher(
 
 
 def has_megatron_training() -> bool:
-    """Whether this Python can run the script."""
+    """Return whether this Python can run the script."""
     return find_spec("megatron.training") is not None
 
 
 def has_engine() -> bool:
-    """Whether this Python has Transformer Engine."""
+    """Return whether this Python has Transformer Engine."""
     return find_spec("transformer_engine") is not None
 
 
 def has_real_gpus() -> bool:
-    """Whether jobs run on real GPUs."""
+    """Return whether jobs run on real GPUs."""
     return not is_emulated() and preflight.count_accelerators() != 0
 
 
 def kill_between_checkpoints(folder: Path, interval: int) -> str:
-    """Flags of a job that is killed when half the interval after its first checkpoint is done."""
+    """Return the flags of a job that is killed half an interval after its first checkpoint."""
     kill_in, saved = interval + interval // 2 + 1, folder / "checkpoints"
     return f"--save {saved} --load {saved} --save-interval {interval} --kill-in {kill_in}"
 
@@ -102,7 +106,7 @@ def run(
     limit_seconds: float,
     environment: Mapping[str, str] | None = None,
 ) -> Records:
-    """Run a job to its end, and leave its files but for the checkpoints. Raises BenchmarkError."""
+    """Run a job to its end, and keep its files except the checkpoints. Raises BenchmarkError."""
     folder.mkdir(parents=True)
     records, log = folder / "records.jsonl", folder / "log"
     layers = WITH_ENGINE if has_engine() else WITHOUT_ENGINE

@@ -1,4 +1,4 @@
-"""A data-parallel GPT in Megatron-LM's form, for megatron-core 0.19 to 0.21, under any launcher.
+"""A data-parallel GPT script for Megatron-LM, for megatron-core 0.19 to 0.21, under any launcher.
 
 Each rank appends a line of JSON to --records when it has started, after each iteration, and at the
 end of training. With --kill-in, the last rank kills itself in the middle of that iteration, once.
@@ -28,7 +28,7 @@ from torch import Tensor
 
 
 class Strides(torch.utils.data.Dataset[Tensor]):
-    """The tokens of a sample count upwards, by a stride of its own."""
+    """A dataset in which each sample's tokens count upward by a random stride."""
 
     def __init__(self, samples: int) -> None:
         self._samples = samples
@@ -44,7 +44,7 @@ class Strides(torch.utils.data.Dataset[Tensor]):
 
 
 class Progress:
-    """The iteration of this process, and the records of it."""
+    """A tracker of this process's current iteration, which writes the records."""
 
     def __init__(self) -> None:
         self._iteration, self._microbatches, self._began = 0, 0, 0.0
@@ -59,7 +59,7 @@ class Progress:
         return call()
 
     def microbatch_begins(self) -> None:
-        """Die here if --kill-in says so, and no earlier process has."""
+        """Kill this process if --kill-in says so, unless an earlier process was already killed."""
         args = get_args()
         self._microbatches += 1
         is_middle = self._microbatches == get_num_microbatches() // 2 + 1
@@ -86,7 +86,7 @@ def _train(call: Callable[[], Any], model: list[Any], optimizer: Any, **_: Any) 
     result = call()
     peak_bytes, digest = torch.cuda.max_memory_allocated(), hashlib.sha256()
     for tensor in _state(model, optimizer):
-        # Of FSDP's DTensors this is the rank's shard, and FP8 tensors become plain ones.
+        # Use the rank's shard of an FSDP DTensor, and dequantize an FP8 tensor.
         values = getattr(tensor, "_local_tensor", tensor).detach()
         values = values.dequantize() if hasattr(values, "_quantizer") else values
         digest.update(values.cpu().flatten().view(torch.uint8).numpy().tobytes())
@@ -95,7 +95,7 @@ def _train(call: Callable[[], Any], model: list[Any], optimizer: Any, **_: Any) 
 
 
 def _state(model: list[Any], optimizer: Any) -> Iterator[Tensor]:
-    """Weights, master weights and moments."""
+    """Yield the weights, master weights and moments."""
     for chunk in model:
         yield from chunk.parameters()
     for part in _parts(optimizer):
@@ -106,14 +106,14 @@ def _state(model: list[Any], optimizer: Any) -> Iterator[Tensor]:
 
 
 def _parts(optimizer: Any) -> list[Any]:
-    """The layer-wise optimizer is a chain within a chain."""
+    """Flatten chained optimizers. The layer-wise optimizer is a chain within a chain."""
     if not hasattr(optimizer, "chained_optimizers"):
         return [optimizer]
     return [part for each in optimizer.chained_optimizers for part in _parts(each)]
 
 
 def _wrap(name: str, wrapper: Callable[..., Any]) -> None:
-    """Megatron has callbacks only from 0.20 on."""
+    """Wrap a function of Megatron's training module, which has callbacks only from 0.20 on."""
     function = getattr(training, name)
     parameters = signature(function)
 
@@ -143,8 +143,8 @@ def _loss(losses: Tensor) -> tuple[Tensor, Tensor, dict[str, Tensor]]:
 
 
 def _add_arguments(parser: ArgumentParser) -> ArgumentParser:
-    parser.add_argument("--records", required=True, help="file for the ranks' records")
-    parser.add_argument("--kill-in", type=int, help="iteration in which the last rank dies")
+    parser.add_argument("--records", required=True, help="File for the ranks' records.")
+    parser.add_argument("--kill-in", type=int, help="Iteration in which the last rank dies.")
     return parser
 
 

@@ -1,4 +1,4 @@
-"""What the ranks of `pretrain.py` recorded. Times are by the monotonic clock of their host."""
+"""The records that the ranks of `pretrain.py` wrote. Times are by their host's monotonic clock."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ WARM_UP_STEPS = 5
 
 
 class Recovery(NamedTuple):
-    """The seconds from a kill until the iteration that failed is done on all ranks, in parts.
+    """The seconds from a kill until all ranks have finished the failed iteration, split into
+    phases.
 
-    `restart` ends when the script has its imports in all new processes, and `set_up` when their
-    first iteration begins. `redone` is for the `lost_steps` that had been done before the kill.
+    `restart` ends when all new processes have done the script's imports, and `set_up` ends when
+    their first iteration begins. `redone` is the time to repeat the `lost_steps`.
     """
 
     seconds: float
@@ -27,23 +28,23 @@ class Recovery(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Records:
-    """The lines of a job that has trained to its end."""
+    """The records of a job that trained to its end."""
 
     lines: list[dict[str, Any]]
 
     @property
     def losses(self) -> dict[int, float]:
-        """By iteration. Of one that was done twice, the second counts."""
+        """The loss of each iteration. If an iteration ran twice, its second loss is used."""
         return {step["iteration"]: step["loss"] for step in self._of("step") if step["rank"] == 0}
 
     @property
     def digests(self) -> dict[int, str]:
-        """Of each rank's final weights, master weights and moments."""
+        """The digest of each rank's final weights, master weights and moments."""
         return {end["rank"]: end["digest"] for end in self._of("end")}
 
     @property
     def peak_bytes(self) -> int:
-        """The most GPU memory that tensors took in any rank."""
+        """The peak GPU memory of tensors, as the maximum over the ranks."""
         return int(max(end["peak_bytes"] for end in self._of("end")))
 
     @property
@@ -54,7 +55,7 @@ class Records:
 
     @property
     def recovery(self) -> Recovery:
-        """What followed the kill."""
+        """The recovery that followed the kill."""
         (kill,) = self._of("kill")
         starts = {start["pid"]: start["at"] for start in self._of("start")}
         steps = [step for step in self._of("step") if starts[step["pid"]] > kill["at"]]

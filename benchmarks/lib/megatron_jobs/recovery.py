@@ -1,12 +1,12 @@
-"""Seconds from a SIGKILL until the step that failed is done, on Megatron's own loop.
+"""Measures the seconds from a SIGKILL until the failed step is done, on Megatron's loop.
 
     python -m benchmarks.recovery --loop megatron [--runs 10] [--save-interval 20]
 
 everstep, torchrun and nvidia-resiliency-ext's ft_launcher run the same script with the same flags
 on two ranks, without a spare. The last rank is killed in the middle of a step, halfway between two
-checkpoints. Each launcher is a real command, with all its imports. The peers look at their ranks
-every 50 ms, and restart them from the checkpoint. The launchers take turns, so that a change of the
-machine's speed affects all alike.
+checkpoints. Each launcher is a real command, with all its imports. torchrun and ft_launcher poll
+their ranks every 50 ms, and restart them from the checkpoint. The launchers take turns, so that a
+change of the machine's speed affects all alike.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from benchmarks.lib.megatron_jobs.records import Recovery
 
 RANKS = 2
 TARGET = 3.0
-"""everstep is to be so many times as fast as torchrun."""
+"""The factor by which everstep should recover faster than torchrun."""
 LIMIT_SECONDS = 900.0
 PARTS = {
     "restart": "new processes, imports",
-    "set_up": "set-up, loading",
+    "set_up": "setup, loading",
     "redone": "redone steps",
     "failed_step": "failed step",
 }
@@ -40,15 +40,18 @@ PARTS = {
 def compare(runs: int, save_interval: int, systems: Sequence[str], console: Console) -> None:
     """Measure the launchers whose names begin with one of `systems`, and print the results."""
     if not launchers.has_megatron_training():
-        raise BenchmarkError(f"--loop megatron needs {launchers.NEEDED}")
+        raise BenchmarkError(f"--loop megatron needs {launchers.NEEDED}.")
     named = {EVERSTEP.name: EVERSTEP, TORCHRUN.name: TORCHRUN}
     if nvrx := next(iter(distributions(name="nvidia-resiliency-ext", path=[str(NVRX)])), None):
         named[f"{FT_LAUNCHER.name} {nvrx.version}"] = FT_LAUNCHER
     else:
-        progress(f"{FT_LAUNCHER.name} is left out; `make nvrx-install` installs it")
+        progress(f"{FT_LAUNCHER.name} is skipped. Run `make nvrx-install` to install it.")
     found: dict[str, list[Recovery]] = {n: [] for n in named if n.startswith(tuple(systems))}
     if not found:
-        raise BenchmarkError(f"--systems {' '.join(systems)}: the names are {', '.join(named)}")
+        raise BenchmarkError(
+            f"--systems: No name starts with {' or '.join(systems)}. The names are "
+            f"{', '.join(named)}."
+        )
     with scratch_folder() as scratch:
         for number in range(runs):
             for name, recoveries in found.items():
@@ -81,10 +84,10 @@ def _median(recoveries: Sequence[Recovery], field: str) -> float:
 def _table(found: Mapping[str, Sequence[Recovery]], save_interval: int) -> Table:
     gpus = "GPUs" if launchers.has_real_gpus() else "emulated GPUs"
     title = (
-        f"seconds from SIGKILL until the failed step is done, medians; {RANKS} {gpus}, "
+        f"Seconds from SIGKILL until the failed step is done, medians; {RANKS} {gpus}, "
         f"a checkpoint every {save_interval} steps, load {os.getloadavg()[1]:.1f}"
     )
-    table = Table("", "in all (least .. most)", *PARTS.values(), "steps lost", title=title)
+    table = Table("", "total (min .. max)", *PARTS.values(), "steps lost", title=title)
     for name, recoveries in found.items():
         seconds = [each.seconds for each in recoveries]
         table.add_row(

@@ -1,8 +1,8 @@
-"""Runs a peer's job, strikes it once, and times what follows.
+"""Runs another system's job, injects one fault, and times the recovery.
 
-Each measurement starts the job afresh, waits until all replicas have completed a step somewhere
-between two checkpoints, strikes half a step later, and ends with the next complete step, at the
-limit, or when every launcher has ended. Whatever is running then is killed.
+Each measurement starts a new job, and waits until all replicas have completed a step between two
+checkpoints. The fault comes half a step later. The measurement ends with the next complete step, at
+the time limit, or when every launcher has exited. All remaining processes are then killed.
 """
 
 from __future__ import annotations
@@ -27,15 +27,16 @@ from benchmarks.lib.peers.training import CHECKPOINT_STEPS, RAISE_SIGNAL
 from everstep.trainer.config.run import RunConfig
 
 START_SECONDS = 240.0
-"""How long a job may take to its first strike."""
+"""Time limit for a job to reach the step of its fault."""
 
 OFFSETS = (3, 7, 5, 9, 1)
-"""Steps completed after a checkpoint when a strike comes: 5 in the mean, as of a random one."""
+"""Steps completed since a checkpoint at the time of the fault. The mean is 5, as for a random time.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class _Running:
-    """A job's launchers, one a node, and where their output goes."""
+    """A job's launchers, one per node, and their logs."""
 
     nodes: Sequence[subprocess.Popen[bytes]]
     logs: Sequence[Path]
@@ -48,12 +49,11 @@ class _Running:
 
 
 def measure(
-    peer: Peer, strike: Fault, number: int, config: RunConfig, folder: Path, limit_seconds: float
+    peer: Peer, fault: Fault, number: int, config: RunConfig, folder: Path, limit_seconds: float
 ) -> Recovery:
-    """Run `number` of a cell; strikes alternate between places, in time and in the replica.
+    """Measure run `number` of a cell. The number selects the step and the slot of the fault.
 
-    Raises:
-        BenchmarkError: the job did not get as far as the strike.
+    Raises BenchmarkError if the job does not reach the step of the fault.
     """
     checkpoints, fifo, config_file = folder / "checkpoints", folder / "fifo", folder / "config.json"
     checkpoints.mkdir(parents=True)
@@ -62,7 +62,7 @@ def measure(
     parallel = config.parallel
     site = Site(parallel.replicas, parallel.tensor, _free_port(), config_file, checkpoints, fifo)
     with ExitStack() as stack:
-        # Open for writing too, so that the line stays up while no rank is alive.
+        # Open for writing too, so that the FIFO stays open while no rank is alive.
         descriptor = os.open(fifo, os.O_RDWR)
         stack.callback(os.close, descriptor)
         stack.enter_context(no_offspring())
@@ -71,9 +71,9 @@ def measure(
         at_step = CHECKPOINT_STEPS + OFFSETS[number % len(OFFSETS)] - 1
         last, step_seconds = _reach(progress, at_step, site.nodes, descriptor, running)
         time.sleep(step_seconds / 2)
-        struck_at = time.monotonic()
-        _strike(strike, progress, running, number % site.degree)
-        return _recovery(progress, last, struck_at, limit_seconds, descriptor, running)
+        injected_at = time.monotonic()
+        _inject(fault, progress, running, number % site.degree)
+        return _recovery(progress, last, injected_at, limit_seconds, descriptor, running)
 
 
 def _start(peer: Peer, site: Site, folder: Path) -> _Running:
@@ -105,26 +105,30 @@ def _popen(command: Command, log: Path, environment: Mapping[str, str]) -> subpr
 def _reach(
     progress: Progress, at_step: int, replicas: int, descriptor: int, running: _Running
 ) -> tuple[Report, float]:
-    """Wait until all replicas have completed `at_step`, or one after it, together, and not for the
-    first time; also a step's seconds."""
+    """Wait until all replicas have completed `at_step` or a later step, but not their first step.
+
+    Return the report that completed the step, and the step's seconds.
+    """
     before = 0.0
     for report in listen(descriptor, START_SECONDS):
         if report is None:
             if running.all_ended():
-                raise BenchmarkError(f"the job ended before the strike:\n{running.log()}")
+                raise BenchmarkError(f"The job ended before the fault:\n{running.log()}")
         elif progress.record(report) and progress.replicas_done(report) == replicas:
-            # Not with the first of all: how long it took is not known.
+            # Skip the very first step, because its duration is unknown.
             if report.step >= at_step and before:
                 return report, report.at - before
             before = report.at
-    raise BenchmarkError(f"not at step {at_step} after {START_SECONDS:g} s:\n{running.log()}")
+    raise BenchmarkError(
+        f"The job did not reach step {at_step} within {START_SECONDS:g} s:\n{running.log()}"
+    )
 
 
-def _strike(strike: Fault, progress: Progress, running: _Running, slot: int) -> None:
-    """Strike the last replica, or the last node, which runs it."""
+def _inject(fault: Fault, progress: Progress, running: _Running, slot: int) -> None:
+    """Inject a fault into the last replica, or into the last node, which runs that replica."""
     node = len(running.nodes) - 1
     worker = progress.pids[node, slot]
-    match strike:
+    match fault:
         case Fault.SIGKILL:
             os.kill(worker, signal.SIGKILL)
         case Fault.SIGSTOP:
@@ -144,25 +148,25 @@ def _strike(strike: Fault, progress: Progress, running: _Running, slot: int) -> 
 def _recovery(
     progress: Progress,
     last: Report,
-    struck_at: float,
+    injected_at: float,
     limit_seconds: float,
     descriptor: int,
     running: _Running,
 ) -> Recovery:
-    """What follows a strike that came after the step `last` was complete."""
+    """Time the recovery from a fault that was injected after the step `last` had completed."""
     completed = last.step
     for report in _until_ended(listen(descriptor, limit_seconds), running):
         if report.raised:
-            struck_at = report.at
+            injected_at = report.at
         elif progress.record(report):
             if report.attempt > last.attempt:
-                return Recovery(report.at - struck_at, max(0, completed + 1 - report.step))
+                return Recovery(report.at - injected_at, max(0, completed + 1 - report.step))
             completed = max(completed, report.step)
     return Recovery(math.inf, 0)
 
 
 def _until_ended(reports: Iterator[Report | None], running: _Running) -> Iterator[Report]:
-    """All reports, until there are no more and no launcher is left to start a rank."""
+    """Yield all reports, until none is waiting and no launcher is left to start a rank."""
     for report in reports:
         if report is not None:
             yield report

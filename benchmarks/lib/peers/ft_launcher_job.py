@@ -1,4 +1,4 @@
-"""A rank under nvidia-resiliency-ext's ft_launcher: torchrun's job, with a heartbeat a step."""
+"""A rank under nvidia-resiliency-ext's ft_launcher: torchrun's job, with a heartbeat per step."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
 """A rank under nvidia-resiliency-ext's in-process restart.
 
-The wrapper calls the training again, in the processes that are left, as many of them as make whole
-replicas. Its settings ``default`` are its own; ``tuned`` shortens its intervals and adds an abort
-that it does not have for gloo: shutting down the connections of the groups wakes whoever waits on
-them.
+The wrapper calls the training function again in as many surviving processes as form full replicas.
+The ``default`` settings are the wrapper's own. The ``tuned`` settings shorten its intervals, and
+add an abort for gloo, which the wrapper lacks: shutting down the groups' connections wakes all
+ranks that wait on them.
 
-The wrapper looks at annotations of the function that it calls, so these must not become strings.
+The wrapper inspects the annotations of the function that it calls, so they must not become strings.
 """
 
 import contextlib
@@ -24,10 +24,10 @@ from benchmarks.lib.peers.training import Job, begin, train
 
 
 class ShutConnections(Abort):  # type: ignore[misc]  # untyped, and optional
-    """Shut down every connection of this process but those of the wrapper's store."""
+    """An abort that shuts down all connections of this process, except to the wrapper's store."""
 
     def __call__(self, state: Any) -> Any:
-        """Called by the wrapper's thread; returns `state`."""
+        """Shut down the connections, and return `state`. The wrapper's thread calls this method."""
         store = int(os.environ["MASTER_PORT"])
         for each in psutil.Process().net_connections("tcp"):
             if each.raddr and store not in (each.laddr.port, each.raddr.port):
@@ -46,10 +46,10 @@ def main() -> None:
 
 
 def run(job: Job, call: inprocess.CallWrapper | None = None) -> None:
-    """One call of the wrapped function; the wrapper fills in `call`."""
+    """Train until the end or a failure. The wrapper fills in `call`."""
     assert call is not None
     if dist.is_initialized():
-        # The call before was interrupted while it left its groups.
+        # The previous call was interrupted while it destroyed its groups.
         dist.destroy_process_group()
     # The wrapper's own store: rank 0 serves it as long as it lives.
     address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
@@ -78,7 +78,7 @@ def _tuned() -> dict[str, Any]:
         "last_call_wait": interval,
         "heartbeat_interval": timedelta(milliseconds=200),
         "heartbeat_timeout": timedelta(seconds=2),
-        # Shorter ones strike while ranks build the model, or wait for others that do.
+        # Shorter timeouts fire while ranks build the model, or wait for others that do.
         "soft_timeout": timedelta(seconds=8),
         "hard_timeout": timedelta(seconds=15),
         "termination_grace_time": timedelta(milliseconds=100),

@@ -1,8 +1,8 @@
-"""Leave no process behind, whatever a launcher starts, detaches or abandons.
+"""Kills every process that a launcher starts, even if it detaches or is orphaned.
 
-torchrun gives each rank a session of its own, and nvidia-resiliency-ext starts monitors that detach
-themselves. The benchmark therefore adopts orphans (as a *subreaper*, Linux) and kills its children
-until no new one turns up.
+torchrun gives each rank its own session, and nvidia-resiliency-ext starts monitors that detach
+themselves. The benchmark therefore adopts orphans as a Linux *subreaper*, and kills its children
+until no new child appears.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
-"""Starts the ranks of one node and lets them be: nvidia-resiliency-ext's in-process restart wants a
-launcher that does not end the others when one rank fails.
+"""Starts the ranks of one node, and does not supervise them.
+
+nvidia-resiliency-ext's in-process restart needs a launcher that keeps the other ranks running when
+one rank fails.
 
     python -m benchmarks.lib.peers.plain_node FIRST_RANK RANKS WORLD_SIZE PORT MODULE ARGUMENTS...
 """

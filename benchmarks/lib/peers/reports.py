@@ -1,10 +1,9 @@
-"""Reports from the ranks of a peer's job to the benchmark, over a FIFO, one JSON line each.
+"""Reports from the ranks of another system's job to the benchmark, as JSON lines over a FIFO.
 
-A rank reports each step that it has done, with the *attempt* it belongs to: a number that is the
-same for all ranks that work together and grows whenever a job goes on after a failure. A step is
-complete when all ranks of one replica have reported it in one attempt. What an attempt still
-completes after a strike was in flight and does not count as recovered; the first step of a later
-attempt does.
+A rank reports each finished step with its *attempt*. The attempt is a number that all cooperating
+ranks share, and that grows whenever the job continues after a failure. A step is complete when all
+ranks of one replica have reported it in one attempt. A step that the old attempt completes after a
+fault was already in flight, so the recovery ends only with the first step of a later attempt.
 """
 
 from __future__ import annotations
@@ -23,9 +22,9 @@ POLL_SECONDS = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A rank has done `step`; `at` is by the monotonic clock, which all processes of a host share.
+    """A rank's report that it finished `step` at the monotonic time `at`.
 
-    With `raised`, it is about to raise in that step instead, as it was asked to.
+    With `raised`, the rank is instead about to raise the requested exception in that step.
     """
 
     replica: int
@@ -38,7 +37,7 @@ class Report:
 
 
 class Reporter:
-    """In a rank: sends reports to the benchmark."""
+    """A rank's sender of reports to the benchmark."""
 
     def __init__(self, fifo: Path, replica: int, slot: int) -> None:
         self._descriptor = os.open(fifo, os.O_WRONLY)
@@ -49,12 +48,12 @@ class Reporter:
         """Report that `step` is done, or that it raises."""
         at, pid = time.monotonic(), os.getpid()
         report = Report(self._replica, self._slot, attempt, step, at, pid, raised)
-        # Short enough for a FIFO to take it whole, whoever else writes.
+        # The line is short enough for an atomic write to a FIFO.
         os.write(self._descriptor, json.dumps(asdict(report)).encode() + b"\n")
 
 
 def listen(descriptor: int, seconds: float) -> Iterator[Report | None]:
-    """The reports of the next `seconds`; None now and then while there is none."""
+    """Yield the reports of the next `seconds`, and None periodically while no report arrives."""
     deadline, rest = time.monotonic() + seconds, b""
     while (left := deadline - time.monotonic()) > 0:
         readable, _, _ = select.select([descriptor], [], [], min(left, POLL_SECONDS))
@@ -66,7 +65,7 @@ def listen(descriptor: int, seconds: float) -> Iterator[Report | None]:
 
 
 class Progress:
-    """Which steps are complete; `pids` are the processes of the ranks, by replica and slot."""
+    """A tracker of completed steps. `pids` has the ranks' process IDs, by replica and slot."""
 
     def __init__(self, degree: int) -> None:
         self.pids: dict[tuple[int, int], int] = {}
@@ -75,7 +74,7 @@ class Progress:
         self._replicas: defaultdict[tuple[int, int], set[int]] = defaultdict(set)
 
     def record(self, report: Report) -> bool:
-        """Record a report; returns whether it completes the step in its replica."""
+        """Record a report, and return whether it completes the step in its replica."""
         self.pids[report.replica, report.slot] = report.pid
         slots = self._slots[report.attempt, report.step, report.replica]
         slots.add(report.slot)
@@ -85,5 +84,5 @@ class Progress:
         return True
 
     def replicas_done(self, report: Report) -> int:
-        """How many replicas have completed the step of `report` in its attempt."""
+        """Return how many replicas have completed the step of `report` in its attempt."""
         return len(self._replicas[report.attempt, report.step])

@@ -1,8 +1,8 @@
-"""The peers: how each is launched, with its own defaults and with settings tuned for speed.
+"""The systems that everstep is compared with ("peers"), each with default and with tuned settings.
 
-A launch starts the services that a job needs and then one launcher a node; a node runs one replica.
-`.venv-peers` holds the optional peers; it sees the packages of `.venv`, so all run on one torch. An
-environment of another Python has its peers beside it in the same way.
+A launch starts the services that a job needs, and then one launcher per node. Each node runs one
+replica. The optional peers are installed in `.venv-peers`, which sees the packages of `.venv`, so
+all systems use the same torch. Any other environment has its own `-peers` directory next to it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Command = tuple[str, ...]
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """Where a job runs: `nodes` of `degree` ranks, a free port, and the files that all share."""
+    """A job's environment: `nodes` nodes of `degree` ranks, a free port, and the shared files."""
 
     nodes: int
     degree: int
@@ -34,14 +34,15 @@ class Site:
     fifo: Path
 
     def arguments(self, settings: str, timeout_seconds: float) -> Command:
-        """What `benchmarks.lib.peers.training.begin` reads in a rank."""
+        """Return the arguments that `benchmarks.lib.peers.training.begin` reads in a rank."""
         files = (str(self.config), str(self.checkpoints), str(self.fifo))
         return (*files, settings, str(timeout_seconds))
 
 
 @dataclass(frozen=True, slots=True)
 class Launch:
-    """What to start: services first, then one launcher a node, each with its environment."""
+    """The processes to start: first the services, then one launcher per node with its
+    environment."""
 
     nodes: tuple[Command, ...]
     services: tuple[Command, ...] = ()
@@ -51,16 +52,16 @@ class Launch:
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """One row of the table; `module` is what must be importable."""
+    """One system, and so one row of the table. `module` must be importable for it to run."""
 
     name: str
     module: str
     launch: Callable[[Site], Launch]
 
     def import_error(self) -> str | None:
-        """Why the interpreter that runs the peers cannot import its module; None if it can.
+        """Return the error of importing `module` in the peers' interpreter, or None on success.
 
-        A launcher would start such ranks again and again.
+        Without this check, a launcher would restart the failing ranks endlessly.
         """
         command = [python(), "-c", f"import {self.module}"]
         tried = subprocess.run(command, check=False, capture_output=True, text=True)
@@ -70,15 +71,15 @@ class Peer:
 
 
 def python() -> str:
-    """The interpreter that runs the peers."""
+    """Return the interpreter that runs the peers."""
     return str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
 
 
 UNSHARED: Final = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-"""With the store shared between agent and ranks, a restart meets the keys of the start before."""
+"""If agent and ranks share a store, restarted ranks find the stale keys of the previous start."""
 
 TORCH_TIMEOUT_SECONDS: Final = 1800.0
-"""torch's own default for a collective over gloo."""
+"""torch's default timeout for a collective over gloo."""
 
 
 def _torchrun(
@@ -103,7 +104,7 @@ def _ft_launcher(site: Site, *, options: Command, rendezvous: str = "") -> Launc
 def _elastic(
     site: Site, launcher: Command, rendezvous: str, job: Command, environment: Mapping[str, str]
 ) -> Launch:
-    """One launcher a node that meet over c10d; node 0 serves the store."""
+    """Return one launcher per node with a c10d rendezvous. Node 0 serves the store."""
     nodes = tuple(
         (
             *launcher,
@@ -133,7 +134,7 @@ def _in_process(site: Site, *, settings: str) -> Launch:
         )
         for node in range(site.nodes)
     )
-    # Each look at its store that finds nothing would be a warning.
+    # Otherwise, every poll of the store that finds nothing logs a warning.
     return Launch(nodes, shared={"TORCH_CPP_LOG_LEVEL": "ERROR"})
 
 

@@ -1,9 +1,10 @@
-"""A rank under torchft: each replica is a replica group of its own, started by its own torchrun.
+"""A rank under torchft. Each replica is a separate replica group, started by its own torchrun.
 
-A failed rank takes its replica out of the quorum; the others go on without its part of the batch.
-Only collectives get the job's timeout: the manager's own must be longer, or a rank gives up while
-it waits for another of its replica whose collective has yet to time out.
-Its settings are ``default`` or the seconds between a manager's heartbeats.
+A failed rank takes its replica out of the quorum, and the other replicas continue without that
+replica's samples. Only collectives use the job's timeout. The manager's timeout must be longer, or
+a rank would give up while another rank of its replica still waits for a collective to time out.
+
+The job's settings are ``default``, or the seconds between a manager's heartbeats.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def main() -> None:
         min_replica_size=1,
         replica_id=f"replica{slot.replica}",
         hostname="127.0.0.1",
-        # All replicas are initialised alike.
+        # All replicas are initialized identically.
         init_sync=False,
         **heartbeat,
     )
@@ -60,7 +61,7 @@ def main() -> None:
         manager.allreduce(model.gradients, reduce_op=dist.ReduceOp.SUM).wait()
         if manager.should_commit():
             model.apply_gradients(step)
-            # A quorum is what an attempt is; nothing public names it.
+            # Each quorum is an attempt. torchft has no public name for the quorum's ID.
             reporter.report(manager._quorum_id, step)
 
 

@@ -1,4 +1,4 @@
-"""A rank under torchrun, as its users write it: started again after every failure."""
+"""A typical rank under torchrun, which restarts it after every failure."""
 
 from __future__ import annotations
 

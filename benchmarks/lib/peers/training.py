@@ -1,8 +1,8 @@
-"""The training that all peers' jobs share: the same model and step, in torch's default group.
+"""The training loop that all peers share: the same model and step, in torch's default group.
 
-A job that a peer restarts loads the newest checkpoint, which the first replica saves every
-`CHECKPOINT_STEPS` steps. Replicas x TP, with one node a replica: when a node is gone, the world may
-be smaller, and the replicas that are left share the batch.
+A restarted job loads the newest checkpoint, which the first replica saves every `CHECKPOINT_STEPS`
+steps. Each node runs one tensor-parallel replica. After a node is lost, the world may be smaller,
+and the remaining replicas split the batch.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ RAISE_SIGNAL = signal.SIGUSR1
 
 
 class AskedToRaise(RuntimeError):
-    """What a rank raises when the benchmark asks it to fail that way."""
+    """The exception that a rank raises at the benchmark's request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Job:
 
 
 class RaiseOnRequest:
-    """Makes this process raise in its next step, once `RAISE_SIGNAL` has arrived."""
+    """A signal handler that makes this process raise in its next step after `RAISE_SIGNAL`."""
 
     def __init__(self, reporter: Reporter) -> None:
         self._reporter = reporter
@@ -53,19 +53,21 @@ class RaiseOnRequest:
         signal.signal(RAISE_SIGNAL, self._ask)
 
     def raise_if_asked(self, attempt: int, step: int) -> None:
-        """Raise AskedToRaise after a report of it. A place of its own: peers swallow what is raised
-        within their calls."""
+        """Report and raise AskedToRaise if the signal has arrived.
+
+        The handler itself does not raise, because peers swallow exceptions within their calls.
+        """
         if self._asked:
             self._asked = False
             self._reporter.report(attempt, step, raised=True)
-            raise AskedToRaise(f"asked to in step {step}")
+            raise AskedToRaise(f"The benchmark requested an exception in step {step}.")
 
     def _ask(self, number: int, frame: object) -> None:
         self._asked = True
 
 
 def begin() -> Job:
-    """Called first in every rank: reads its arguments, and ties it to its agent."""
+    """Read the rank's arguments, and tie its life to its agent's. Every rank calls this first."""
     config_file, checkpoints, fifo, settings, seconds = sys.argv[1:]
     end_with(os.getppid())  # torchrun gives each rank a session of its own.
     torch.set_num_threads(1)
@@ -99,14 +101,14 @@ def train(job: Job, after_step: Callable[[], None]) -> None:
 
 
 def _agree_on_attempt() -> int:
-    """A number that all ranks share and that no earlier attempt had: milliseconds since boot."""
+    """Return a number that all ranks share and no earlier attempt had: milliseconds since boot."""
     latest = torch.tensor([int(time.monotonic() * 1000)])
     dist.all_reduce(latest, op=dist.ReduceOp.MAX)
     return int(latest.item())
 
 
 def _save(checkpoints: Path, model: BareModel, slot: SlotRef, step: int) -> None:
-    """Save what `step` starts from; complete once every part is there and ``newest`` says so."""
+    """Save the state before `step`. The save is complete once the file ``newest`` names it."""
     if slot.replica == 0:
         folder = checkpoints / str(step)
         folder.mkdir(exist_ok=True)
@@ -121,7 +123,7 @@ def _save(checkpoints: Path, model: BareModel, slot: SlotRef, step: int) -> None
 
 
 def _load(checkpoints: Path, model: BareModel, slot: int) -> int:
-    """Load the newest complete checkpoint, if there is one; returns the step to resume at."""
+    """Load the newest complete checkpoint, if there is one, and return the step to resume at."""
     newest = checkpoints / "newest"
     if not newest.exists():
         return 0
