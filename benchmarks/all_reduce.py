@@ -101,7 +101,7 @@ def _print(timings: dict[int, Timings]) -> None:
     table.add_column("tensor", justify="right")
     for size in timings:
         table.add_column(f"{size} ranks", justify="right")
-    chosen_well = cells = 0
+    good_choices = cells = 0
     for nbytes in SIZES:
         row = [f"{nbytes // KIB} KiB"]
         for size, of_size in timings.items():
@@ -109,7 +109,7 @@ def _print(timings: dict[int, Timings]) -> None:
             takes_star = nbytes * (size - 1) <= STAR_LIMIT_BYTES
             cells += 1
             # A difference below 10% counts as a tie.
-            chosen_well += takes_star == (ring > star) or 0.9 < ring / star < 1.1
+            good_choices += takes_star == (ring > star) or 0.9 < ring / star < 1.1
             mark = "*" if takes_star else " "
             row.append(f"{ring / star:.1f}{mark} ({ring * 1e3:.1f} / {star * 1e3:.1f})")
         table.add_row(*row)
@@ -117,7 +117,7 @@ def _print(timings: dict[int, Timings]) -> None:
     console.print(table)
     console.print(
         f"* The star is used: tensor x (ranks - 1) <= {STAR_LIMIT_BYTES // KIB} KiB."
-        f" {chosen_well} of {cells} choices are the faster algorithm, or within 10% of it."
+        f" {good_choices} of {cells} choices are the faster algorithm, or within 10% of it."
     )
 
 

@@ -37,7 +37,7 @@ from rich.table import Table
 from benchmarks.lib.common import BenchmarkError, progress, run_main, scratch_folder
 from benchmarks.lib.ranks import rank_server, run_forked
 from benchmarks.lib.restarts import Restart, restart, restore
-from benchmarks.lib.samples import Budget, figures_table, spread, take_turns, verdict
+from benchmarks.lib.samples import Budget, results_table, spread, take_turns, verdict
 from benchmarks.lib.stalls import LARGE, REPLICAS, SMALL, Job, measure_stalls
 from benchmarks.lib.steps_during_saves import Rounds, by_round, step_beside_saves
 from everstep.elastic.agent.spawn import ForkServer
@@ -112,7 +112,7 @@ def _options() -> argparse.Namespace:
 
 def _steps(jobs: Sequence[Job], budget: Budget, scratch: Path, server: ForkServer) -> Table:
     cores = len(os.sched_getaffinity(0))
-    table = figures_table(
+    table = results_table(
         f"Steps while a checkpoint is saved, on {cores} cores",
         "saves",
         "steps per save",
@@ -143,7 +143,7 @@ def _steps_of(
         )
         rmtree(folder, ignore_errors=True)
         least = sum(rank.least for rank in ranks) if sleep_seconds is None else 0.0
-        written = median(sum(each.written for each in of) for of in by_round(ranks))
+        written = median(sum(result.written for result in of) for of in by_round(ranks))
         yield f"{job}, {writers}", *_slowdown(ranks, cores, written, least)
         sleep_seconds = written / job.ranks
 
@@ -167,7 +167,7 @@ def _slowdown(ranks: Sequence[Rounds], cores: int, written: float, least: float)
 
 
 def _starts(jobs: Sequence[Job], budget: Budget, scratch: Path) -> Table:
-    table = figures_table(
+    table = results_table(
         "Seconds to the next committed step",
         "runs",
         "cold start",
@@ -190,15 +190,15 @@ def _starts_of(job: Job, budget: Budget, scratch: Path) -> Iterator[Row]:
     if missing:
         raise BenchmarkError(missing["restart"])
     restarts = found["restart"]
-    ratios = [each.again / each.cold for each in restarts]
+    ratios = [times.again / times.cold for times in restarts]
     progress(f"starts, {job}: losing all copies of a shard")
     losses = min(budget.runs, LOSSES)
     living = restore(job.settings, losses, scratch / f"losses, {job}", LOSSES_SECONDS)
     yield (
         str(job),
         str(len(restarts)),
-        spread([each.cold for each in restarts]),
-        spread([each.again for each in restarts]),
+        spread([times.cold for times in restarts]),
+        spread([times.again for times in restarts]),
         spread(ratios),
         f"{MOST_OVER_COLD:g}",
         verdict(median(ratios), MOST_OVER_COLD),

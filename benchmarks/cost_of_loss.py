@@ -103,8 +103,11 @@ def main() -> None:
     for job in JOBS if "forecast" in options.parts else ():
         Console().print(_forecasts(job, options.seeds))
     if "megatron" in options.parts:
-        for each in (*(job.on_megatrons_loop() for job in JOBS), megatron_losses.DEEPSEEK_V3):
-            Console().print(megatron_losses.forecasts(each, options.seeds))
+        for megatron_job in (
+            *(job.on_megatrons_loop() for job in JOBS),
+            megatron_losses.DEEPSEEK_V3,
+        ):
+            Console().print(megatron_losses.forecasts(megatron_job, options.seeds))
     if "real" in options.parts:
         table = Table(
             "TP degrees", "estimated", "measured", "error (target 5%)", title="Throughput"
@@ -119,7 +122,9 @@ def played_rate(config: RunConfig, plan: Plan) -> float:
     """Return the simulated samples per unit of time of a dense, gated GPT under `plan`."""
     train, chunks = config.train, config.parallel.virtual_pipeline
     shares = zip(plan.layout.replicas, plan.batch_split, strict=True)
-    times = (played(_paces(config, each), n, train.micro_batch_size, chunks) for each, n in shares)
+    times = (
+        played(_paces(config, replica), n, train.micro_batch_size, chunks) for replica, n in shares
+    )
     return sum(plan.batch_split) / max(times)
 
 
@@ -128,8 +133,8 @@ def _paces(config: RunConfig, replica: ReplicaLayout) -> tuple[float, ...]:
     assert model.hidden_size and model.num_attention_heads and model.num_layers
     # For each axis, the largest fraction that one slot owns.
     most = {
-        each.axis: max(sum(map(len, owned)) for owned in each.owned) / each.atoms
-        for each in replica.shards.axes
+        axis.axis: max(sum(map(len, owned)) for owned in axis.owned) / axis.atoms
+        for axis in replica.shards.axes
     }
     queries = model.num_attention_heads * model.head_channels
     keys = model.query_groups * model.head_channels
@@ -154,12 +159,12 @@ def _forecasts(job: Job, seeds: int) -> Table:
             found = (
                 plans_after(shape, everyone, random_places(shape, lost, n)) for n in range(seeds)
             )
-            draws = [each for each in found if isinstance(each, Plans)]
+            draws = [result for result in found if isinstance(result, Plans)]
             full = played_rate(config, draws[0].before)
             for plans in ([d.after for d in draws], [d.gathered for d in draws])[bool(number) :]:
                 pairs = [(plan.throughput, played_rate(config, plan) / full) for plan in plans]
                 worst = max(worst, *(abs(ours / true - 1) for ours, true in pairs))
-                ours, true = (100 * mean(each) for each in zip(*pairs, strict=True))
+                ours, true = (100 * mean(values) for values in zip(*pairs, strict=True))
                 cells.append(f"{ours:.2f} ({true:.2f})")
         table.add_row(*cells)
     table.caption = f"The largest error of an estimate is {worst:.2%} (target 1%)."
@@ -174,14 +179,14 @@ def _real(scratch: Path) -> Iterator[tuple[str, ...]]:
     progress("Running a job of 12 workers, which takes two minutes.")
     run = run_everstep(DEMO_CONFIG, REAL, losses, scratch / "run", program=LAYERS_WAIT)
     full = 0.0
-    for plan in (each for each in run.journal if each["event"] == "plan"):
+    for plan in (event for event in run.journal if event["event"] == "plan"):
         steps = [step for step in run.steps if step["generation"] == plan["generation"]][1:]
         if steps:
             seconds = median(step["seconds"] for step in steps)
             kept, full = (full or seconds) / seconds, full or seconds
-            degrees = "+".join(f"TP{each[0]}" for each in plan["degrees"])
+            degrees = "+".join(f"TP{stages[0]}" for stages in plan["degrees"])
             figures = plan["throughput"], kept, abs(plan["throughput"] / kept - 1)
-            yield degrees, *(f"{each:.1%}" for each in figures)
+            yield degrees, *(f"{value:.1%}" for value in figures)
 
 
 if __name__ == "__main__":

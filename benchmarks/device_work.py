@@ -83,9 +83,9 @@ def _counted(work: Callable[[], object]) -> str:
 
 def digest_weights(state: ShardState) -> None:
     """Compute the digest of each tensor, without reading it on the host."""
-    for each in state.shards.placements:
-        values = state.shards.tensor(state.master, each)
-        chunk_digest(values, chunk_keys(each.spec, state.shards.atoms(each.spec), values))
+    for placement in state.shards.placements:
+        values = state.shards.tensor(state.master, placement)
+        chunk_digest(values, chunk_keys(placement.spec, state.shards.atoms(placement.spec), values))
 
 
 def _attend() -> None:

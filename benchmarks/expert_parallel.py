@@ -45,7 +45,7 @@ def row(job: str) -> str:
         for stage in range(plan.stages):
             expert_moves(plan, stage)
         seconds.append(time.perf_counter() - began)
-    before, after = (each / 1e9 for each in ahead.memory(element_bytes(config)))
+    before, after = (nbytes / 1e9 for nbytes in ahead.memory(element_bytes(config)))
     return (
         f"{job:16}{shape.workers:8}{ahead.after.throughput:12.1%}{before:8.1f}{after:7.1f} GB"
         f"{median(seconds) * 1e3:8.0f} ms (at most {max(seconds) * 1e3:.0f})"

@@ -177,7 +177,7 @@ def _first_plan(nodes: int, replicas: int, stages: int) -> Entry:
 def _plan(generation: int, at: float, slots: Mapping[str, str | None], degrees: Any) -> Entry:
     return {
         "event": "plan", "at": at, "generation": generation, "action": "REDUCE_TP",
-        "reason": "a device failed, and its replica goes on without it", "throughput": 0.99,
+        "reason": "a device failed, and its replica continues without it", "throughput": 0.99,
         "redone": True, "kept_samples": 60, "redone_samples": 4, "lost_steps": 0,
         "degrees": degrees, "slots": slots, "resume_step": int(at), "applies_vote": False,
         "batch_split": [], "kept_replicas": [], "moves": 0, "moved_elements": 0,

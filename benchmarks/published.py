@@ -123,7 +123,7 @@ def ntp_failures(repair_days: int, factor: int = 1) -> Poisson:
 
 def cold(scenario: Scenario, seed: int) -> list[Failure]:
     """Return the failures of a cluster that starts without outages, as in both publications."""
-    return [each for each in scenario.draw(seed) if each.at >= 0]
+    return [failure for failure in scenario.draw(seed) if failure.at >= 0]
 
 
 def devices_out(scenario: Scenario, failures: Sequence[Failure]) -> list[tuple[float, int, int]]:
@@ -143,7 +143,7 @@ def _lost(share: float, seed: int) -> list[int]:
 def figure_3(ntp: Scenario, seeds: Sequence[int]) -> Rows:
     """Yield the fraction of GPUs that are in intact scale-up domains."""
     draws = ([Failure(0, gpu, 1, float("inf")) for gpu in _lost(0.001, seed)] for seed in seeds)
-    whole = fmean(devices_out(replace(ntp, domain=64), each)[-1][2] for each in draws)
+    whole = fmean(devices_out(replace(ntp, domain=64), draw)[-1][2] for draw in draws)
     yield "usable at TP64 with 0.1 % failed", "94 %", f"{whole * 64 / GPUS:.1%}"
 
 
@@ -214,7 +214,7 @@ def resihp(seeds: Sequence[int]) -> Rows:
         for gpus in RESIHP_SIZES:
             sized = replace(scenario.resized(gpus // 128), spares=8 * round(spares * gpus / 8))
             runs = (simulate(replace(sized, node=block), cold(sized, s), [policy]) for s in seeds)
-            cells.append(f"{100 * fmean(each[policy].goodput for each in runs):.1f}")
+            cells.append(f"{100 * fmean(results[policy].goodput for results in runs):.1f}")
         return " ".join(cells)
 
     for spares, rows in RESIHP.items():

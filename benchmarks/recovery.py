@@ -192,7 +192,7 @@ def _everstep(
             row[fault] = _failed(error)
         else:
             phases[fault] = found
-            row[fault] = [each.recovery for each in found]
+            row[fault] = [result.recovery for result in found]
         progress(f"{EVERSTEP}, {fault}: {cell_text(row[fault], options.limit)}")
     return phases, row
 
@@ -219,7 +219,7 @@ def _cell(
             progress(str(error))
             continue
         progress(f"{peer.name}, {fault}: {cell_text(found[-1:], options.limit)}")
-        if len(found) == HOPELESS_RUNS and all(math.isinf(each.seconds) for each in found):
+        if len(found) == HOPELESS_RUNS and all(math.isinf(result.seconds) for result in found):
             break
     return found
 

@@ -209,7 +209,7 @@ def _measure(
         if state is not None:
             _check(specs, switch.target, slot, state)
             changed = held is not None and state.master is not held.master
-            kept = sum(each.nbytes for each in state.persistent) - received if changed else 0
+            kept = sum(buffer.nbytes for buffer in state.persistent) - received if changed else 0
         return seconds, extra
 
     _, extra = switch_over()

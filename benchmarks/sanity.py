@@ -91,14 +91,14 @@ def _digests() -> Table:
     layout = full_layout(shape.counts, 1, 1).replicas[0]
     specs = shape.tensors
     state = ShardState(specs, layout, 0, torch.float32, torch.device("cpu"))
-    copies = [torch.empty_like(each) for each in state.persistent]
+    copies = [torch.empty_like(buffer) for buffer in state.persistent]
 
     def copy() -> None:
         for target, source in zip(copies, state.persistent, strict=True):
             target.copy_(source)
 
     kinds = [Compared.of(flat, state.shards.sharded) for flat in state.persistent]
-    size = sum(each.nbytes for each in state.persistent)
+    size = sum(buffer.nbytes for buffer in state.persistent)
     table = Table(title=f"{size / 1e6:.0f} MB of state, one core")
     for name in ("operation", "GB/s", "time relative to a copy"):
         table.add_column(name, justify="right")

@@ -211,8 +211,8 @@ def _record(job: Job, node: int) -> AgentRecord:
 
 def _by_node(places: Iterable[Assignment]) -> dict[int, list[Assignment]]:
     found: dict[int, list[Assignment]] = {}
-    for each in places:
-        found.setdefault(each.member.device.node, []).append(each)
+    for assignment in places:
+        found.setdefault(assignment.member.device.node, []).append(assignment)
     return found
 
 
@@ -232,7 +232,7 @@ def _commit(job: Job) -> list[tuple[int, int]]:
     written: list[tuple[int, int]] = []
     for node, places in _by_node(job.plan.placement).items():
         before = job.written
-        job.deliver(_progress(node, places, tuple(_step(job, each) for each in places)))
+        job.deliver(_progress(node, places, tuple(_step(job, assignment) for assignment in places)))
         written.append((node, job.written - before))
     return written
 
@@ -360,7 +360,9 @@ def _normal_load(job: Job, step_seconds: float) -> Calm:
     log = StepAssembler(job.controller.plans)
     before = job.written
     busy, written = _timed(lambda: _commit(job))
-    lines, _ = _timed(lambda: [log.add_report(_step(job, each)) for each in job.plan.placement])
+    lines, _ = _timed(
+        lambda: [log.add_report(_step(job, assignment)) for assignment in job.plan.placement]
+    )
     # A node writes once per step, but at most once per report interval.
     interval = max(step_seconds, health.report_seconds)
     return Calm(
@@ -415,7 +417,7 @@ def _mass_failure_table(
         table.add_column(f"W = {count}", justify="right")
     for grid, seconds in timings:
         table.add_row(
-            str(grid), *(_short(1e3 * each[index]) if each[index] else "" for each in seconds)
+            str(grid), *(_short(1e3 * value[index]) if value[index] else "" for value in seconds)
         )
     return table
 

@@ -79,7 +79,7 @@ def _one_seed(scenario: Scenario) -> tuple[str, ...]:
     # getrusage would report the parent's peak, which a new program inherits.
     (kib,) = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
     memory = f"{int(kib) * 1024 / 1e9:.2f} GB"
-    return f"{len(failures):,}", *(f"{each:.1f} s" for each in seconds), memory
+    return f"{len(failures):,}", *(f"{value:.1f} s" for value in seconds), memory
 
 
 if __name__ == "__main__":

@@ -48,7 +48,7 @@ WAITING = ("-c", "from benchmarks.lib.waiting_devices import main; main()")
 
 def main() -> None:
     """Measure and print."""
-    parts = {each.__name__[1:]: each for each in (_slow, _clean, _relief, _bookkeeping, _hangs)}
+    parts = {part.__name__[1:]: part for part in (_slow, _clean, _relief, _bookkeeping, _hangs)}
     parser = argparse.ArgumentParser(description="Measure the detection of stragglers and hangs.")
     parser.add_argument("--parts", nargs="+", choices=parts, default=[*parts])
     parser.add_argument(
@@ -96,7 +96,7 @@ def _slow(trials: int, scratch: Path) -> Iterator[Row]:
             if entry["event"] == "straggler" and entry["slowness"] > 1:
                 at = max((at for at in drawn if at <= entry["step"]), default=0)
                 if at and entry["device"] == drawn[at][1]:
-                    took.setdefault(at, sum(each["at"] <= entry["at"] for each in run.steps) - at)
+                    took.setdefault(at, sum(line["at"] <= entry["at"] for line in run.steps) - at)
                 else:
                     others += 1
         named = sum(steps <= within for steps in took.values())
@@ -118,7 +118,7 @@ def _clean(trials: int, scratch: Path) -> Iterator[Row]:
             own = [f"train.seq_length={9 + 2 * seed}", "parallel.sequence_parallel=true"]
             settings = [*_grid(2 + seed % 2, 2, 1000), *own, "train.weights_digest_every=0"]
             run = run_everstep(DEMO_CONFIG, settings, [lost], scratch / f"{seed}")
-            alarms += sum(each.get("slowness", 1) > 1 for each in run.journal)
+            alarms += sum(event.get("slowness", 1) > 1 for event in run.journal)
     yield (
         f"false alarms in {jobs} x 1,000 steps, next to two busy loops",
         f"{alarms}",
@@ -169,7 +169,7 @@ def _bookkeeping(_trials: int, scratch: Path) -> Iterator[Row]:
 
     run = run_everstep(DEMO_CONFIG, ["train.steps=20"], [], scratch)
     took = min(timeit.repeat(step, number=20)) / 20
-    share = took / median(each["seconds"] for each in run.steps)
+    share = took / median(line["seconds"] for line in run.steps)
     yield (
         "logging 100 collectives, relative to a demo step",
         f"{took * 1e6:.0f} us, {share:.2%}",

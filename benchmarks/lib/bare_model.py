@@ -69,7 +69,10 @@ class BareModel:
         own = Slot.of(layout.shards, slot.slot, tensor_group)
         self._model = build_chunk(definition_of(request_of(config)), numerics, own)
         self.gradients = torch.zeros_like(self.state.master)
-        starts = {each.spec.parameter: each.offset for each in self.state.shards.placements[::-1]}
+        starts = {
+            placement.spec.parameter: placement.offset
+            for placement in self.state.shards.placements[::-1]
+        }
         for name, tensor in tensors_of(self._model).items():
             tensor.data, tensor.grad = (
                 flat[starts[name] :][: tensor.numel()].view(tensor.shape)

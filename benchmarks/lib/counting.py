@@ -29,7 +29,7 @@ class Counted(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
         self.launches += not func.is_view and "empty" not in func.__name__
-        known = {id(each) for each in _storages((args, kwargs))}
+        known = {id(given) for given in _storages((args, kwargs))}
         for storage in _storages(result):
             if id(storage) not in known:
                 known.add(id(storage))
@@ -48,4 +48,4 @@ class Counted(TorchDispatchMode):
 
 
 def _storages(tree: Any) -> list[torch.UntypedStorage]:
-    return [each.untyped_storage() for each in tree_leaves(tree) if isinstance(each, Tensor)]
+    return [leaf.untyped_storage() for leaf in tree_leaves(tree) if isinstance(leaf, Tensor)]

@@ -122,13 +122,13 @@ def forecasts(job: MegatronJob, seeds: int) -> Table:
     for lost in (1, round(0.002 * len(devices)), round(0.004 * len(devices))):
         progress(f"{job.name}, Megatron's loop: {lost} lost")
         draws = ([homes[place] for place in random_places(shape, lost, n)] for n in range(seeds))
-        found = (outcome_of_loss(shape, devices, each) for each in draws)
-        outcomes = [each for each in found if isinstance(each, Outcome)]
+        found = (outcome_of_loss(shape, devices, draw) for draw in draws)
+        outcomes = [result for result in found if isinstance(result, Outcome)]
         shares = (
             1 - lost / len(devices),
-            mean(each.dropping for each in outcomes),
-            mean(each.throughput for each in outcomes),
+            mean(outcome.dropping for outcome in outcomes),
+            mean(outcome.throughput for outcome in outcomes),
         )
-        guests = mean(len(each.guests) for each in outcomes)
-        table.add_row(f"{lost}", *(f"{100 * each:.2f}" for each in shares), f"{guests:.1f}")
+        guests = mean(len(outcome.guests) for outcome in outcomes)
+        table.add_row(f"{lost}", *(f"{100 * value:.2f}" for value in shares), f"{guests:.1f}")
     return table

@@ -131,7 +131,8 @@ def run_in_turns(
     """
     with ExitStack() as stack:
         jobs = {
-            name: stack.enter_context(_stopped_job(name, *each)) for name, each in commands.items()
+            name: stack.enter_context(_stopped_job(name, *line_and_folder))
+            for name, line_and_folder in commands.items()
         }
         _take_turns(list(jobs.values()), DROPPED_STEPS + counted)
         for job in jobs.values():

@@ -83,8 +83,8 @@ def compare(commit: str, names: Sequence[str], runs: int, limit_seconds: float) 
             theirs, ours = map(_medians, found.values())
             ratio = ours[-1] / theirs[-1]
             judged = f"{ratio:.2f}", f"{job.most_ratio:g}: {verdict(ratio, job.most_ratio)}"
-            table.add_row(name, commit, *(f"{each:.3f}" for each in theirs))
-            table.add_row("", OURS, *(f"{each:.3f}" for each in ours), *judged)
+            table.add_row(name, commit, *(f"{result:.3f}" for result in theirs))
+            table.add_row("", OURS, *(f"{result:.3f}" for result in ours), *judged)
     return table
 
 
@@ -99,5 +99,5 @@ def _export(commit: str, folder: Path) -> Path:
 
 def _medians(found: Sequence[PhasedRecovery]) -> list[float]:
     """Return the median seconds of each phase, followed by that of the whole recovery."""
-    rows = ((*each.parts, each.recovery.seconds) for each in found)
+    rows = ((*result.parts, result.recovery.seconds) for result in found)
     return [median(column) for column in zip(*rows, strict=True)]

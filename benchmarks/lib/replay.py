@@ -33,8 +33,8 @@ SETTINGS = (
     *("train.weights_digest_every=0", "train.steps=70"),
 )
 FAULTS: list[dict[str, Any]] = [
-    dict(zip(("at_step", "phase", "kind", "target", "heal_at_step"), each, strict=True))
-    for each in (
+    dict(zip(("at_step", "phase", "kind", "target", "heal_at_step"), fault, strict=True))
+    for fault in (
         (10, "backward", "sigkill", {"replica": 1, "slot": 1}, 30),
         (20, "forward", "segfault", {"replica": 0, "slot": 0}, 36),
         (44, "backward", "sigkill", {"node": 1}, 54),
@@ -79,7 +79,7 @@ def replay(run_dir: Path) -> tuple[Course, Course]:
     )
     failures = _failures(journal, journal[0]["at"] + startup, node)
     result = simulate(scenario, failures, [Policy.EVERSTEP], timeline=True)[Policy.EVERSTEP]
-    plans = (each["degrees"] for each in journal if each["event"] == "plan")
+    plans = (entry["degrees"] for entry in journal if entry["event"] == "plan")
     real = (tuple(sorted(Counter(row[0] for row in rows).items(), reverse=True)) for rows in plans)
     simulated = (layout.degrees for _, layout in result.timeline)
     return (
@@ -119,4 +119,4 @@ def _return_of(failure: dict[str, Any], later: Iterable[dict[str, Any]]) -> floa
 
 
 def _changes(degrees: Iterable[Degrees]) -> list[Degrees]:
-    return [each for each, _ in groupby(degrees)]
+    return [value for value, _ in groupby(degrees)]

@@ -84,7 +84,7 @@ def verdict(found: float, most: float) -> str:
     return "met" if found <= most else "missed"
 
 
-def figures_table(title: str, *columns: str) -> Table:
+def results_table(title: str, *columns: str) -> Table:
     """Return a table whose first column names the rows, and whose other columns hold numbers."""
     table = Table(title=title)
     table.add_column("")

@@ -15,7 +15,7 @@ from rich.table import Table
 
 from benchmarks.lib.common import DEMO_CONFIG
 from benchmarks.lib.ranks import run_forked
-from benchmarks.lib.samples import Budget, figures_table, spread, take_turns, verdict
+from benchmarks.lib.samples import Budget, results_table, spread, take_turns, verdict
 from benchmarks.lib.saves import PAUSES, Saved, save_thrice
 from benchmarks.lib.ways_to_save import EVERSTEP, WAYS
 from everstep.elastic.agent.spawn import ForkServer
@@ -129,7 +129,7 @@ def _all_ways(
     job: Job, stalls: Mapping[str, Mapping[str, Stalls]], missing: Mapping[str, str]
 ) -> Table:
     columns = [column for moment in PAUSES for column in (f"{moment}, ms", "/ plain copy")]
-    table = figures_table(f"How long a save stalls training: {job}", "runs", *columns)
+    table = results_table(f"How long a save stalls training: {job}", "runs", *columns)
     for way, moments in stalls.items():
         cells = [
             cell for of in moments.values() for cell in (spread(of.saves), spread(of.over_copy))
@@ -142,7 +142,7 @@ def _all_ways(
 
 
 def _targets(job: Job, stalls: Mapping[str, Mapping[str, Stalls]], run: Sequence[Saved]) -> Table:
-    table = figures_table(
+    table = results_table(
         f"everstep's saves against their targets: {job}", "measured", "target", ""
     )
 

@@ -45,8 +45,8 @@ def _in_layers(connection: Connection, spec: WorkerSpec) -> None:
 
         return slow
 
-    for each in (ColumnParallelLinear, RowParallelLinear):
-        each.forward = waiting(each.forward)
+    for layer_class in (ColumnParallelLinear, RowParallelLinear):
+        layer_class.forward = waiting(layer_class.forward)
     worker_main(connection, spec)
 
 

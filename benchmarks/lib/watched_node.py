@@ -154,7 +154,7 @@ async def _measured(folder: Path, seconds: float, samples: int) -> dict[str, Any
     result["polls"] = await repeated(fail)
     await node.close()
     with closing(ForkServer((), folder / "fork_server.log")) as server:
-        result["exit"] = [await _exit_latency(server, folder, each) for each in range(samples)]
+        result["exit"] = [await _exit_latency(server, folder, number) for number in range(samples)]
     return result
 
 

@@ -112,7 +112,7 @@ def _launched(checkout: Path) -> dict[str, tuple[str, int]]:
 def _values(value: Any) -> list[str]:
     """Return the words that follow a flag: none for true, and one for each item of a list."""
     if isinstance(value, list):
-        return [str(each) for each in value]
+        return [str(item) for item in value]
     text = " ".join(shlex.split(str(value)))
     if value is True or text == "true":
         return []

@@ -45,7 +45,7 @@ def check_reductions(cases: Sequence[Case], checkout: Path) -> bool:
             found = _reduction(case.with_mock_data(Path(folder)), checkout)
             totals[found] += 1
             print(f"{case.name}: {': '.join(filter(None, found))}", flush=True)
-    reduced = sum(count for each, count in totals.items() if each.kind != NO_GUEST)
+    reduced = sum(count for reduction, count in totals.items() if reduction.kind != NO_GUEST)
     print(f"\n{reduced} of {totals.total()} GPT and MoE cases with TP or EP above 1 can be reduced")
     for kind in CLOSE, SMALLER, NO_GUEST:
         for found, count in totals.most_common():

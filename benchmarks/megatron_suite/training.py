@@ -42,7 +42,7 @@ WANTED: Final = 0.9
 
 
 class Result(NamedTuple):
-    """How a shrunk case ended, and why."""
+    """The outcome of a shrunk case, and its reason."""
 
     kind: str
     reason: str = ""
@@ -174,7 +174,7 @@ def _built_copy(checkout: Path, copy: Path) -> Path:
 
 
 def _add_other_scripts(checkout: Path, copy: Path) -> None:
-    for script in (each for each in families.RULES if (checkout / each).exists()):
+    for script in (name for name in families.RULES if (checkout / name).exists()):
         (copy / script).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(checkout / script, copy / script)
     (copy / TOKENIZER).write_text((checkout / TOKENIZER).read_text() + families.WORD_PIECES)

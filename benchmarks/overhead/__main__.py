@@ -123,7 +123,7 @@ def _print_times(
         ratios.append(theirs.speed / ours.speed)
         cpu_ratios.append(theirs.frugality / ours.frugality)
         figures = (1 / ours.speed, 1 / theirs.speed, ratios[-1], cpu_ratios[-1])
-        table.add_row(str(number), *(f"{each:.3f}" for each in figures))
+        table.add_row(str(number), *(f"{value:.3f}" for value in figures))
     is_met = mean(ratios) <= MOST_RATIO
     console.print(table)
     console.print(f"ratio of CPU time: {mean_text(cpu_ratios)}")

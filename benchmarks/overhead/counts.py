@@ -57,8 +57,8 @@ def count(layout: str, scratch: Path) -> Iterator[Row]:
         unit = 1 if figure in PER_STEP else theirs[0]["parameters"]
         sites = _largest(ours, figure, unit)
         everstep, megatron = (
-            round(sum(amount for _, amount in each), 1)
-            for each in (sites, _largest(theirs, figure, unit))
+            round(sum(amount for _, amount in amounts), 1)
+            for amounts in (sites, _largest(theirs, figure, unit))
         )
         targets = {**TARGETS.get(layout, {}), "launches": LAUNCHES_RATIO * megatron}
         yield Row(figure, everstep, megatron, targets.get(figure), sites)
@@ -81,6 +81,6 @@ def _results(arguments: Sequence[str], folder: Path) -> list[Any]:
 
 def _largest(ranks: Sequence[Any], figure: str, unit: int) -> list[tuple[str, float]]:
     sites: Counter[str] = max(
-        (Counter(each["counts"][figure]) for each in ranks), key=Counter.total
+        (Counter(worker["counts"][figure]) for worker in ranks), key=Counter.total
     )
     return [(site, amount / unit) for site, amount in sites.most_common() if amount]

@@ -45,13 +45,13 @@ def main() -> None:
         process(target=_train, args=(job, rank, folder), daemon=True)
         for rank in range(jobs.REPLICAS)
     ]
-    for each in ranks:
-        each.start()
-    while running := [each.sentinel for each in ranks if each.exitcode is None]:
+    for worker in ranks:
+        worker.start()
+    while running := [worker.sentinel for worker in ranks if worker.exitcode is None]:
         wait(running)
-        if any(each.exitcode for each in ranks):
+        if any(worker.exitcode for worker in ranks):
             break
-    sys.exit(any(each.exitcode != 0 for each in ranks))
+    sys.exit(any(worker.exitcode != 0 for worker in ranks))
 
 
 def _train(job: Job, rank: int, folder: Path) -> None:
@@ -86,7 +86,7 @@ def _train(job: Job, rank: int, folder: Path) -> None:
         if rank == 0:
             with (folder / "steps.jsonl").open("a") as lines:
                 lines.write(f"{step}\n")
-    parameters = sum(each.numel() for each in model.parameters())
+    parameters = sum(param.numel() for param in model.parameters())
     result = {"parameters": parameters, "ended_at": ended_at, "counts": metered.counts}
     (folder / jobs.RESULT_FILE.format(rank)).write_text(json.dumps(result))
     dist.barrier()
@@ -207,7 +207,7 @@ class _Attention(torch.nn.Module):
         super().__init__()
 
     def forward(self, query: Tensor, key: Tensor, value: Tensor, _mask: None, **_: Any) -> Tensor:
-        query, key, value = (each.permute(1, 2, 0, 3) for each in (query, key, value))
+        query, key, value = (tensor.permute(1, 2, 0, 3) for tensor in (query, key, value))
         context = torch.nn.functional.scaled_dot_product_attention(
             query, key, value, is_causal=True, enable_gqa=True
         )

@@ -209,7 +209,7 @@ def report() -> None:
         f"{'with' if has_tensorboard else 'without'} TensorBoard"
     )
     for name, seconds in ("CPU time", cpu), ("wall time", wall):
-        low, middle, high = (1e3 * each for each in quantiles(seconds))
+        low, middle, high = (1e3 * value for value in quantiles(seconds))
         print(
             f"training thread, {name}: {middle:.2f} ms (quartiles {low:.2f} and {high:.2f}; "
             f"target {TARGET_MILLISECONDS:g})"

@@ -99,7 +99,7 @@ def _state(model: list[Any], optimizer: Any) -> Iterator[Tensor]:
     for chunk in model:
         yield from chunk.parameters()
     for part in _parts(optimizer):
-        for weight in (each for group in part.optimizer.param_groups for each in group["params"]):
+        for weight in (param for group in part.optimizer.param_groups for param in group["params"]):
             state = part.optimizer.state.get(weight, {})
             yield weight
             yield from (state[key] for key in sorted(state) if isinstance(state[key], Tensor))
@@ -109,7 +109,7 @@ def _parts(optimizer: Any) -> list[Any]:
     """Flatten chained optimizers. The layer-wise optimizer is a chain within a chain."""
     if not hasattr(optimizer, "chained_optimizers"):
         return [optimizer]
-    return [part for each in optimizer.chained_optimizers for part in _parts(each)]
+    return [part for inner in optimizer.chained_optimizers for part in _parts(inner)]
 
 
 def _wrap(name: str, wrapper: Callable[..., Any]) -> None:

@@ -64,7 +64,7 @@ def compare(runs: int, save_interval: int, systems: Sequence[str], console: Cons
         assert ours is not None
         seconds = _median(ours, "seconds")
         ratio = _median(theirs, "seconds") / seconds
-        without = median(each.seconds - each.redone for each in theirs) / seconds
+        without = median(result.seconds - result.redone for result in theirs) / seconds
         target = f"; target {TARGET:g}" * (name == TORCHRUN.name)
         console.print(
             f"{ratio:.1f} x as fast as {name}{target} ({without:.1f} x without its redone steps)"
@@ -78,7 +78,7 @@ def _measure(launcher: Launcher, folder: Path, save_interval: int) -> Recovery:
 
 
 def _median(recoveries: Sequence[Recovery], field: str) -> float:
-    return float(median(getattr(each, field) for each in recoveries))
+    return float(median(getattr(recovery, field) for recovery in recoveries))
 
 
 def _table(found: Mapping[str, Sequence[Recovery]], save_interval: int) -> Table:
@@ -89,7 +89,7 @@ def _table(found: Mapping[str, Sequence[Recovery]], save_interval: int) -> Table
     )
     table = Table("", "total (min .. max)", *PARTS.values(), "steps lost", title=title)
     for name, recoveries in found.items():
-        seconds = [each.seconds for each in recoveries]
+        seconds = [recovery.seconds for recovery in recoveries]
         table.add_row(
             name,
             f"{median(seconds):.2f} ({min(seconds):.2f} .. {max(seconds):.2f})",

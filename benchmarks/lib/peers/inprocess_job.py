@@ -29,9 +29,12 @@ class ShutConnections(Abort):  # type: ignore[misc]  # untyped, and optional
     def __call__(self, state: Any) -> Any:
         """Shut down the connections, and return `state`. The wrapper's thread calls this method."""
         store = int(os.environ["MASTER_PORT"])
-        for each in psutil.Process().net_connections("tcp"):
-            if each.raddr and store not in (each.laddr.port, each.raddr.port):
-                with contextlib.suppress(OSError), socket.socket(fileno=os.dup(each.fd)) as found:
+        for connection in psutil.Process().net_connections("tcp"):
+            if connection.raddr and store not in (connection.laddr.port, connection.raddr.port):
+                with (
+                    contextlib.suppress(OSError),
+                    socket.socket(fileno=os.dup(connection.fd)) as found,
+                ):
                     found.shutdown(socket.SHUT_RDWR)
         return state
 
