@@ -125,7 +125,7 @@ class ComponentFaults:
         """Heal this fault now."""
         if (agent := self._held.pop(fault, None)) is not None:
             agent.allow_restart()
-        for healing in [each for each in self._healings if each.fault == fault]:
+        for healing in [pending for pending in self._healings if pending.fault == fault]:
             self._healings.remove(healing)
             healing.heal()
 

@@ -254,6 +254,6 @@ class KubeNodes:
                 )
         except Unreachable as error:
             self._notify(
-                f"Could not delete the pods on the lost node {kube_node}, and will retry in "
-                f"{seconds:g} s. {error}"
+                f"Could not delete the pods on the lost node {kube_node}, because {error}. "
+                f"Retrying in {seconds:g} s."
             )

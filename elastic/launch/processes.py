@@ -170,7 +170,7 @@ async def _run_until_over(
         await _wait_until_ended({end.over, end.cut_off, polling}, running)
         for task in (polling, *running):
             if task.done() and (error := task.exception()) is not None:
-                end.request(StopRequested(_described(error, logs), "failed"))
+                end.request(StopRequested(_error_message(error, logs), "failed"))
         await end.wait()
         for process in processes.values():
             process.end_restarts()
@@ -181,7 +181,7 @@ async def _run_until_over(
         await cancel(polling, *running)
 
 
-def _described(error: BaseException, logs: Path) -> str:
+def _error_message(error: BaseException, logs: Path) -> str:
     """Return the message of an error that ends the run. Logs the traceback if it is unexpected."""
     expected = isinstance(error, ProcessRefused | StoreUnavailable | StoreRefused)
     return str(error) if expected else log_error(error, logs)

@@ -41,10 +41,10 @@ def test_a_killed_job_starts_again_and_ends(config: Path) -> None:
         os.kill(first.process.pid, signal.SIGKILL)
         assert wait_until_gone(others, timeout_seconds=30) == []
     with launch(run(config, "second", "train.steps=100000")) as second:
-        second.wait_for_line("an earlier run of job chaos was killed")
+        second.wait_for_line("An earlier run of job chaos was killed")
         second.wait_for_line("generation 1 runs")
         with launch(run(config, "third")) as third:
-            assert "job chaos is running" in third.output.read()
+            assert "Job chaos is running" in third.output.read()
             assert third.process.wait() == 2
         assert not (config.parent / "third").exists()
         with launch(["stop", str(config)]) as stop:
@@ -52,8 +52,8 @@ def test_a_killed_job_starts_again_and_ends(config: Path) -> None:
             assert stop.process.wait() == 0, told
         assert second.process.wait() == 130
         assert second.left_over() == ()
-    assert "led by controller0" in told
-    assert "job chaos is over; interrupted" in told
+    assert "leader: controller0" in told
+    assert "Job chaos is over (interrupted" in told
     with launch(["stop", str(config)]) as stop:
-        assert "the store has no job chaos" in stop.output.read()
+        assert "The store has no job chaos" in stop.output.read()
         assert stop.process.wait() == 2

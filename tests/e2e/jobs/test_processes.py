@@ -87,8 +87,8 @@ def test_an_etcd_that_is_gone_for_good_is_named(tmp_path: Path) -> None:
             output = started.output.read()
         assert started.process.wait() == 4, output
         assert started.left_over() == ()
-    assert "etcd ended (process killed by SIGKILL), and is started again" in output
-    assert "failed: etcd is gone and does not start again: " in output
+    assert "etcd exited (process killed by SIGKILL). Restarting it." in output
+    assert "failed: etcd could not be restarted (see " in output
     assert "address already in use" in output and "Traceback" not in output
 
 

@@ -135,9 +135,9 @@ def test_each_role_can_do_what_the_page_says_and_nothing_else(
         job.wait_for_lines(steps, steps.read_bytes().count(b"\n") + 5)
         assert '"event":"failure"' not in (run_dir / "journal.jsonl").read_text()
         code, told = ended("stop", "operator")
-        assert code == 0 and "the name run1 is still taken" in told, told
+        assert code == 0 and "The name run1 is still taken" in told, told
         assert job.process.wait() == 130
     code, told = ended("stop", "trainer")
-    assert code == 0 and "the name run1 is free" in told, told
+    assert code == 0 and "The name run1 is free" in told, told
     code, told = ended("status", "trainer")
-    assert code == 2 and "the store has no job run1" in told, told
+    assert code == 2 and "The store has no job run1" in told, told

@@ -57,13 +57,13 @@ def test_parts_wait_for_each_other_and_stay_if_they_are_to(
         launch(agent) as node,
         launch(part(tmp_path, etcd, short, "controller", "--linger")) as own,
     ):
-        node.wait_for_line("waiting for it")
+        node.wait_for_line("Still waiting for etcd")
         asyncio.run(etcd.start())
         for each in (node, own):
             each.wait_for_line("stays until SIGTERM")
         # They hold nothing any more, so the job can be started anew.
         with launch(part(tmp_path, etcd, short, "stop")) as stopping:
-            assert "the name chaos is free" in stopping.output.read()
+            assert "The name chaos is free" in stopping.output.read()
         for each in (node, own):
             os.kill(each.process.pid, signal.SIGTERM)
             each.output.read()

@@ -165,7 +165,7 @@ def test_a_node_with_other_code_is_refused_with_the_name_of_the_file(tmp_path):
     async def join_all():
         await join("first", 1)
         await join("same", 1)
-        with pytest.raises(OtherJob, match=r"runs other code than .* has, in losses\.py\. Restore"):
+        with pytest.raises(OtherJob, match=r"different code than .* has, in losses\.py\. Restore"):
             await join("other", 3)
 
     asyncio.run(join_all())

@@ -124,7 +124,7 @@ def test_without_the_variable_a_reset_connection_kills_the_step_and_the_job_is_r
     assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
     said = (tmp_path / f"{number}.out").read_text()
     assert "aborting, io error with slurmstepd on node 1" in said
-    assert "srun ended with code 137" in said and "put SLURM_PTY_PORT=0 before srun" in said
+    assert "srun ended with code 137" in said and "Put SLURM_PTY_PORT=0 before srun" in said
     noted = (job.run_dir / f"allocations/srun-died-{number}").read_text()
     assert int(noted.removeprefix("checkpoint ")) >= saved
 
@@ -147,7 +147,7 @@ def test_a_refused_job_says_so_once_and_is_not_queued_again(slurm, tmp_path):
     number = slurm(EVERSTEP, "slurm", *job.words, *options).split()[-1]
     until((tmp_path / "1.out").exists)
     assert ends(slurm, job, number) == ("FAILED", "2:0", "0"), job.logs()
-    assert (tmp_path / "1.out").read_text().count("on n0, n1, n2: cluster.network: this host") == 1
+    assert (tmp_path / "1.out").read_text().count("On n0, n1, n2: cluster.network: This host") == 1
 
 
 def test_a_node_that_sees_another_directory_is_named_and_so_are_missing_options(slurm, tmp_path):
@@ -158,8 +158,8 @@ def test_a_node_that_sees_another_directory_is_named_and_so_are_missing_options(
     until((tmp_path / "1.out").exists)
     assert ends(slurm, job, number) == ("FAILED", "2:0", "0"), job.logs()
     said = (tmp_path / "1.out").read_text()
-    assert said.count("refused") == 1 and f"refused: n2: no sign in {tmp_path}/0" in said
-    assert "lacks #SBATCH --no-kill" in said and "give srun --no-kill" in said
+    assert said.count("refused") == 1 and f"refused: n2 did not register in {tmp_path}/0" in said
+    assert "lacks #SBATCH --no-kill" in said and "end the job. Pass --no-kill" in said
 
 
 def test_a_broken_device_is_reported_and_its_node_is_not_left(slurm, monkeypatch):
@@ -207,7 +207,7 @@ def test_a_job_that_loses_its_etcd_is_queued_again_and_one_that_is_stopped_is_no
     slurm.lose(1)
     slurm.lose(2)
     assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
-    assert "etcd on n0, n1, n2 does not answer" in (tmp_path / f"{number}.out").read_text()
+    assert "etcd on n0, n1, n2 is not responding" in (tmp_path / f"{number}.out").read_text()
     slurm.boot(1, 2)
     start_again(slurm, number)
     job.trains_on(0, 1)

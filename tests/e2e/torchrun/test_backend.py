@@ -65,7 +65,7 @@ def test_rounds_over_tls_with_a_spare_and_an_agent_that_fails(tmp_path):
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"password": "x"}, "give password_env"),
+        ({"password": "x"}, "Use password_env"),
         ({"protocol": "https"}, "protocol.* takes ca, cert"),
     ],
 )

@@ -72,7 +72,7 @@ def test_the_same_path_is_not_the_same_folder(tmp_path, monkeypatch, unmounted, 
         (tmp_path / unmounted).rename(tmp_path / "elsewhere")
         if unmounted == "run":
             await check_folders(store, run, with_files=False)
-        with pytest.raises(OtherJob, match=f"{setting}: this process does not see.*everstep stop"):
+        with pytest.raises(OtherJob, match=f"{setting}: This process does not see.*everstep stop"):
             await check_folders(store, run, with_files=True)
 
     asyncio.run(join())
@@ -89,7 +89,7 @@ def test_settings_that_differ_are_named_and_new_ones_are_none(tmp_path):
 
     with pytest.raises(OtherJob) as refusal:
         asyncio.run(join())
-    rate = "train.learning_rate: the job has 0.001, this process 0.5"
+    rate = "train.learning_rate: the job has 0.001, but this process has 0.5"
     assert all(each in str(refusal.value) for each in (rate, "--run-dir", "everstep stop"))
 
 

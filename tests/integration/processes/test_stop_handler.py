@@ -24,7 +24,7 @@ def test_the_first_signal_saves_and_the_next_ends_the_job_at_once(saves: bool) -
         StopRequested("the launcher received SIGTERM", save=saves),
         StopRequested("the launcher received SIGINT"),
     ]
-    assert ["a second signal ends it at once" in each for each in said] == [True] * saves
+    assert ["A second signal ends it immediately" in each for each in said] == [True] * saves
 
 
 def test_signals_at_about_one_time_are_one_request(monkeypatch: pytest.MonkeyPatch) -> None:

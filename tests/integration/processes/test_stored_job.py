@@ -93,7 +93,8 @@ def test_a_run_takes_the_name_of_a_killed_one_over(requested: bool) -> None:
         taking = asyncio.create_task(take())
         await notices.wait_for("waiting")
         assert (
-            "held by the agent of node1, controller controller0; led by controller0" in notices[0]
+            "processes: the agent of node1, controller controller0; leader: controller0"
+            in notices[0]
         )
         lease.expire()
         assert await taking == [launcher_key("job")]
@@ -115,7 +116,7 @@ def test_a_run_does_not_wait_for_a_job_that_writes() -> None:
         taking = asyncio.create_task(take())
         await notices.wait_for("waiting")
         await store.put(position_key("job"), b"17")
-        with pytest.raises(OtherJob, match=r"is running, held by .*everstep stop"):
+        with pytest.raises(OtherJob, match=r"is running \(processes: .*everstep stop"):
             await taking
         assert settings_key("job") in await keys(store)
 
@@ -167,8 +168,8 @@ def test_the_leader_ends_a_job_that_lives(save_seconds: float | None, outcome: s
         leading = asyncio.create_task(lead(store, await left_behind(store)))
         await end_job(store, "job", 5.0, notices, save_seconds=save_seconds)
         await leading
-        assert "led by controller0" in notices[0]
-        assert notices[1] == f"job job is over; {outcome}: everstep stop was called"
+        assert "leader: controller0" in notices[0]
+        assert notices[1] == f"Job job is over ({outcome}: everstep stop was called)."
         assert not any("no checkpoint" in text for text in notices)
         assert await keys(store) == []
 
@@ -182,10 +183,10 @@ def test_a_standby_that_is_about_to_lead_ends_the_job(monkeypatch: pytest.Monkey
         store, notices = MemoryStore(), Notices()
         lease = await left_behind(store, leader=False)
         ending = asyncio.create_task(end_job(store, "job", 5.0, notices, save_seconds=1.0))
-        await notices.wait_for("is still held")
+        await notices.wait_for("Still waiting")
         await lead(store, lease)
         await ending
-        assert "job job is over; saved: everstep stop was called" in notices
+        assert "Job job is over (saved: everstep stop was called)." in notices
 
     run(main())
 
@@ -202,7 +203,7 @@ def test_agents_without_a_controller_are_ended_too() -> None:
             break
         await ending
         assert "no controller was left" in notices[1]
-        assert "it saved no checkpoint" in notices[2]
+        assert "The job saved no checkpoint" in notices[2]
         assert await keys(store) == []
 
     run(main())
@@ -217,7 +218,7 @@ def test_a_job_that_was_killed_or_is_over_is_deleted() -> None:
         assert await keys(store) == []
         await store.put(STOP, encode(Stop("all 60 steps are committed", "completed")))
         await end_job(store, "job", 5.0, notices)
-        assert "job job is over; completed: all 60 steps are committed" in notices
+        assert "Job job is over (completed: all 60 steps are committed)." in notices
         assert await keys(store) == []
         with pytest.raises(NoJob):
             await end_job(store, "job", 5.0, notices)
@@ -232,9 +233,9 @@ def test_a_job_that_does_not_answer_is_named(monkeypatch: pytest.MonkeyPatch) ->
     async def main() -> None:
         store, notices = MemoryStore(), Notices()
         await left_behind(store)
-        with pytest.raises(Unanswered, match="led by controller0"):
+        with pytest.raises(Unanswered, match="leader: controller0"):
             await end_job(store, "job", 5.0, notices)
-        assert any("is still held" in text for text in notices)
+        assert any("Still waiting" in text for text in notices)
         assert REQUEST in await keys(store)
         await end_job(store, "job", 5.0, notices, wait=False)
 
@@ -249,6 +250,6 @@ def test_whoever_starts_a_job_that_is_over_is_told_how_it_goes_on() -> None:
         await store.put(STOP, encode(Stop("all steps are committed", "completed")))
         await tell_if_over(store, "job", notices)
         (notice,) = notices
-        assert "everstep stop frees its name" in notice
+        assert "free its name with `everstep stop`" in notice
 
     run(main())

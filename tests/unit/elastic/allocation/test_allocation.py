@@ -48,13 +48,15 @@ def test_what_a_job_does_not_need_is_spare_and_what_it_leaves_out_is_filled():
 
 
 def test_a_job_begins_with_less_only_if_that_is_allowed():
-    with pytest.raises(ValueError, match=r"needs 40 nodes of 8 devices, and job 7 has 34.*start_t"):
+    with pytest.raises(
+        ValueError, match=r"needs 40 nodes with 8 GPUs each, but job 7 has 34.*start_t"
+    ):
         fit({"nodes": 40}, {})
     assert fit({"nodes": 40, "start_timeout_seconds": 9}, {}) == (34, 8, 0, 34)
     assert fit({"nodes": 40}, {"pipeline": 4}, is_elastic=True) == (34, 8, 16, 8)
-    with pytest.raises(ValueError, match=r"ask for more$"):
+    with pytest.raises(ValueError, match=r"Request more nodes\.$"):
         fit({}, {"pipeline": 35}, is_elastic=True)
-    with pytest.raises(ValueError, match="give --gpus-per-node 4"):
+    with pytest.raises(ValueError, match="Pass --gpus-per-node 4"):
         fit({"devices_per_node": 4}, {})
 
 
@@ -79,10 +81,10 @@ def cards(**last):
     ("last", "words"),
     [
         ({"version": "2"}, "1 on n0, n1; 2 on n2"),
-        ({"ahead": -60.0}, "the clock of n0 is 60 s ahead of that of n2"),
-        ({"problem": "port 9400 is taken"}, "on n2: port 9400 is taken"),
+        ({"ahead": -60.0}, "The clock of n0 is 60 s ahead of the clock of n2"),
+        ({"problem": "port 9400 is taken"}, "On n2: port 9400 is taken"),
         ({"settings": "other"}, "differ between n0, n1 and n2"),
-        ({"host": "127.0.1.1"}, "n2: only loopback"),
+        ({"host": "127.0.1.1"}, "loopback address was found on n2"),
     ],
 )
 def test_a_node_that_differs_is_named(last, words):
@@ -109,7 +111,7 @@ def test_a_job_that_has_run_goes_on_without_a_bad_spare():
 def test_a_batch_script_is_held_against_its_options():
     job, large = Path("configs/job.yaml"), ["parallel.replicas=8", "parallel.tensor=2"]
     assert planned(job, large, ["-N", "4-5", "--gres=gpu:h100:4"]).cluster.spare_devices == 4
-    with pytest.raises(ValueError, match="needs 4 nodes of 4 devices"):
+    with pytest.raises(ValueError, match="needs 4 nodes with 4 GPUs"):
         planned(job, large, ["-N3", "--gpus-per-node", "4"])
 
 
@@ -118,7 +120,7 @@ def test_addresses():
     assert reachable(cards(host="127.0.0.1", addresses=own))[2].host == "10.0.7.3"
     assert {own_address(each, "127.0.0.1") for each in ("lo", "127.0.0.0/8", None)} == {"127.0.0.1"}
     assert interface_of("127.0.0.1") == "lo"
-    with pytest.raises(ValueError, match=r"no address in ib9; choose among .*lo \(127"):
+    with pytest.raises(ValueError, match=r"no address in ib9\. Choose one of .*lo \(127"):
         own_address("ib9", "")
 
 
@@ -172,7 +174,7 @@ def test_newer_processes_wait_for_older_ones_and_then_take_the_job_over(monkeypa
             await store.put(agent_key("a", node), b"")
 
         coming = asyncio.gather(newer(0), newer(1))
-        assert "waiting while it is held by the agent of node3" in await said.get()
+        assert "to leave (processes: the agent of node3" in await said.get()
         assert await store.get(agent_key("a", 0)) is None
         await store.delete(agent_key("a", 3))
         await coming
