@@ -1,6 +1,6 @@
-# Every target works from a fresh checkout: the environment is made on first use, and again when
-# pyproject.toml or constraints.txt says something new. Another interpreter has an environment of its
-# own: PYTHON=python3.12 takes .venv-3.12.
+# Every target works from a fresh checkout. The environment is created on first use, and updated when
+# pyproject.toml or constraints.txt changes. Each interpreter has its own environment: for example,
+# PYTHON=python3.12 uses .venv-3.12.
 
 PYTHON ?= python3
 SAY_VERSION := import sys; print("%d.%d" % sys.version_info[:2])
@@ -12,17 +12,17 @@ PURELIB := import sysconfig; print(sysconfig.get_path("purelib"))
 RUNS ?= 3
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo)
 
-# PyPI's torch brings CUDA, 2.7 GB to download; that of PyTorch's own index for CPUs has 0.2 GB. The
-# first goes to a machine with an NVIDIA driver, and an environment keeps the kind that it has.
-# torch alone comes from there: a second index for all packages could shadow one of PyPI's.
+# A machine with an NVIDIA driver gets PyPI's torch with CUDA, a 2.7 GB download. Other machines get
+# the 0.2 GB build from PyTorch's CPU index. An existing environment keeps the build that it has.
+# Only torch comes from the CPU index, because a second index could shadow PyPI's other packages.
 DRIVER := $(firstword \
 	$(wildcard /dev/nvidiactl /proc/driver/nvidia/version /usr/lib/wsl/lib/libcuda.so.1))
 INSTALLED := $(word 2,$(subst -, ,$(notdir $(wildcard $(VENV)/.everstep-*-*))))
 TORCH ?= $(or $(INSTALLED),$(if $(DRIVER),cuda,cpu))
-$(if $(filter-out cpu cuda,$(TORCH)),$(error TORCH may be cpu or cuda, not '$(TORCH)'))
+$(if $(filter-out cpu cuda,$(TORCH)),$(error TORCH must be cpu or cuda, not '$(TORCH)'))
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 
-# An empty file whose name says what is installed: the kind of torch, and a sum of the requirements.
+# An empty file whose name records the installed torch build, and a checksum of the requirements.
 STAMP := $(VENV)/.everstep-$(TORCH)-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 
 .DEFAULT_GOAL := help
@@ -32,29 +32,30 @@ help: ## Show this help
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sort \
 		| awk -F ':.*## ' '{printf "  make %-14s %s\n", $$1, $$2}'
 
-setup: $(STAMP) ## Make .venv with everything that the other targets need
+setup: $(STAMP) ## Create .venv with everything that the other targets need
 	@echo "everstep is ready: $(BIN)/everstep"
 
-# The stamp comes last, so that an interrupted installation is taken up again. A test runs checks of
-# nvidia-resiliency-ext, which depends on pynvml; that prints a warning in every process.
+# The stamp is written last, so that an interrupted installation is retried. One test needs
+# nvidia-resiliency-ext. Its dependency pynvml is skipped, as it prints a warning in every process.
 $(STAMP):
 	@$(PYTHON) -c 'import sys; sys.version_info < (3, 11) and sys.exit( \
-		"everstep needs Python 3.11 or later: name one, such as PYTHON=python3.12")'
-	@echo "torch for $(TORCH); NVIDIA driver: $(or $(DRIVER),none). TORCH=cpu or TORCH=cuda chooses."
+		"everstep needs Python 3.11 or newer. Choose one with, for example, PYTHON=python3.12.")'
+	@echo "torch for $(TORCH); NVIDIA driver: $(or $(DRIVER),none). Set TORCH=cpu or TORCH=cuda to override."
 	test -x $(BIN)/pip || $(PYTHON) -m venv --clear $(VENV)
 	rm -f $(VENV)/.everstep-*
 	$(if $(filter-out $(TORCH),$(INSTALLED)),$(PIP) uninstall --yes torch)
 	@test $(TORCH) = cuda || $(PIP) install -c constraints.txt --no-deps torch \
 		--index-url $(CPU_INDEX) --retries 2 --timeout 15 \
-		|| echo "No torch from $(CPU_INDEX): PyPI's takes its place, with CUDA (2.7 GB)."
+		|| echo "Cannot install torch from $(CPU_INDEX). Using PyPI's torch instead, with CUDA (2.7 GB)."
 	$(PIP) install -c constraints.txt -e '.[dev]'
 	-$(PIP) install -c constraints.txt --no-deps nvidia-resiliency-ext
 	touch $@
 
-demo: $(STAMP) ## Train through a failure and a return, and check the result
+demo: $(STAMP) ## Train through a GPU failure and its repair, and check the result
 	$(BIN)/everstep demo
 
-# Many people's Python is conda-forge's, which lacks some system calls; megatron-core is the newest.
+# conda-forge's Python is common, and lacks some system calls. This environment also has the newest
+# megatron-core.
 CONDA := .venv-conda
 CONDA_TORCH := 2.14.1
 CONDA_MEGATRON := 0.21.0
@@ -75,7 +76,7 @@ conda-demo: conda-install ## Install the last commit with conda-forge's Python, 
 		&& echo 'raise SystemExit("this is the trainer of a user")' > trainer.py \
 		&& $(abspath $(CONDA))/bin/python -m everstep demo && rm -r $$folder
 
-# Transformer Engine's Python, without its kernels, for the GPU emulator. It is kept out of the
+# Transformer Engine's Python code, without its kernels, for the GPU emulator. It is kept out of the
 # environments, since megatron-core uses it wherever it finds it.
 ENGINE := .venv-engine
 ENGINE_VERSION := 2.21.0
@@ -87,7 +88,7 @@ $(ENGINE)/.version-$(ENGINE_VERSION): | $(CONDA_STAMP)
 
 engine-install: $(ENGINE)/.version-$(ENGINE_VERSION) ## Install Transformer Engine for the GPU emulator
 
-# The oldest megatron-core that Megatron's loop supports, in a folder of its own.
+# The oldest megatron-core that Megatron's loop supports, in its own directory.
 OLDEST := .venv-oldest
 OLDEST_MEGATRON := 0.19.2
 $(OLDEST)/.version-$(OLDEST_MEGATRON): | $(CONDA_STAMP)
@@ -95,7 +96,7 @@ $(OLDEST)/.version-$(OLDEST_MEGATRON): | $(CONDA_STAMP)
 	$(CONDA)/bin/python -m pip install --no-deps --target $(OLDEST) megatron-core==$(OLDEST_MEGATRON)
 	touch $@
 
-# Muon's mathematics. megatron-core 0.19 and 0.20 work with this release, and 0.21 with none.
+# The Muon optimizer. megatron-core 0.19 and 0.20 work with this release, and 0.21 with no release.
 MUON := .venv-muon
 MUON_VERSION := 0.3.0
 $(MUON)/.version-$(MUON_VERSION): | $(CONDA_STAMP)
@@ -106,7 +107,7 @@ $(MUON)/.version-$(MUON_VERSION): | $(CONDA_STAMP)
 
 OLDEST_PYTEST := PYTHONPATH=$(CURDIR)/$(OLDEST):$(CURDIR)/$(MUON):$(CURDIR)/src $(CONDA)/bin/python -m pytest -q
 
-# Megatron imports these wherever it finds them, so only the tests that need them add this folder.
+# Megatron imports these wherever it finds them, so only the tests that need them add this directory.
 OPTIONAL := $(CONDA)/optional
 $(OPTIONAL)/.installed: constraints.txt | $(CONDA_STAMP)
 	rm -rf $(OPTIONAL)
@@ -114,7 +115,8 @@ $(OPTIONAL)/.installed: constraints.txt | $(CONDA_STAMP)
 		$$(grep -E '^(tensorboard|transformers|wandb)==' constraints.txt)
 	touch $@
 
-# Megatron Bridge with what its training loop imports, beside OPTIONAL. It needs an older transformers.
+# Megatron Bridge, and the imports of its training loop that OPTIONAL lacks. Bridge needs an older
+# transformers.
 BRIDGE := .venv-bridge
 BRIDGE_PACKAGES := megatron-bridge==0.8.0 transformers==5.23.0 peft==0.21.0 accelerate==1.16.0 \
 	omegaconf==2.3.1 antlr4-python3-runtime==4.9.3 \
@@ -128,7 +130,7 @@ $(BRIDGE_STAMP): | $(CONDA_STAMP)
 
 bridge-install: $(BRIDGE_STAMP) $(OPTIONAL)/.installed engine-install ## Install Megatron Bridge for the GPU emulator
 
-# The data loaders of Energon and torchdata. Those that depend on torch come without dependencies.
+# The data loaders of Energon and torchdata. Packages that need torch are installed with --no-deps.
 LOADERS := .venv-loaders
 LOADER_PACKAGES := megatron-energon==7.4.1 torchdata==0.11.0 webdataset==1.0.2
 LOADERS_STAMP := $(LOADERS)/.packages-$(firstword $(shell echo $(LOADER_PACKAGES) | cksum))
@@ -153,9 +155,9 @@ conda-test: conda-install bridge-install $(OLDEST)/.version-$(OLDEST_MEGATRON) $
 	$(OLDEST_PYTEST) -m 'chaos or not chaos' tests/gpu/megatron_loop/test_any_version.py \
 		tests/gpu/megatron_loop/test_muon.py::test_layer_wise_muon_with_qk_clip_ends_on_the_same_bits
 
-# What a machine with Python 3.12 and torch may lack, for one without a package index.
+# The wheels that an offline machine with Python 3.12 and torch may lack.
 WHEELS := build/wheels
-gpu-wheels: ## Collect in build/wheels what gpu-check needs on a machine without a package index
+gpu-wheels: ## Download the wheels that gpu-check needs on an offline machine to build/wheels
 	rm -rf $(WHEELS) $(WHEELS).part
 	$(PYTHON) -m pip download --quiet --no-deps --only-binary :all: --python-version 3.12 \
 		$(foreach each,2014 _2_24 _2_28,--platform manylinux$(each)_$(shell uname -m)) \
@@ -167,14 +169,14 @@ $(WHEELS)/unpacked:
 	for each in $(WHEELS)/*.whl; do $(PYTHON) -m zipfile --extract $$each $@.part || exit; done
 	mv $@.part $@
 
-# With those wheels and no environment, it runs on the machine's own Python.
+# With those wheels and no environment, gpu-check runs on the machine's own Python.
 BARE := $(if $(wildcard $(STAMP)),,$(wildcard $(WHEELS)))
-gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),$(WHEELS)/unpacked,$(STAMP))) ## Check the guarantees on this machine's GPUs (25 minutes), or with CPU=1 on emulated ones
-	$(if $(CPU)$(DRIVER),,$(error no NVIDIA GPU here; make gpu-check CPU=1 runs the same checks on emulated GPUs))
+gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),$(WHEELS)/unpacked,$(STAMP))) ## Check everstep's guarantees on this machine's GPUs (25 minutes), or with CPU=1 on emulated ones
+	$(if $(CPU)$(DRIVER),,$(error This machine has no NVIDIA GPU. Run make gpu-check CPU=1 to use emulated GPUs))
 	@$(if $(BARE),PYTHONPATH=$(CURDIR)/src:$(CURDIR)/$(WHEELS)/unpacked$${PYTHONPATH:+:$$PYTHONPATH} $(PYTHON),$(BIN)/python) \
 		-m benchmarks.gpu_check $(if $(CPU),--cpu --seconds 1500)
 
-# What the tests of the Helm chart need, 120 MB to download.
+# The tools for the Helm chart's tests, a 120 MB download.
 KUBE := $(VENV)/.kube-$(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 $(KUBE): $(STAMP)
 	$(PIP) install -c constraints.txt -e '.[kube]'
@@ -192,21 +194,21 @@ $(TRANSFORMERS_4_STAMP): | $(STAMP)
 	$(PIP) install --no-deps --no-compile --target $(TRANSFORMERS_4) $(TRANSFORMERS_4_PACKAGES)
 	touch $@
 
-transformers4-install: $(TRANSFORMERS_4_STAMP) ## Install transformers 4, which the tests of exports also read with
+transformers4-install: $(TRANSFORMERS_4_STAMP) ## Install transformers 4, with which the tests also load exported weights
 
-# Tests that mostly wait come first, so that they run beside those that compute.
-# Whole jobs run two at a time: one computes while the other imports, or waits for a lease to end.
-test: $(STAMP) $(KUBE) $(TRANSFORMERS_4_STAMP) ## Run the tests, with a sample of killed workers
+# Tests that mostly wait come first, so that they overlap with the tests that compute.
+# Whole jobs run two at a time: one computes while the other imports, or waits for a lease to expire.
+test: $(STAMP) $(KUBE) $(TRANSFORMERS_4_STAMP) ## Run the tests, including a sample of the failure tests
 	$(BIN)/python -m pytest -q -n auto --dist worksteal \
 		$(addprefix tests/integration/,store processes helm images) tests/simulated/jobs tests/unit
 	$(BIN)/python -m pytest -q -rfEs -n 2 --dist loadfile \
 		tests/e2e/torchrun tests/integration/gloo tests/e2e/scripts tests/e2e/weights tests/e2e/monitoring tests/released \
 		tests/gpu/cuda tests/e2e/jobs
 
-kube-test: $(STAMP) $(KUBE) ## Run the tests on a real control plane, which EVERSTEP_KUBE names
+kube-test: $(STAMP) $(KUBE) ## Run the Kubernetes tests on the real control plane that EVERSTEP_KUBE names
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -q tests/e2e/kubernetes
 
-# Without RUNLEVEL Debian would start them as services.
+# Without RUNLEVEL, Debian would start these programs as services.
 observe-tools: ## Install Prometheus, Alertmanager and Chromium (Debian), which some tests need
 	$(SUDO) apt-get update -q
 	$(SUDO) env RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -yq \
@@ -221,15 +223,15 @@ slurm-tools: ## Install Slurm (Debian)
 	$(SUDO) env RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -yq \
 		--no-install-recommends slurmctld slurmd slurm-client munge
 
-slurm-test: $(STAMP) ## Lose, drain and requeue under a real Slurm of three nodes (as root)
-	@command -v slurmctld || { echo "there is no Slurm here: make slurm-tools"; exit 2; }
+slurm-test: $(STAMP) ## Test node loss, drains and requeuing on a real three-node Slurm (as root)
+	@command -v slurmctld || { echo "Slurm is not installed. Run make slurm-tools."; exit 2; }
 	$(SUDO) $(BIN)/python -m pytest -q tests/e2e/slurm
 
-planted: $(STAMP) ## Plant bugs in the product, which the simulation must find
+planted: $(STAMP) ## Check that the simulation tests detect deliberately planted bugs
 	$(BIN)/python -m pytest -q -n auto tests/simulated/planted_bugs
 
-# An S3 server, and the client that goes with our fsspec. That stays out of the environment: botocore
-# needs an older python-dateutil than constraints.txt has.
+# An S3 server, and the client that matches our fsspec. The client is installed separately, because
+# botocore needs an older python-dateutil than constraints.txt has.
 S3 := $(abspath $(VENV)-s3)
 $(S3)/.installed: $(STAMP)
 	rm -rf $(S3)
@@ -237,14 +239,14 @@ $(S3)/.installed: $(STAMP)
 	$(PIP) install --target $(S3)/client $$(sed -n 's/^fsspec==/s3fs==/p' constraints.txt)
 	touch $@
 
-s3-test: $(S3)/.installed ## Save a job to SeaweedFS, kill it and go on (needs micromamba)
+s3-test: $(S3)/.installed ## Save a job to SeaweedFS, kill it and resume it (needs micromamba)
 	EVERSTEP_WEED=$(S3)/bin/weed PYTHONPATH=$(S3)/client \
 		$(BIN)/python -m pytest -q -m chaos tests/e2e/jobs/test_s3.py
 
 # These files of tests/e2e/jobs run a second time, on emulated GPUs.
 ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares expert_parallel_jobs
 
-chaos: $(STAMP) planted s3-test conda-test loaders-install nvrx-install transformers4-install ## Kill workers in every phase, cut nodes off, mix twenty faults in a job (over an hour)
+chaos: $(STAMP) planted s3-test conda-test loaders-install nvrx-install transformers4-install ## Run the long failure tests: kills in every phase, network partitions and mixed faults (over an hour)
 	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/simulated/jobs
 	$(BIN)/python -m pytest -q -m chaos tests/integration/processes
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos \
@@ -272,12 +274,12 @@ check: $(STAMP) ## Check formatting, lint, types and the direction of imports
 	$(BIN)/lint-imports
 	$(BIN)/hadolint deploy/Dockerfile deploy/Dockerfile.cuda
 
-docs: $(STAMP) ## Build the manual as a searchable site in build/site; a broken link is an error
+docs: $(STAMP) ## Build the manual as a searchable site in build/site, and fail on broken links
 	$(BIN)/mkdocs build --strict
 	@echo "To read and search it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
 
-# What everstep's recovery is measured beside. Their environment sees the packages of ours, so that
-# all run on one torch, and keeps their own apart. A peer that cannot be installed is left out.
+# The systems that the recovery benchmark compares everstep with. Their separate environment also sees
+# our packages, so that all use the same torch. A system that cannot be installed is skipped.
 # torchft allows newer versions of opentelemetry than it can import, and 1.40 needs an older protobuf
 # than constraints.txt has.
 $(PEERS)/.installed: $(STAMP) Makefile
@@ -289,7 +291,7 @@ $(PEERS)/.installed: $(STAMP) Makefile
 	-$(PEERS)/bin/python -m pip install -c constraints.txt nvidia-resiliency-ext==0.4.1
 	touch $@
 
-# The newest nvidia-resiliency-ext, for the recovery on Megatron's loop. Its wheels are for Python 3.12
+# The newest nvidia-resiliency-ext, for benchmarks on Megatron's loop. Its wheels are for Python 3.12
 # and 3.14 with glibc 2.39, but ft_launcher uses none of their compiled modules.
 NVRX := .venv-nvrx
 NVRX_VERSION := 0.7.1
@@ -300,9 +302,9 @@ $(NVRX)/.version-$(NVRX_VERSION): | $(CONDA_STAMP)
 	$(CONDA)/bin/python -m pip install --target $(NVRX) defusedxml httpx nvidia-ml-py
 	touch $@
 
-nvrx-install: $(NVRX)/.version-$(NVRX_VERSION) ## Install the ft_launcher that Megatron's loop is measured beside
+nvrx-install: $(NVRX)/.version-$(NVRX_VERSION) ## Install ft_launcher, a baseline of the recovery benchmark on Megatron's loop
 
-bench: $(STAMP) $(KUBE) $(PEERS)/.installed conda-install nvrx-install ## Measure recovery, overhead, wrong numbers, hardware, checkpoints, scale and resharding
+bench: $(STAMP) $(KUBE) $(PEERS)/.installed conda-install nvrx-install ## Measure recovery, overhead, numerical checks, hardware monitoring, checkpoints, scale and resharding
 	$(BIN)/python -m benchmarks.uneven
 	$(BIN)/python -m benchmarks.reshard
 	$(BIN)/python -m benchmarks.uneven_step
@@ -325,6 +327,6 @@ bench: $(STAMP) $(KUBE) $(PEERS)/.installed conda-install nvrx-install ## Measur
 	$(BIN)/python -m benchmarks.all_reduce
 	$(BIN)/python -m benchmarks.overhead
 
-clean: ## Remove runs and caches; keeps .venv*
+clean: ## Remove runs and caches, but keep .venv*
 	rm -rf runs build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -path './.venv*' -prune -o -type d -name __pycache__ -exec rm -rf {} +

@@ -1,41 +1,41 @@
-# everstep for hosts without accelerators; Dockerfile.cuda is for those with NVIDIA GPUs.
+# The everstep image for hosts without GPUs. Use Dockerfile.cuda for NVIDIA GPUs.
 #
 #   docker build -f deploy/Dockerfile -t everstep:0.4.0 .
 #
-# docs/kubernetes.md tells more. `make image` builds it without a registry and without a daemon.
+# See docs/kubernetes.md. `make image` builds the image without a registry or a daemon.
 
-# Debian 12, with Python 3.11. For the digest of another base:
+# Debian 12, with Python 3.11. To find the digest of another base image, run:
 # docker buildx imagetools inspect debian:bookworm-slim
 ARG BASE=docker.io/library/debian:bookworm-slim@sha256:abd67ffcfa541b485a3dff59865ab629aa048a6c613e639d36e7456b0b229241
 
-# For builds that need pip settings of their own: --build-context given=DIR, with a pip.conf and all
-# that it names, such as wheels or certificates. Nothing of it gets into the image.
+# To use your own pip settings, pass --build-context given=DIR. DIR holds a pip.conf and the files
+# that it names, such as wheels or certificates. None of these files end up in the image.
 FROM scratch AS given
 
 FROM ${BASE} AS build
-# The base is pinned; of the packages Debian's mirrors keep the newest versions only.
+# Only the base image is pinned, because Debian's mirrors keep only the newest package versions.
 # hadolint ignore=DL3008
 RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates python3-venv \
     && rm -rf /var/lib/apt/lists/* \
     && python3 -m venv /pip
 WORKDIR /source
-# As a variable, constraints also hold for what packages are built with.
+# As an environment variable, the constraints also apply to build dependencies.
 ENV PATH=/pip/bin:${PATH} \
     PIP_CONFIG_FILE=/given/pip.conf \
     PIP_CONSTRAINT=/source/constraints.txt \
     PIP_DISABLE_PIP_VERSION_CHECK=1 \
     PIP_NO_CACHE_DIR=1
 COPY constraints.txt ./
-# PyPI's torch brings CUDA.
+# PyPI's torch includes CUDA.
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 RUN --mount=type=bind,from=given,target=/given \
     pip wheel --wheel-dir /wheels --no-deps --index-url "${TORCH_INDEX}" torch
 COPY . ./
 RUN --mount=type=bind,from=given,target=/given \
     pip wheel --wheel-dir /wheels --find-links /wheels '.[etcd,kubernetes,metrics]'
-# Modules are compiled now, as nobody can write there later. Only compilers and torch's own tests
-# need what is removed.
+# Bytecode is compiled here, because the directory is read-only at run time. The removed files are
+# needed only by compilers and by torch's own tests.
 RUN python3 -m venv --without-pip /opt/everstep \
     && pip --python /opt/everstep/bin/python install --no-index --no-deps /wheels/*.whl \
     && rm -rf /opt/everstep/lib/python3*/site-packages/torch/include \
@@ -55,10 +55,10 @@ RUN apt-get update \
     && groupadd --gid 10001 everstep \
     && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /tmp everstep
 COPY --from=build /opt/everstep /opt/everstep
-# Examples, to run without a file of one's own.
+# The example job files.
 COPY configs /everstep/configs
 WORKDIR /everstep
-# Only /tmp, /dev/shm and the directory of the run have to be writable.
+# Only /tmp, /dev/shm and the run directory must be writable.
 ENV PATH=/opt/everstep/bin:${PATH} \
     HOME=/tmp \
     PYTHONDONTWRITEBYTECODE=1

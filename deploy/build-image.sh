@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Builds the image of deploy/Dockerfile without a registry and without a daemon, and prints what its
-# parts weigh.
+# Builds the image of deploy/Dockerfile without a registry or a daemon, and prints the sizes of its
+# parts.
 #
 #   deploy/build-image.sh DIRECTORY
 #
-# It runs as root, and needs debootstrap, buildah and Python 3.11 with pip. debootstrap makes the
-# base from Debian's packages; pip fetches the wheels on this host, with the settings of this host.
-# DIRECTORY gets buildah's storage, and `root`, a link to the image's files.
+# Run it as root, with debootstrap, buildah and Python 3.11 with pip. debootstrap builds the base
+# image from Debian's packages, and pip downloads the wheels with this host's settings.
+# DIRECTORY receives buildah's storage, and `root`, a link to the image's files.
 set -euo pipefail
-work=$(realpath -m "${1:?name the directory for the storage}")
+work=$(realpath -m "${1:?Pass a directory for the image storage.}")
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 version=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' src/everstep/__init__.py)
@@ -22,7 +22,7 @@ say() {
 }
 
 if ! "${build[@]}" inspect --type image localhost/everstep-base >/dev/null 2>&1; then
-  say "Debian's base system"
+  say "building Debian's base system"
   container=$("${build[@]}" from scratch)
   base=$("${build[@]}" mount "$container")
   debootstrap --variant=minbase bookworm "$base" >"$work/debootstrap.log"
@@ -30,7 +30,7 @@ if ! "${build[@]}" inspect --type image localhost/everstep-base >/dev/null 2>&1;
   "${build[@]}" commit --quiet --rm "$container" localhost/everstep-base >/dev/null
 fi
 
-say "wheels"
+say "downloading wheels"
 given=$work/given
 mkdir -p "$given"
 fetch=("$python" -m pip download --quiet --dest "$given" --find-links "$given")
@@ -40,14 +40,14 @@ bom=$(grep -o 'cyclonedx-bom==[0-9.]*' deploy/Dockerfile)
 "${fetch[@]}" '.[kubernetes,metrics]' "$bom" setuptools
 printf '[global]\nno-index = true\nfind-links = /given\n' >"$given/pip.conf"
 
-say "image"
+say "building the image"
 "${build[@]}" bud --isolation chroot --pull-never --file deploy/Dockerfile --tag "$image" \
   --build-arg BASE=localhost/everstep-base --build-context given="$given" \
   --build-arg VERSION="$version" --build-arg REVISION="$(git rev-parse HEAD)" \
   . >"$work/build.log" 2>&1 || { tail -n 30 "$work/build.log" >&2; exit 1; }
 
-say "files of the image"
-# Those of earlier builds go.
+say "mounting the image"
+# Remove the containers and untagged images of earlier builds.
 "${build[@]}" rm --all >/dev/null
 "${build[@]}" rmi --prune >/dev/null
 container=$("${build[@]}" from --pull-never "$image")
@@ -70,4 +70,4 @@ printf '%6d MB  %s\n' \
   "$megatron" "megatron-core" \
   "$own" "everstep" \
   $((environment - torch - megatron - own)) "other Python packages" \
-  "$all" "in all"
+  "$all" "total"

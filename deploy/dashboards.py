@@ -1,9 +1,9 @@
-"""Writes the dashboards for Grafana: the fleet, one job, and what failed.
+"""Write the Grafana dashboards for all jobs, for one job, and for failures.
 
     python -m deploy.dashboards deploy/grafana
 
-Grafana's own SDK makes the JSON. Every query is about the chosen jobs, and counters of a job are
-joined over its controllers, of which only the leader has them.
+Grafana's SDK generates the JSON. Every query is restricted to the selected jobs. A job's counters
+are aggregated over its controllers, because only the leader exports them.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from grafana_foundation_sdk.models.dashboard import (
 SOURCE = DataSourceRef(type_val="prometheus", uid="${source}")
 JOB = 'cluster=~"$cluster", job=~"$job"'
 WIDTH = 24
-"""Columns of a dashboard."""
+"""Number of grid columns in a dashboard."""
 
 
 class Look(Enum):
-    """How a panel shows its queries."""
+    """The visualization that a panel uses."""
 
     LINES = auto()
     STACKED = auto()
@@ -52,8 +52,11 @@ class Look(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """A panel; `queries` are expressions by legend, and `text` says what a bad value means. JOB
-    stands for the matchers of the chosen jobs."""
+    """A dashboard panel. Its description `text` explains what a bad value means.
+
+    `queries` maps legends to expressions, in which JOB stands for the matchers of the selected
+    jobs.
+    """
 
     title: str
     text: str
@@ -65,7 +68,7 @@ class Panel:
 
 @dataclass(frozen=True, slots=True)
 class Board:
-    """A dashboard: panels under the titles of their rows. `uid` is in its address, and stays."""
+    """A dashboard, with its panels by row title. `uid` is part of its URL, and must not change."""
 
     uid: str
     title: str
@@ -74,12 +77,12 @@ class Board:
 
 
 def _rate(name: str, label: str) -> str:
-    """How fast a counter grows, in a second, by a label."""
+    """Return a query for a counter's rate per second, by `label`."""
     return f"sum by ({label}) (rate({name}{{JOB}}[$__rate_interval]))"
 
 
 def _last_hour(name: str, label: str) -> str:
-    """How much a counter grew in the last hour, by a label."""
+    """Return a query for a counter's increase in the last hour, by `label`."""
     return f"sum by ({label}) (increase({name}{{JOB}}[1h]))"
 
 
@@ -88,78 +91,80 @@ def _number(title: str, text: str, query: str, unit: str = "short") -> Panel:
 
 
 GOODPUT = (
-    "The time that the steps of the last hour would have taken at full speed, as a share of that "
+    "The time that the steps of the last hour would have taken at full speed, as a fraction of "
+    "that "
     "hour. Missing GPUs, stragglers, recoveries, saves and validation all lower it."
 )
 FLEET = Board(
     "everstep-fleet",
     "everstep: all jobs",
-    "One line for each job: is it training, and how much of its time is work?",
+    "The state, goodput and throughput of every job.",
     {
         "": (
             Panel(
-                "What jobs do",
-                "A job that recovers for minutes, or has halted, needs a look.",
+                "Job phase",
+                "Check any job that has halted, or has been recovering for minutes.",
                 {"{{job}}: {{phase}}": "max by (job, phase) (everstep_phase{JOB}) == 1"},
                 look=Look.BARS,
             ),
             Panel(
-                "Goodput of the last hour",
+                "Goodput, last hour",
                 GOODPUT,
                 {"{{job}}": "everstep:goodput:ratio_rate1h{JOB}"},
                 "percentunit",
             ),
             Panel(
-                "Since the last commit",
-                "Many times a step's length: the job stands still.",
+                "Time since the last committed step",
+                "The job is stalled if this time is many times its step time.",
                 {"{{job}}": "time() - max by (job) (everstep_last_commit_timestamp_seconds{JOB})"},
                 "s",
             ),
             Panel(
                 "Tokens per second",
-                "It falls where devices are missing or slow.",
+                "The rate falls when GPUs are missing or slow.",
                 {"{{job}}": _rate("everstep_tokens_total", "job")},
             ),
             Panel(
                 "Tokens per second per GPU",
-                "Lost GPUs count, so a failure lowers it. Spares do not count.",
+                "The GPU count includes lost GPUs but not spares, so a failure lowers this rate.",
                 {"{{job}}": "max by (job) (everstep_tokens_per_second_per_gpu{JOB})"},
             ),
             Panel(
                 "TFLOP/s per GPU",
-                "Lost GPUs count, so a failure lowers it. Spares do not count.",
+                "The GPU count includes lost GPUs but not spares, so a failure lowers this rate.",
                 {"{{job}}": "max by (job) (everstep_flops_per_second_per_gpu{JOB}) / 1e12"},
             ),
             Panel(
                 "Mean time to recover, last day",
-                "Seconds without work for each recovery; usually below one.",
+                "The mean time without training per recovery.",
                 {"{{job}}": "everstep:mttr_seconds:1d{JOB}"},
                 "s",
             ),
             Panel(
-                "Failures an hour, by kind",
-                "One kind on all jobs at once points at what they share.",
+                "Failures per hour, by kind",
+                "If one kind hits all jobs at once, check their shared infrastructure.",
                 {"{{kind}}": "3600 * sum by (kind) (everstep:failures:rate1h{JOB})"},
                 look=Look.STACKED,
             ),
             Panel(
-                "Slots without a worker",
-                "Each costs the job the throughput of a device.",
+                "Missing workers",
+                "Each missing worker costs the job the throughput of one GPU.",
                 {"{{job}}": 'max by (job) (everstep_slots{JOB, state="vacant"})'},
             ),
             Panel(
                 "Versions",
-                "Jobs that run another version than the rest.",
+                "The everstep version of each job.",
                 {"{{name}}: {{version}}": "max by (name, version) (everstep_info{JOB})"},
                 look=Look.BARS,
             ),
             Panel(
-                "Guests",
-                "Damaged replicas that still train on Megatron's loop. A job that allows no guests "
-                "drops such replicas, and everstep status says why.",
+                "Reduced replicas (guests)",
+                "Replicas that lost a GPU and still train, on Megatron's loop. A job that allows "
+                "no guests drops such replicas, and everstep status says why.",
                 {
                     "{{job}}: guests": "max by (job) (everstep_guests{JOB})",
-                    "{{job}}: share of samples": "max by (job) (everstep_guest_samples_ratio{JOB})",
+                    "{{job}}: fraction of samples": "max by (job) "
+                    "(everstep_guest_samples_ratio{JOB})",
                     "{{job}}: allowed": "max by (job) (everstep_guests_allowed{JOB})",
                 },
             ),
@@ -169,50 +174,50 @@ FLEET = Board(
 
 ONE_JOB = Board(
     "everstep-job",
-    "everstep: a job",
-    "Everything about one job. The marks are new plans: something failed, or came back.",
+    "everstep: one job",
+    "The details of one job. Each annotation marks a new plan after a failure or a repair.",
     {
         "": (
-            _number("Step", "The newest committed one.", "max by (job) (everstep_step{JOB})"),
+            _number("Step", "The last committed step.", "max by (job) (everstep_step{JOB})"),
             _number(
                 "Goodput, last hour", GOODPUT, "everstep:goodput:ratio_rate1h{JOB}", "percentunit"
             ),
             _number(
-                "Throughput of the plan",
-                "Below 100 %: devices are missing.",
+                "Planned throughput",
+                "A value below 100% means that GPUs are missing.",
                 "max by (job) (everstep_throughput_ratio{JOB})",
                 "percentunit",
             ),
             _number(
                 "Generation",
-                "Number of the newest plan. It grows with each failure and each return.",
+                "The number of the current plan, which grows whenever a GPU fails or returns.",
                 "max by (job) (everstep_generation{JOB})",
             ),
             _number(
-                "Newest checkpoint",
-                "Its age. If all processes are killed, the job repeats this much work.",
+                "Checkpoint age",
+                "If all processes are killed, the job repeats this much work.",
                 'max by (job) (everstep_checkpoint_age_seconds{JOB, tier="shared"})',
                 "s",
             ),
             _number(
-                "Controllers that lead",
-                "It should be one. Without a leader the next failure stops the job.",
+                "Leading controllers",
+                "There should be one leader. Without a leader, the next failure stops the job.",
                 "sum by (job) (everstep_leader{JOB})",
             ),
             Panel(
                 "Loss",
-                "A gap: it was not finite.",
+                "A gap means that the loss was NaN or infinite.",
                 {"loss": "max by (job) (everstep_loss{JOB})"},
             ),
             Panel(
                 "Gradient norm",
-                "Before clipping. A rise comes before many spikes of the loss.",
+                "The norm before clipping. A rise often precedes a loss spike.",
                 {"norm": "max by (job) (everstep_gradient_norm{JOB})"},
             ),
             Panel(
-                "Where the time goes",
-                "Shares of the wall time. Only productive counts as goodput; degraded is what "
-                "missing GPUs cost.",
+                "Time breakdown",
+                "Fractions of the wall time. Only productive time counts as goodput. Degraded time "
+                "is the cost of missing GPUs.",
                 {
                     "{{state}}": f"{_last_hour('everstep:state_seconds_total', 'state')} / "
                     f"on () group_left () sum(increase(everstep:state_seconds_total{{JOB}}[1h]))"
@@ -221,63 +226,66 @@ ONE_JOB = Board(
                 Look.STACKED,
             ),
             Panel(
-                "Time of a step",
-                "From commit to commit. The slowest tenth far above the median: stragglers, or "
-                "recoveries.",
+                "Step time",
+                "The time between commits. If the 90th percentile is far above the median, look "
+                "for stragglers or recoveries.",
                 {
                     "median": "histogram_quantile(0.5, sum by (le) "
                     "(rate(everstep_step_seconds_bucket{JOB}[$__rate_interval])))",
-                    "slowest tenth": "histogram_quantile(0.9, sum by (le) "
+                    "90th percentile": "histogram_quantile(0.9, sum by (le) "
                     "(rate(everstep_step_seconds_bucket{JOB}[$__rate_interval])))",
-                    "usual, with all devices": "max by (job) (everstep_usual_step_seconds{JOB})",
+                    "usual, with all GPUs": "max by (job) (everstep_usual_step_seconds{JOB})",
                 },
                 "s",
             ),
             Panel(
                 "Tokens per second",
-                "It falls where devices are missing or slow.",
+                "The rate falls when GPUs are missing or slow.",
                 {"tokens/s": _rate("everstep_tokens_total", "job")},
             ),
             Panel(
                 "MFU",
-                "The model's FLOP/s over the peak of all the job's GPUs, lost ones included. A GPU "
-                "that everstep does not know needs model.peak_flops.",
+                "The model's FLOP/s divided by the peak of all the job's GPUs, including lost "
+                "ones. Set model.peak_flops for a GPU that everstep does not know.",
                 {"MFU": "max by (job) (everstep_model_flops_utilization_ratio{JOB})"},
                 "percentunit",
             ),
             Panel(
                 "Peak memory",
-                "The most that torch has allocated on the fullest GPU. It rises when a replica "
-                "runs at a reduced degree.",
+                "The peak memory that torch has allocated on the fullest GPU. The peak rises when "
+                "a replica runs at a reduced TP degree.",
                 {"peak": "max by (job) (everstep_peak_memory_bytes{JOB})"},
                 "bytes",
             ),
             Panel(
-                "Replicas by degree",
-                "A replica below its full degree has lost devices, and goes on without them.",
+                "Replicas by TP degree",
+                "A replica below its full TP degree has lost GPUs, and continues without them.",
                 {"{{degree}}": "max by (degree) (everstep_replicas{JOB})"},
                 look=Look.STACKED,
             ),
             Panel(
-                "Slots",
-                "Vacant ones lack a worker. Without spares the next failure leaves one vacant.",
+                "Slots (TP ranks)",
+                "A vacant slot has no worker. Without spares, the next failure leaves a slot "
+                "vacant.",
                 {
                     "{{state}}": "max by (state) (everstep_slots{JOB})",
-                    "teams {{state}}": "max by (state) (everstep_teams{JOB})",
+                    "EP groups {{state}}": "max by (state) (everstep_teams{JOB})",
                 },
             ),
         ),
         "Checkpoints": (
             Panel(
-                "Training stands still for saves",
-                "Seconds of each second. Above a thousandth, look at the disks and the interval.",
+                "Checkpoint stalls",
+                "The fraction of time that training waits for saves. Above 0.1%, check the disks "
+                "and the save interval.",
                 {"stall": _rate("everstep_checkpoint_stall_seconds_total", "job")},
                 "percentunit",
                 span=12,
             ),
             Panel(
-                "The run's files cannot be written",
-                "Minutes. Training goes on, and what is to be written waits in memory.",
+                "Write errors in the run directory",
+                "Minutes with write errors in the last hour. Training continues, and log lines are "
+                "buffered in memory.",
                 {"minutes": _last_hour("everstep:journal_write_errors_total", "job")},
                 span=12,
             ),
@@ -285,28 +293,29 @@ ONE_JOB = Board(
         "Nodes and store": (
             Panel(
                 "Agents by state",
-                "Those that are unregistered do not reach the store, or were given up.",
+                "An unregistered agent cannot reach the store, or was declared lost.",
                 {"{{state}}": "sum by (state) (everstep_agent_state{JOB})"},
                 look=Look.STACKED,
             ),
             Panel(
-                "Devices by state",
-                "Failed ones are out until their driver says that they are well.",
+                "GPUs by state",
+                "A failed GPU stays unused until its driver reports it as healthy.",
                 {"{{state}}": "sum by (state) (everstep_device_state{JOB})"},
                 look=Look.STACKED,
             ),
             Panel(
-                "The store's slowest answer",
-                "Above a second, agents are about to lose their leases.",
+                "Store (etcd) latency",
+                "The slowest round trip. Above one second, agents are about to lose their leases.",
                 {
-                    "answer": "max by (job) (everstep_store_round_trip_seconds{JOB})",
+                    "round trip": "max by (job) (everstep_store_round_trip_seconds{JOB})",
                     "shortest lease": "min by (job) (everstep_lease_remaining_seconds{JOB})",
                 },
                 "s",
             ),
             Panel(
-                "Clients refused at the agents' ports",
-                "In the last hour: processes of other jobs, or strangers. See docs/security.md.",
+                "Clients rejected at the agents' ports",
+                "Processes of other jobs, or unknown clients, in the last hour. See "
+                "docs/security.md.",
                 {"{{job}}": "sum by (job) (increase(everstep_refused_messages_total{JOB}[1h]))"},
                 span=24,
             ),
@@ -317,30 +326,31 @@ ONE_JOB = Board(
 FAILURES = Board(
     "everstep-failures",
     "everstep: failures",
-    "What fails, where, and what it costs.",
+    "The kinds, locations and cost of failures.",
     {
         "": (
             Panel(
                 "Failures by kind",
-                "Each is one device or process.",
+                "Failures in the last hour. Each failure is one GPU or process.",
                 {"{{kind}}": _last_hour("everstep:failures_total", "kind")},
                 look=Look.STACKED,
             ),
             Panel(
                 "Failures by severity",
-                "Fatal ones take the device out; transient ones only its process.",
+                "A fatal failure removes the GPU. A transient failure only restarts its process.",
                 {"{{severity}}": _last_hour("everstep:failures_total", "severity")},
                 look=Look.STACKED,
             ),
             Panel(
-                "What plans do about them",
-                "CONTINUE: nobody had to be replaced. RESTORE: the job went back to a checkpoint.",
+                "Recovery actions",
+                "CONTINUE means that no worker had to be replaced. RESTORE means that the job "
+                "rolled back to a checkpoint.",
                 {"{{action}}": _last_hour("everstep:plans_total", "action")},
                 look=Look.STACKED,
             ),
             Panel(
-                "Devices that fail most",
-                "Failures in the chosen time. Replace a device that stays at the top.",
+                "GPUs with the most failures",
+                "Failures in the selected time range. Replace a GPU that stays at the top.",
                 {
                     "{{device}}": "topk(10, sum by (job, device) "
                     "(increase(everstep_device_failures_total{JOB}[$__range])) > 0)"
@@ -349,21 +359,21 @@ FAILURES = Board(
                 span=12,
             ),
             Panel(
-                "Slowest devices",
-                "Time for their own work over that of their peers. Above 1.1 others wait for it.",
+                "Slowest GPUs",
+                "A GPU's compute time relative to its peers. Above 1.1, the others wait for it.",
                 {"{{device}}": "max by (job, device) (everstep_device_slowness_ratio{JOB})"},
                 look=Look.BARS,
                 span=12,
             ),
             Panel(
-                "Workers that are ready",
-                "On all nodes. It falls with each failure, and should rise again.",
+                "Ready workers",
+                "The count over all nodes falls with each failure, and should rise again.",
                 {"{{job}}": "sum by (job) (everstep_workers{JOB})"},
                 span=12,
             ),
             Panel(
                 "Time to recover, by kind of failure",
-                "90 % of the recoveries of the last hour took less.",
+                "The 90th percentile of the recoveries in the last hour.",
                 {
                     "{{kind}}": "histogram_quantile(0.9, sum by (kind, le) "
                     "(increase(everstep_recovery_seconds_bucket{JOB}[1h])))"
@@ -371,17 +381,17 @@ FAILURES = Board(
                 "s",
             ),
             Panel(
-                "Recoveries by phase",
-                "Seconds without work in an hour. Detect: see the deadlines in health. Rebuild and "
-                "reshard: see the network.",
+                "Recovery time by phase",
+                "Seconds without training in the last hour. If detect is long, check the timeouts "
+                "under health. If rebuild or reshard is long, check the network.",
                 {"{{phase}}": _last_hour("everstep:recovery_phase_seconds_sum", "phase")},
                 "s",
                 Look.STACKED,
             ),
             Panel(
-                "Committed steps taken again",
-                "no_copy: nobody had their state any more, which should never happen. rollback: on "
-                "purpose.",
+                "Committed steps repeated",
+                "no_copy means that all copies of the state were lost, which should never happen. "
+                "rollback means that the job rolled back on purpose.",
                 {"{{reason}}": _last_hour("everstep:steps_lost_total", "reason")},
             ),
             Panel(
@@ -393,21 +403,22 @@ FAILURES = Board(
                 },
             ),
             Panel(
-                "Wrong numbers",
-                "Steps in an hour. Unequal replicas: a device computes wrongly.",
+                "Numerical faults",
+                "Steps in the last hour. Unequal replicas mean that a GPU computes wrong results.",
                 {
                     "updates skipped": _last_hour("everstep:updates_skipped_total", "job"),
                     "replicas unequal": _last_hour("everstep:replicas_unequal_total", "job"),
                 },
             ),
             Panel(
-                "Changes of the leader",
-                "Some are normal; many in an hour point at the store.",
+                "Leader changes",
+                "Occasional changes are normal. If there are many in an hour, check the store.",
                 {"changes": _last_hour("everstep:leader_changes_total", "job")},
             ),
             Panel(
-                "Clocks that were set",
-                "By how much. Times of the journal are those of the job's own clock.",
+                "Clock skew",
+                "The amount by which wall clocks were changed. The journal uses the job's own "
+                "clock.",
                 {"{{job}}": "max by (job) (everstep_clock_skew_seconds{JOB})"},
                 "s",
             ),
@@ -417,11 +428,11 @@ FAILURES = Board(
 
 BOARDS = (FLEET, ONE_JOB, FAILURES)
 PLANS = "sum by (action) (increase(everstep:plans_total{JOB}[$__rate_interval])) > 0"
-"""Where the dashboard of a job has marks."""
+"""The query of the annotations on the dashboard of one job."""
 
 
 def build(board: Board) -> str:
-    """The JSON of a dashboard."""
+    """Return the JSON of a dashboard."""
     built = (
         dashboard.Dashboard(board.title)
         .uid(board.uid)
@@ -451,13 +462,13 @@ def build(board: Board) -> str:
     for title, panels in board.rows.items():
         if title:
             built.with_row(dashboard.Row(title))
-        for each in panels:
-            built.with_panel(_panel(each))
+        for panel in panels:
+            built.with_panel(_panel(panel))
     return json.dumps(built.build(), cls=JSONEncoder, indent=2, sort_keys=True) + "\n"
 
 
 def expressions(boards: Iterable[Board] = BOARDS) -> list[str]:
-    """The expressions of all panels, with Grafana's variables."""
+    """Return the expressions of all panels, with Grafana's variables unexpanded."""
     panels = (panel for board in boards for row in board.rows.values() for panel in row)
     return [_with_job(PLANS)] + [
         _with_job(query) for panel in panels for query in panel.queries.values()
@@ -513,8 +524,8 @@ def _variables(*, one_job: bool) -> list[Builder[VariableModel]]:
 
 def main() -> None:
     """Write the files."""
-    parser = argparse.ArgumentParser(description="Dashboards of everstep for Grafana.")
-    parser.add_argument("folder", type=Path)
+    parser = argparse.ArgumentParser(description="Write everstep's Grafana dashboards.")
+    parser.add_argument("folder", type=Path, help="Directory for the JSON files.")
     folder: Path = parser.parse_args().folder
     for board in BOARDS:
         (folder / f"{board.uid}.json").write_text(build(board))

@@ -1,15 +1,15 @@
-"""Writes the recording rules and alerts of everstep for Prometheus.
+"""Write everstep's recording rules and alerts for Prometheus.
 
     python -m deploy.rules > deploy/prometheus/rules.yml
     python -m deploy.rules --selector 'team="a"' --checkpoint-age 14400 > rules.yml
 
-Rules are about jobs, whatever Prometheus adds to the series of a scrape. Only the leader among the
-controllers has the counters of a job, and its successor goes on with them. So each counter is
-recorded as one series first, and `increase` looks at that: what happens together with a change of
-the leader is not missed.
+The rules aggregate by job, and ignore the other labels that Prometheus adds to a scrape. Only the
+leading controller exports a job's counters, and a new leader continues them. So each counter is
+first recorded as one series, and `increase` is applied to that series. Events that coincide with a
+change of leader are then not missed.
 
-Severity `critical` is for what a person must look at now; with `warning` the job goes on, and the
-day is soon enough; `info` asks for nothing.
+A `critical` alert needs a person now. With a `warning`, the job continues, and the alert can wait
+until working hours. An `info` alert needs no action.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Any
 import yaml
 
 JOB = "cluster, namespace, job"
-"""The labels that tell jobs apart; those that a Prometheus lacks do no harm."""
+"""The labels that identify a job. A Prometheus server need not have all of them."""
 BAD_ENDS = "halted|failed|resume_to_disambiguate|failed_on_result_validation"
 ENDS = f"completed|saved|interrupted|{BAD_ENDS}"
 RECOVERING = "quiescing|rebuilding|resharding|resuming"
@@ -47,30 +47,33 @@ COUNTERS = {
 
 @dataclass(frozen=True, slots=True)
 class Thresholds:
-    """When an alert fires. Times are in seconds."""
+    """The thresholds at which alerts fire. Times are in seconds."""
 
     silence: float = 300.0
-    """Without a commit, and without one for ten usual steps."""
+    """Time without a commit. The alert also waits for at least ten usual steps."""
     goodput: float = 0.9
-    """The least goodput, both now and over the last hour."""
+    """Minimum goodput. The alert fires if both the last five minutes and the last hour are below
+    it."""
     recovery: float = 300.0
-    """That a recovery takes."""
+    """Maximum duration of a recovery."""
     degraded: float = 21600.0
-    """With devices missing."""
+    """Maximum time for which a job trains with GPUs missing."""
     device_failures: int = 3
-    """Of one device, within six hours."""
+    """Number of failures of one GPU within six hours."""
     checkpoint_age: float = 7200.0
-    """Of the newest checkpoint at the common location."""
+    """Maximum age of the newest checkpoint on shared storage."""
     snapshot_interval: float = 1.5
-    """Steps from one snapshot to the next, under Megatron's loop."""
+    """Maximum number of steps between two snapshots, on Megatron's loop."""
     store: float = 1.0
-    """That the store takes to answer."""
+    """Maximum round-trip time of the store."""
 
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """An alert. `lasts` is how long `expression` must hold, `summary` and `description` may have
-    labels and the value, as Prometheus' templates write them."""
+    """An alerting rule, which fires once `expression` has been true for the duration `lasts`.
+
+    `summary` and `description` are Prometheus templates, which may use labels and the value.
+    """
 
     name: str
     expression: str
@@ -81,32 +84,32 @@ class Alert:
 
 
 def recording_rules(selector: str) -> Iterator[tuple[str, str]]:
-    """The name and the expression of each. Only the series of `selector` are recorded."""
+    """Yield each recording rule's name and expression, for the series that match `selector`."""
     for name, labels in COUNTERS.items():
         by = f"{JOB}, {labels}" if labels else JOB
-        # A predecessor's last value counts for some minutes, in case its successor begins lower.
+        # The old leader's last value is kept for five minutes, in case the new one starts lower.
         yield (
             f"everstep:{name}",
             f"max by ({by}) (last_over_time(everstep_{name}{{{selector}}}[5m]))",
         )
     useful = 'everstep:state_seconds_total{state="productive"}'
     for window in ("5m", "1h", "1d"):
-        # All states together grow by a second each second, so this is a share of the time.
+        # All states together grow by one second per second, so this rate is a fraction of time.
         yield f"everstep:goodput:ratio_rate{window}", f"sum by ({JOB}) (rate({useful}[{window}]))"
     recoveries = [
         f'everstep:recovery_seconds_{part}{{kind!="return"}}' for part in ("sum", "count")
     ]
-    seconds, number = (f"sum by ({JOB}) (increase({each}[1d]))" for each in recoveries)
+    seconds, number = (f"sum by ({JOB}) (increase({series}[1d]))" for series in recoveries)
     yield "everstep:mttr_seconds:1d", f"{seconds} / ({number} > 0)"
     failures = f"sum by ({JOB}, kind) (rate(everstep:failures_total[1h]))"
     yield "everstep:failures:rate1h", failures
 
 
 def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
-    """All alerts, the worst first."""
+    """Yield all alerts, the most severe first."""
 
     def of_job(name: str, *matchers: str, window: str = "") -> str:
-        """The largest value of a job's series; with a window, also of those that ended lately."""
+        """Return a query for a job's maximum. With `window`, recently ended series are included."""
         series = f"{name}{{{', '.join(filter(None, (selector, *matchers)))}}}"
         return f"max by ({JOB}) ({f'last_over_time({series}[{window}])' if window else series})"
 
@@ -116,7 +119,7 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
     def phase(phases: str, window: str = "") -> str:
         return of_job("everstep_phase", f'phase=~"{phases}"', window=window) + " == 1"
 
-    # The processes end with the job, and their series with them.
+    # A job's series disappear when the job ends, because its processes exit.
     now = of_job("everstep_phase", f'phase!~"{ENDS}"') + " == 1"
     over = f"({phase(ENDS, '1d')}\n    unless {now})"
     silence = f"time() - {of_job('everstep_last_commit_timestamp_seconds')}"
@@ -125,8 +128,8 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         f"{phase(BAD_ENDS, '1d')}\n  unless {now}\n  unless {phase('completed', '1d')}",
         "0m",
         "critical",
-        "{{ $labels.job }} has ended before its last step",
-        "It cannot go on by itself. `everstep status` and the journal have the reason.",
+        "{{ $labels.job }} stopped before its last step",
+        "The job cannot continue by itself. Run `everstep status` to see the reason.",
     )
     usual = of_job("everstep_usual_step_seconds")
     interval = of_job("everstep_snapshot_interval_steps")
@@ -138,16 +141,16 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         f"  unless {over}\n  unless {phase('starting')}",
         "0m",
         "critical",
-        "{{ $labels.job }} does not train",
-        "Its last step, or its start, was {{ $value | humanizeDuration }} ago.",
+        "{{ $labels.job }} is not training",
+        "The job's last step, or its start, was {{ $value | humanizeDuration }} ago.",
     )
     yield Alert(
         "EverstepNoLeader",
         f"{of_job('everstep_leader')} == 0",
         "1m",
         "critical",
-        "No controller that Prometheus reaches leads {{ $labels.job }}",
-        "Without a leader training goes on until something fails.",
+        "No reachable controller of {{ $labels.job }} is the leader",
+        "Training continues without a leader, but only until the next failure.",
     )
     yield Alert(
         "EverstepTargetMissing",
@@ -155,8 +158,8 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         f"  unless {of_job('everstep_leader')}\n  unless {over}",
         "5m",
         "critical",
-        "Prometheus reaches no controller of {{ $labels.job }}",
-        "It reached one within the last hour, and the job has not ended since.",
+        "Prometheus cannot reach any controller of {{ $labels.job }}",
+        "A controller was reachable within the last hour, and the job has not ended since.",
     )
     yield Alert(
         "EverstepReplicasUnequal",
@@ -164,7 +167,7 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "0m",
         "critical",
         "Replicas of {{ $labels.job }} have different weights",
-        'Digests differed after {{ $value | printf "%.0f" }} steps of the last hour.',
+        'Weight checksums differed after {{ $value | printf "%.0f" }} steps in the last hour.',
     )
     lost = 'everstep:steps_lost_total{reason="no_copy"}'
     yield Alert(
@@ -173,7 +176,7 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "0m",
         "critical",
         "{{ $labels.job }} has lost committed steps",
-        'It took {{ $value | printf "%.0f" }} steps again, as no worker had their state any more.',
+        'The job repeated {{ $value | printf "%.0f" }} steps, because their state was lost.',
     )
     yield Alert(
         "EverstepGoodputLow",
@@ -182,24 +185,24 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         f"  and sum by ({JOB}) (everstep:state_seconds_total offset 1h)",
         "0m",
         "warning",
-        "{{ $labels.job }} trains well below its full speed",
-        "Its goodput over the last hour was {{ $value | humanizePercentage }}.",
+        "{{ $labels.job }} has low goodput",
+        "The job's goodput over the last hour was {{ $value | humanizePercentage }}.",
     )
     yield Alert(
         "EverstepRecoverySlow",
         phase(RECOVERING, "1m"),
         f"{limits.recovery:g}s",
         "warning",
-        "{{ $labels.job }} takes long to recover",
-        f"It has been recovering for more than {limits.recovery:g} s.",
+        "{{ $labels.job }} is recovering slowly",
+        f"The job has been recovering for more than {limits.recovery:g} s.",
     )
     yield Alert(
         "EverstepDegradedLong",
         f"{of_job('everstep_throughput_ratio', window='5m')} < 1",
         f"{limits.degraded:g}s",
         "warning",
-        "{{ $labels.job }} has lacked devices for long",
-        "It trains with {{ $value | humanizePercentage }} of its throughput.",
+        "{{ $labels.job }} has been missing GPUs for a long time",
+        "The job trains at {{ $value | humanizePercentage }} of its full throughput.",
     )
     spare = 'state="spare"'
     yield Alert(
@@ -208,8 +211,8 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         f"  and max_over_time({of_job('everstep_slots', spare)}[1d:5m]) > 0",
         "15m",
         "warning",
-        "{{ $labels.job }} has no spare device left",
-        "The next device that fails leaves a slot vacant.",
+        "{{ $labels.job }} has no spare GPU left",
+        "The next GPU that fails cannot be replaced.",
     )
     failures = f"everstep_device_failures_total{{{selector}}}"
     yield Alert(
@@ -218,7 +221,7 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "0m",
         "warning",
         "{{ $labels.device }} keeps failing",
-        'It failed {{ $value | printf "%.0f" }} times within six hours.',
+        'The GPU failed {{ $value | printf "%.0f" }} times within six hours.',
     )
     age = of_job("everstep_checkpoint_age_seconds", 'tier="shared"')
     yield Alert(
@@ -244,24 +247,25 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "0m",
         "warning",
         "{{ $labels.job }} skips updates",
-        'Loss or gradients were not finite in {{ $value | printf "%.0f" }} steps of the last hour.',
+        'Loss or gradients were not finite in {{ $value | printf "%.0f" }} steps in the last hour.',
     )
     yield Alert(
         "EverstepStoreSlow",
         f"{of_job('everstep_store_round_trip_seconds')} > {limits.store:g}",
         "5m",
         "warning",
-        "The store of {{ $labels.job }} answers slowly",
-        "It takes {{ $value | humanizeDuration }}. Agents that do not reach it for long are lost.",
+        "The store (etcd) of {{ $labels.job }} is slow",
+        "A request takes {{ $value | humanizeDuration }}. A node counts as lost if its agent "
+        "cannot renew its lease.",
     )
     yield Alert(
         "EverstepFilesNotWritten",
         f"{counted('everstep:journal_write_errors_total', '15m')} > 0",
         "0m",
         "warning",
-        "The files of {{ $labels.job }} cannot be written",
-        "Training goes on, and what is to be written waits in memory. The job's metrics come from "
-        "the files, and stand still meanwhile.",
+        "The run directory of {{ $labels.job }} cannot be written",
+        "Training continues, and log lines are buffered in memory. The job's metrics are read from "
+        "those files, so they are not updated meanwhile.",
     )
     yield Alert(
         "EverstepSlowDevice",
@@ -269,9 +273,9 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "5m",
         "warning",
         "{{ $labels.device }} is slow",
-        "It takes {{ $value }} times as long as its peers.",
+        "The GPU takes {{ $value }} times as long as its peers.",
     )
-    # The line of a failure is complete once the job has recovered.
+    # The `line` label of a failure is complete only once the job has recovered.
     for what, lasts, severity in (("hang", "0m", "warning"), ("failure", "1m", "info")):
         last = f"everstep_last_{what}_timestamp_seconds{{{selector}}}"
         yield Alert(
@@ -285,7 +289,7 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
 
 
 def rule_file(selector: str, limits: Thresholds, runbook: str) -> dict[str, Any]:
-    """The content of a rule file."""
+    """Return the content of a Prometheus rule file."""
     return {
         "groups": [
             {
@@ -317,19 +321,23 @@ def rule_file(selector: str, limits: Thresholds, runbook: str) -> dict[str, Any]
 
 
 def main() -> None:
-    """Write the rules to the standard output."""
-    parser = argparse.ArgumentParser(description="Rules and alerts of everstep for Prometheus.")
-    parser.add_argument("--selector", default="", help="matchers that all series get: 'team=\"a\"'")
+    """Write the rules to standard output."""
+    parser = argparse.ArgumentParser(description="Write everstep's Prometheus rules and alerts.")
     parser.add_argument(
-        "--runbook", default="docs/runbook.md", help="where the runbook is (default %(default)s)"
+        "--selector", default="", help='Label matchers to add to all series, such as team="a".'
     )
-    for each in fields(Thresholds):
-        name = f"--{each.name.replace('_', '-')}"
-        kind = int if each.type == "int" else float
-        parser.add_argument(name, type=kind, default=each.default, help="default %(default)g")
+    parser.add_argument(
+        "--runbook", default="docs/runbook.md", help="URL of the runbook (default: %(default)s)."
+    )
+    for field in fields(Thresholds):
+        name = f"--{field.name.replace('_', '-')}"
+        kind = int if field.type == "int" else float
+        parser.add_argument(
+            name, type=kind, default=field.default, help="Alert threshold (default: %(default)g)."
+        )
     options = vars(parser.parse_args())
     selector, runbook = options.pop("selector"), options.pop("runbook")
-    sys.stdout.write("# Written by deploy/rules.py; its --help has the settings.\n")
+    sys.stdout.write("# Generated by deploy/rules.py, whose --help lists the options.\n")
     content = rule_file(selector, Thresholds(**options), runbook)
     yaml.safe_dump(content, sys.stdout, sort_keys=False, width=100)
 

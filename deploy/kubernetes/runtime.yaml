@@ -1,4 +1,4 @@
-# For Kubeflow Trainer 2, which gives each pod the variables PET_*. trainjob.yaml uses it.
+# The runtime of trainjob.yaml, for Kubeflow Trainer 2, which sets the PET_* variables in each pod.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: ClusterTrainingRuntime
 metadata:
@@ -14,33 +14,33 @@ spec:
             metadata:
               labels: {trainer.kubeflow.org/trainjob-ancestor-step: trainer}
             spec:
-              # A pod that ends is replaced alone, and the others train on.
+              # Only the pod that exits is replaced, and the other pods continue training.
               backoffLimit: 1000000
               podReplacementPolicy: Failed
               podFailurePolicy:
                 rules:
                   - action: Ignore
                     onPodConditions: [{type: DisruptionTarget, status: "True"}]
-                  # Refused, halted, failed, wrong results: another start would end the same way.
+                  # A restart cannot help a job that was rejected, halted, failed or computed wrong results.
                   - action: FailJob
                     onExitCodes: {containerName: node, operator: In, values: [2, 3, 4, 17]}
               template:
                 spec:
                   restartPolicy: Never
-                  # For a drain or, when all pods are ended as by Kueue, a save.
+                  # Time to drain a node, or to save when all pods are terminated, as by Kueue.
                   terminationGracePeriodSeconds: 150
                   automountServiceAccountToken: false
                   securityContext: {runAsNonRoot: true, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
                   containers:
                     - name: node
-                      image: everstep:0.4.0-cuda # yours; see docs/kubernetes.md
+                      image: everstep:0.4.0-cuda # Use your own image. See docs/kubernetes.md
                       command:
                         - everstep
                         - agent
                         - --torchrun
                         - --run-dir=/shared/runs/$(NAME)
                         - --set=health.drain_timeout_seconds=120
-                        # Some pods wait long for their image.
+                        # Pulling the image can take a long time.
                         - --set=health.spawn_timeout_seconds=900
                       args: [/shared/job.yaml]
                       env:
@@ -54,7 +54,7 @@ spec:
                         - {name: shared, mountPath: /shared}
                         - {name: shared-memory, mountPath: /dev/shm}
                   volumes:
-                    # ReadWriteMany, with the job's file and data.
+                    # A ReadWriteMany volume with the job file and the data.
                     - name: shared
                       persistentVolumeClaim: {claimName: everstep}
                     - name: shared-memory

@@ -1,5 +1,5 @@
-# An example for Alertmanager: one notification for a job's critical alerts, and one for its others.
-# Put your receivers in the place of these two.
+# An example Alertmanager configuration. Each job gets one notification for its critical alerts, and
+# one for all its other alerts. Replace the two receivers with your own.
 route:
   receiver: day
   group_by: [cluster, namespace, job]
@@ -11,7 +11,7 @@ route:
       matchers: [severity="critical"]
       repeat_interval: 1h
 
-# What follows from another alert is not said again.
+# Suppress the alerts that are consequences of another alert.
 inhibit_rules:
   - source_matchers: [alertname=~"EverstepHalted|EverstepTargetMissing"]
     target_matchers: [alertname=~"Everstep.+", alertname!~"EverstepHalted|EverstepTargetMissing"]

@@ -1,5 +1,5 @@
-# An example for Prometheus outside Kubernetes. Controllers and agents of a job of everstep have the same
-# `job`, which is how alerts and dashboards tell jobs apart.
+# An example Prometheus configuration for use outside Kubernetes. A job's controllers and agents must
+# have the same `job` label, because alerts and dashboards identify jobs by that label.
 global: {scrape_interval: 15s, evaluation_interval: 15s}
 rule_files: [rules.yml]
 alerting:
@@ -10,7 +10,7 @@ scrape_configs:
   - job_name: llama-7b-agents
     static_configs: [{targets: ["node0:9401", "node1:9401"]}] # metrics.agent_port
     relabel_configs: [{target_label: job, replacement: llama-7b}]
-    # With thousands of nodes: only what alerts need, 110 series an agent instead of 170.
+    # With thousands of nodes, keep only the series that alerts need: 110 per agent instead of 170.
     # metric_relabel_configs:
     #   - source_labels: [__name__]
     #     regex: everstep_(agent_state|device_failures_total|store_round_trip_seconds)

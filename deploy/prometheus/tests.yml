@@ -1,8 +1,8 @@
-# For each alert a job for which it fires, and one that comes close to it.
+# Each alert is tested with one job for which it fires, and one job for which it almost fires.
 #
 #     promtool test rules deploy/prometheus/tests.yml
 #
-# A test counts both, and that there is no other job that any of the alerts names.
+# Each test checks that its alert fires for the first job, and for no other job.
 rule_files: [rules.yml]
 evaluation_interval: 1m
 
@@ -13,7 +13,7 @@ tests:
       - {series: 'everstep_phase{job="fires", phase="halted"}', values: '0x9 1 stale'}
       - {series: 'everstep_phase{job="nearly", phase="completed"}', values: '0x9 1 stale'}
       - {series: 'everstep_phase{job="nearly", phase="halted"}', values: '0x10 stale'}
-      # It was started again, and another controller leads it.
+      # This job was restarted, and has another leader.
       - {series: 'everstep_phase{job="again", phase="halted", instance="a"}', values: '0x9 1 stale'}
       - {series: 'everstep_phase{job="again", phase="running", instance="b"}', values: '_x11 1x600'}
     promql_expr_test:
@@ -27,14 +27,14 @@ tests:
     input_series:
       - {series: 'everstep_last_commit_timestamp_seconds{job="fires"}', values: '0x20'}
       - {series: 'everstep_usual_step_seconds{job="fires"}', values: '20x20'}
-      # Its steps take long.
+      # This job has long steps.
       - {series: 'everstep_last_commit_timestamp_seconds{job="nearly"}', values: '0x20'}
       - {series: 'everstep_usual_step_seconds{job="nearly"}', values: '60x20'}
-      # It waits for its nodes.
+      # This job is waiting for its nodes.
       - {series: 'everstep_last_commit_timestamp_seconds{job="starts"}', values: '0x20'}
       - {series: 'everstep_usual_step_seconds{job="starts"}', values: '0x20'}
       - {series: 'everstep_phase{job="starts", phase="starting"}', values: '1x20'}
-      # It has ended.
+      # This job has ended.
       - {series: 'everstep_last_commit_timestamp_seconds{job="over"}', values: '0x20'}
       - {series: 'everstep_usual_step_seconds{job="over"}', values: '20x20'}
       - {series: 'everstep_phase{job="over", phase="saved"}', values: '1x20'}
@@ -73,7 +73,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'everstep_replicas_unequal_total{job="fires"}', values: '0x5 1x10'}
-      # It was long ago.
+      # This job's replicas differed long ago.
       - {series: 'everstep_replicas_unequal_total{job="nearly"}', values: '1x20'}
     promql_expr_test:
       - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepReplicasUnequal"})
@@ -83,7 +83,7 @@ tests:
   - name: EverstepStepsLost
     interval: 1m
     input_series:
-      # Its leader was lost with the last copy of the state.
+      # This job lost its leader together with the last copy of the state.
       - {series: 'everstep_steps_lost_total{job="fires", reason="no_copy", instance="a"}', values: '0x5 stale'}
       - {series: 'everstep_steps_lost_total{job="fires", reason="no_copy", instance="b"}', values: '_x7 7x10'}
       - {series: 'everstep_steps_lost_total{job="nearly", reason="no_copy"}', values: '0x20'}
@@ -100,10 +100,10 @@ tests:
       # Missing GPUs cost 12 of 60 seconds.
       - {series: 'everstep_state_seconds_total{job="fires", state="productive"}', values: '0+48x120'}
       - {series: 'everstep_state_seconds_total{job="fires", state="degraded"}', values: '0+12x120'}
-      # It was bad for half an hour, and is well again.
+      # This job had low goodput for half an hour, and has recovered.
       - {series: 'everstep_state_seconds_total{job="nearly", state="productive"}', values: '0+30x90 2700+60x30'}
       - {series: 'everstep_state_seconds_total{job="nearly", state="redo"}', values: '0+30x90 2700x30'}
-      # A job that began lately.
+      # This job started recently.
       - {series: 'everstep_state_seconds_total{job="new", state="productive"}', values: '_x100 0+60x20'}
     promql_expr_test:
       - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepGoodputLow"})
@@ -136,7 +136,7 @@ tests:
     input_series:
       - {series: 'everstep_slots{job="fires", state="spare"}', values: '2x5 0x30'}
       - {series: 'everstep_slots{job="nearly", state="spare"}', values: '2x5 1x30'}
-      # It never had any.
+      # This job never had spares.
       - {series: 'everstep_slots{job="without", state="spare"}', values: '0x35'}
     promql_expr_test:
       - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepNoSpares"})

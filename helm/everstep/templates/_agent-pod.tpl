@@ -1,4 +1,4 @@
-{{/* The pod of a node, for any workload. */}}
+{{/* The pod template of one node, for all workload kinds. */}}
 {{- define "everstep.agentPod" -}}
 {{- $drainSeconds := dig "health" "drain_timeout_seconds" 25 .Values.job -}}
 metadata:
@@ -9,7 +9,7 @@ metadata:
 spec:
   serviceAccountName: {{ include "everstep.name" . }}-agent
   automountServiceAccountToken: false
-  # The agent hands its work over on SIGTERM, which takes until the step in flight is over.
+  # On SIGTERM the agent drains its node, which takes until the current step is done.
   terminationGracePeriodSeconds: {{ add (ceil $drainSeconds) 30 }}
   {{- if ne .Values.agent.workload "statefulset" }}
   restartPolicy: Never
@@ -74,12 +74,12 @@ spec:
         - --drained-exit-code={{ include "everstep.drainedExitCode" . }}
         {{- end }}
       env:
-        # Others reach it at its address: no name of a pod has to be looked up.
+        # Other nodes connect to the pod's IP address, so they need no DNS lookup.
         - name: EVERSTEP_HOST
           valueFrom:
             fieldRef: {fieldPath: status.podIP}
         {{- if and (eq .Values.agent.workload "statefulset") (semverCompare ">=1.28.0-0" .Capabilities.KubeVersion.Version) }}
-        # Before, the pod's name says it, which is not that of the host with hostNetwork.
+        # Before Kubernetes 1.28, the index comes from the hostname, which fails with hostNetwork.
         - name: EVERSTEP_NODE
           valueFrom:
             fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
@@ -113,15 +113,15 @@ spec:
       persistentVolumeClaim:
         claimName: {{ include "everstep.claim" . }}
       {{- else }}
-      # Logs only.
+      # This volume holds only logs.
       emptyDir: {}
       {{- end }}
 {{- end -}}
 
-{{/* 0 would mean for a Job that the node's part is complete for ever. */}}
+{{/* After exit code 0, a Job would consider the pod complete, and never replace it. */}}
 {{- define "everstep.drainedExitCode" -}}75{{- end -}}
 
-{{/* The specification of an Indexed Job: one pod a node, started again whenever it ends. */}}
+{{/* The specification of an Indexed Job: one pod per node, which is replaced whenever it fails. */}}
 {{- define "everstep.indexedJob" -}}
 completionMode: Indexed
 completions: {{ .Values.job.cluster.nodes }}
@@ -134,7 +134,7 @@ podFailurePolicy:
       onPodConditions:
         - {type: DisruptionTarget, status: "True"}
     - action: Ignore
-      # Early schemas require it.
+      # Older Kubernetes schemas require this field.
       onPodConditions: []
       onExitCodes:
         containerName: agent

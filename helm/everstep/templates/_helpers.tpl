@@ -2,7 +2,7 @@
 {{- .Release.Name | trunc 40 | trimSuffix "-" -}}
 {{- end -}}
 
-{{/* Labels of an object; the component is the second of a list. */}}
+{{/* The labels of an object. The argument is a list of the root context and the component. */}}
 {{- define "everstep.labels" -}}
 {{- $top := index . 0 -}}
 helm.sh/chart: {{ $top.Chart.Name }}-{{ $top.Chart.Version | replace "+" "_" }}
@@ -38,7 +38,7 @@ securityContext:
   runAsUser: 10001
   runAsGroup: 10001
   fsGroup: 10001
-  # Looking at each file of a run would take minutes.
+  # Checking the owner of every file in the run directory would take minutes.
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile:
     type: RuntimeDefault
@@ -68,7 +68,7 @@ securityContext:
 {{- end -}}
 {{- end -}}
 
-{{/* The configuration of the job as everstep reads it. */}}
+{{/* The job file that everstep reads. */}}
 {{- define "everstep.job" -}}
 {{- $job := deepCopy .Values.job -}}
 {{- $store := dict "kind" "etcd" "endpoints" (include "everstep.etcdEndpoints" . | fromJsonArray) -}}
@@ -83,7 +83,7 @@ securityContext:
 {{- $_ := set $store "key" "/etc/everstep-etcd/tls.key" }}
 {{- end -}}
 {{- with .Values.etcd.serverName }}{{ $_ := set $store "server_name" . }}{{ end -}}
-{{- /* Images are pulled slowly, queues are long, and lost machines are replaced after minutes. */ -}}
+{{- /* These timeouts allow for slow image pulls, long queues, and replacing lost machines. */ -}}
 {{- $waits := dict "start_timeout_seconds" 3600 "return_timeout_seconds" 86400 -}}
 {{- $_ := set $job "cluster" (merge $job.cluster $waits) -}}
 {{- $_ := set $job "job" ($job.job | default (include "everstep.name" .)) -}}
@@ -104,7 +104,7 @@ securityContext:
 {{- if dig "kubernetes" "watch" false .Values.job }}true{{ end -}}
 {{- end -}}
 
-{{/* What all pods of everstep mount, and where. */}}
+{{/* The volumes of all everstep pods, and their mount points. */}}
 {{- define "everstep.volumes" -}}
 - name: job
   configMap:
@@ -154,7 +154,7 @@ securityContext:
 {{- end }}
 {{- end -}}
 
-{{/* Probes ask the process, never the job: restarting a node that recovers would end its recovery. */}}
+{{/* Probes check the process, and not the job, so that a recovering node is not restarted. */}}
 {{- define "everstep.probes" -}}
 startupProbe:
   httpGet: {path: /healthz, port: metrics}
@@ -175,11 +175,11 @@ readinessProbe:
 {{- mul (.Values.job.cluster.nodes | int) (.Values.job.cluster.devices_per_node | int) -}}
 {{- end -}}
 
-{{/* Refuses values that cannot work, with the numbers and the remedy. */}}
+{{/* Rejects values that cannot work, and says how to fix them. */}}
 {{- define "everstep.check" -}}
 {{- $cluster := .Values.job.cluster | default dict -}}
 {{- if not (and $cluster.nodes $cluster.devices_per_node) -}}
-{{- fail "job.cluster.nodes and job.cluster.devices_per_node say how many pods and devices there are; set both to 1 or more" -}}
+{{- fail "Set job.cluster.nodes (the number of pods) and job.cluster.devices_per_node (the GPUs per pod) to 1 or more." -}}
 {{- end -}}
 {{- $parallel := .Values.job.parallel | default dict -}}
 {{- $tensor := $parallel.tensor | default 1 | int -}}
@@ -189,35 +189,35 @@ readinessProbe:
 {{- $needed := add (mul $tensor $pipeline $replicas) $spares -}}
 {{- $there := include "everstep.deviceCount" . | int64 -}}
 {{- if ne $needed $there -}}
-{{- fail (printf "the job needs %d devices (tensor %d x pipeline %d x replicas %d, and %d spares), and there are %d (%v nodes x %v devices); change job.parallel, or job.cluster" $needed $tensor $pipeline $replicas $spares $there $cluster.nodes $cluster.devices_per_node) -}}
+{{- fail (printf "The job needs %d GPUs (tensor %d x pipeline %d x replicas %d, plus %d spares), but job.cluster has %d (%v nodes x %v GPUs). Change job.parallel or job.cluster." $needed $tensor $pipeline $replicas $spares $there $cluster.nodes $cluster.devices_per_node) -}}
 {{- end -}}
 {{- $perNode := $cluster.devices_per_node | int -}}
 {{- $most := add (mul $tensor $pipeline ($parallel.max_replicas | default $replicas | int)) $spares -}}
 {{- $mostPods := div (add $most $perNode -1) $perNode -}}
 {{- if gt (.Values.agent.pods | int64) $mostPods -}}
-{{- fail (printf "agent.pods is %v, and the job can use %d nodes; lower it, or raise job.parallel.max_replicas" .Values.agent.pods $mostPods) -}}
+{{- fail (printf "agent.pods is %v, but the job can use at most %d nodes. Lower agent.pods, or raise job.parallel.max_replicas." .Values.agent.pods $mostPods) -}}
 {{- end -}}
 {{- if and .Values.agent.pods (ne .Values.agent.workload "statefulset") -}}
-{{- fail (printf "agent.pods is %v, and the pods of a %s are fixed; set it to 0, or agent.workload to statefulset" .Values.agent.pods .Values.agent.workload) -}}
+{{- fail (printf "agent.pods is %v, but a %s workload has a fixed number of pods. Set agent.pods to 0, or agent.workload to statefulset." .Values.agent.pods .Values.agent.workload) -}}
 {{- end -}}
 {{- if not (include "everstep.isShared" .) -}}
 {{- if gt (.Values.controller.replicas | int) 1 -}}
-{{- fail (printf "controller.replicas is %v, and a volume that is %s serves one; set runDirectory.accessMode to ReadWriteMany, or controller.replicas to 1" .Values.controller.replicas .Values.runDirectory.accessMode) -}}
+{{- fail (printf "controller.replicas is %v, but a %s volume serves only one controller. Set runDirectory.accessMode to ReadWriteMany, or controller.replicas to 1." .Values.controller.replicas .Values.runDirectory.accessMode) -}}
 {{- end -}}
 {{- $checkpoint := .Values.job.checkpoint | default dict -}}
 {{- $saves := or (not (hasKey $checkpoint "every_seconds")) $checkpoint.every_seconds $checkpoint.every_steps -}}
 {{- if and $saves (not $checkpoint.location) -}}
-{{- fail (printf "agents cannot write checkpoints to a volume that is %s; set job.checkpoint.location to a place that all nodes reach, or runDirectory.accessMode to ReadWriteMany" .Values.runDirectory.accessMode) -}}
+{{- fail (printf "Agents cannot write checkpoints to a %s volume. Set job.checkpoint.location to storage that all nodes can reach, or runDirectory.accessMode to ReadWriteMany." .Values.runDirectory.accessMode) -}}
 {{- end -}}
 {{- end -}}
 {{- $signals := .Values.job.kubernetes | default dict -}}
 {{- if and $signals.replace_lost_pods_after_seconds (not $signals.watch) -}}
-{{- fail "job.kubernetes.replace_lost_pods_after_seconds needs to know which nodes are lost; set job.kubernetes.watch: true" -}}
+{{- fail "job.kubernetes.replace_lost_pods_after_seconds works only if the controllers watch the nodes. Set job.kubernetes.watch to true." -}}
 {{- end -}}
 {{- if and (eq .Values.etcd.mode "external") (not .Values.etcd.endpoints) -}}
-{{- fail "etcd.mode is external without etcd.endpoints; list host:port of its members, or set etcd.mode to bundled" -}}
+{{- fail "etcd.mode is external, but etcd.endpoints is empty. List the host:port of each etcd member, or set etcd.mode to bundled." -}}
 {{- end -}}
 {{- if and .Values.etcd.user (not .Values.etcd.authSecret) -}}
-{{- fail (printf "etcd.user is %s without etcd.authSecret; name the secret that has the password" .Values.etcd.user) -}}
+{{- fail (printf "etcd.user is %s, but etcd.authSecret is not set. Set it to the name of the Secret with the password." .Values.etcd.user) -}}
 {{- end -}}
 {{- end -}}

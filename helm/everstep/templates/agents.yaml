@@ -21,7 +21,7 @@ spec:
   serviceName: {{ $name }}
   replicas: {{ .Values.agent.pods | default .Values.job.cluster.nodes }}
   podManagementPolicy: Parallel
-  # All processes of a job run the same configuration, so nothing replaces pods one by one.
+  # All processes of a job must run the same configuration, so there are no rolling updates.
   updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {{- include "everstep.selector" (list . "agent") | nindent 6 }}

@@ -1,7 +1,7 @@
 {{- $allowed := .Values.agent.maxUnavailable -}}
 {{- $agents := dict "maxUnavailable" $allowed -}}
 {{- if ne .Values.agent.workload "statefulset" }}
-{{- /* Kubernetes cannot ask a Job how many pods it should have. */ -}}
+{{- /* maxUnavailable needs the workload's desired size, which a Job does not expose. */ -}}
 {{- $agents = dict "minAvailable" (max 0 (sub .Values.job.cluster.nodes $allowed)) }}
 {{- end -}}
 {{- $components := dict "agent" $agents -}}
@@ -17,7 +17,7 @@ metadata:
 spec:
   {{- toYaml $limit | nindent 2 }}
   {{- if and (ne $component "etcd") (semverCompare ">=1.27.0-0" $.Capabilities.KubeVersion.Version) }}
-  # Pods of a job that is over are not ready, and must not keep their machines from being drained.
+  # The pods of a finished job are not ready, and must not block a node drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   {{- end }}
   selector:

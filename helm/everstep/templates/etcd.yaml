@@ -4,7 +4,7 @@
 {{- range $number := until 3 }}
 {{- $members = append $members (printf "%s-%d=http://%s-%d.%s-peers.%s.svc:2380" $name $number $name $number $name $.Release.Namespace) }}
 {{- end }}
-# Headless: a client connects to every member, so its next attempt reaches another one.
+# This Service is headless, so that a client connects to every member, and can retry on another.
 apiVersion: v1
 kind: Service
 metadata:
@@ -16,7 +16,7 @@ spec:
   ports:
     - {name: client, port: 2379, protocol: TCP}
 ---
-# For etcdctl, and for agents that were started with this address. Its clusterIP is immutable.
+# This Service is for etcdctl, and for agents started with its address. Its clusterIP is immutable.
 apiVersion: v1
 kind: Service
 metadata:
@@ -50,7 +50,7 @@ spec:
   replicas: 3
   podManagementPolicy: Parallel
   {{- if semverCompare ">=1.27.0-0" .Capabilities.KubeVersion.Version }}
-  # A job that begins anew after an uninstall reads its checkpoints, and needs nothing of these.
+  # A reinstalled job resumes from its checkpoints, and does not need etcd's old volumes.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete}
   {{- end }}
   selector:
@@ -89,7 +89,7 @@ spec:
             - --initial-advertise-peer-urls=http://$(POD_NAME).{{ $name }}-peers.{{ .Release.Namespace }}.svc:2380
             - --initial-cluster={{ join "," $members }}
             - --initial-cluster-token={{ .Release.Namespace }}-{{ .Release.Name }}
-            # A plan of a large job is longer than the usual 1.5 MB.
+            # The plan of a large job exceeds etcd's default limit of 1.5 MB.
             - --max-request-bytes=67108864
             - --auto-compaction-mode=revision
             - --auto-compaction-retention=100000

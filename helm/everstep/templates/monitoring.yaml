@@ -20,7 +20,7 @@ spec:
   podMetricsEndpoints:
     - port: metrics
       relabelings:
-        # Controllers and agents are one job to the alerts.
+        # The alerts need the same job label on controllers and agents.
         - {action: replace, targetLabel: job, replacement: {{ $name }}}
 {{- end }}
 {{- if and .Values.monitoring.rules $known }}

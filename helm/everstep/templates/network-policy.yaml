@@ -1,4 +1,4 @@
-{{- /* The addresses of pods in the network of their host are not theirs alone. */ -}}
+{{- /* Pods with hostNetwork share their host's address, so a policy cannot select them. */ -}}
 {{- if and .Values.networkPolicy.enabled (not .Values.agent.hostNetwork) }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -12,7 +12,7 @@ spec:
       app.kubernetes.io/instance: {{ .Release.Name }}
   policyTypes: [Ingress]
   ingress:
-    # Workers connect to each other on ports that the kernel gives them.
+    # Workers connect to each other on ephemeral ports.
     - from:
         - podSelector:
             matchLabels:

@@ -4,7 +4,7 @@
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  # Roles of clusters have no namespace.
+  # A ClusterRole has no namespace, so its name includes the release's namespace.
   name: {{ .Release.Namespace }}-{{ $name }}-controller
   labels: {{- $labels | nindent 4 }}
 rules:
