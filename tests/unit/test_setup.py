@@ -75,7 +75,7 @@ def test_a_machine_with_a_driver_gets_torch_with_cuda(checkout: Checkout) -> Non
 
 def test_without_pytorchs_index_the_set_up_goes_on(checkout: Checkout) -> None:
     printed, calls = checkout.setup("DRIVER=", fails="index-url")
-    assert "PyPI's takes its place, with CUDA (2.7 GB)" in printed
+    assert "Using PyPI's torch instead, with CUDA (2.7 GB)" in printed
     assert calls[1:] == [EVERYTHING]
 
 

@@ -101,7 +101,7 @@ def test_a_release_from_its_install_to_its_end(
         other = {"runDirectory": {"accessMode": "ReadWriteOnce"}, "controller": {"replicas": 1}}
         elsewhere = {"job": {"checkpoint": {"location": "/elsewhere"}}}
         config.upgrade(chart, "run1", merged(longer, {**other, **elsewhere}))
-    with pytest.raises(helm.HelmError, match="the job needs 6 devices"):
+    with pytest.raises(helm.HelmError, match="The job needs 6 GPUs"):
         config.upgrade(chart, "run1", merged(longer, {"job": {"parallel": {"replicas": 3}}}))
 
     good = image(cluster)

@@ -187,24 +187,24 @@ FEWER: Values = {"controller": {"replicas": 1}, "runDirectory": {"accessMode": "
         ({"etcd": {"mode": "own"}}, "mode"),
         (
             {"job": {"cluster": {"nodes": 3}}},
-            r"needs 4 devices \(tensor 2 x pipeline 1 x replicas 2, and 0 spares\), and there "
-            r"are 6 \(3 nodes x 2 devices\); change job.parallel, or job.cluster",
+            r"needs 4 GPUs \(tensor 2 x pipeline 1 x replicas 2, plus 0 spares\), but job.cluster "
+            r"has 6 \(3 nodes x 2 GPUs\). Change job.parallel or job.cluster",
         ),
         (
             {"runDirectory": {"accessMode": "ReadWriteOnce"}},
-            "controller.replicas is 2, and a volume that is ReadWriteOnce serves one",
+            "controller.replicas is 2, but a ReadWriteOnce volume serves only one controller",
         ),
         (
             {"job": {"kubernetes": {"replace_lost_pods_after_seconds": 60}}},
-            "set job.kubernetes.watch: true",
+            "Set job.kubernetes.watch to true",
         ),
         ({"agent": {"pods": 99}}, "agent.pods is 99, .* raise job.parallel.max_replicas"),
-        ({"agent": {"pods": 1, "workload": "job"}}, "the pods of a job are fixed"),
-        (FEWER, "agents cannot write checkpoints .* set job.checkpoint.location"),
-        ({"etcd": {"mode": "external"}}, "list host:port of its members, or set etcd.mode"),
+        ({"agent": {"pods": 1, "workload": "job"}}, "a job workload has a fixed number of pods"),
+        (FEWER, "Agents cannot write checkpoints .* Set job.checkpoint.location"),
+        ({"etcd": {"mode": "external"}}, "host:port of each etcd member, or set etcd.mode"),
         (
             {"etcd": {"mode": "external", "endpoints": ["a:1"], "user": "u"}},
-            "etcd.user is u without etcd.authSecret",
+            "etcd.user is u, but etcd.authSecret is not set",
         ),
     ],
 )

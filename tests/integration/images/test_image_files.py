@@ -40,7 +40,7 @@ def test_anything_else_is_refused_with_the_remedy(compiler: Path, tmp_path: Path
         [compiler, source, "-o", result], capture_output=True, text=True, check=False
     )
     assert refused.returncode == 1
-    assert f"no C compiler for {source}; set TORCH_COMPILE_DISABLE=1" in refused.stderr
+    assert f"no C compiler for {source}. Set TORCH_COMPILE_DISABLE=1" in refused.stderr
     assert not result.exists()
 
 

@@ -1,16 +1,16 @@
 # NOTES.txt
-Job run1 runs on 2 nodes with 2 devices each.
+Job run1 runs on 2 nodes with 2 GPUs each.
 
-How it is doing:
+To see the job's status:
   kubectl -n prod exec deploy/run1-controller -- everstep status /var/lib/everstep/run
 
-All processes of a job run the same configuration. To change it, end the job with a checkpoint, and
-start its pods again; it goes on where it was:
+All processes of a job must run the same configuration. To change it, stop the job with a checkpoint,
+upgrade the release, and restart the agent pods. The job then resumes from that checkpoint:
   kubectl -n prod exec deploy/run1-controller -- everstep stop /etc/everstep/job.yaml --save
   helm upgrade run1 ...
   kubectl -n prod delete pod -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
 
-The claim run1-run with its checkpoints stays when the release is uninstalled.
+Uninstalling the release keeps the PersistentVolumeClaim run1-run and its checkpoints.
 # agents.yaml
 apiVersion: v1
 kind: Service
@@ -48,7 +48,7 @@ spec:
   serviceName: run1-agent
   replicas: 2
   podManagementPolicy: Parallel
-  # All processes of a job run the same configuration, so nothing replaces pods one by one.
+  # All processes of a job must run the same configuration, so there are no rolling updates.
   updateStrategy: {type: OnDelete}
   selector:
     matchLabels:
@@ -67,14 +67,14 @@ spec:
     spec:
       serviceAccountName: run1-agent
       automountServiceAccountToken: false
-      # The agent hands its work over on SIGTERM, which takes until the step in flight is over.
+      # On SIGTERM the agent drains its node, which takes until the current step is done.
       terminationGracePeriodSeconds: 55
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Looking at each file of a run would take minutes.
+        # Checking the owner of every file in the run directory would take minutes.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
@@ -98,11 +98,11 @@ spec:
             - --run-dir=/var/lib/everstep/run
             - --linger
           env:
-            # Others reach it at its address: no name of a pod has to be looked up.
+            # Other nodes connect to the pod's IP address, so they need no DNS lookup.
             - name: EVERSTEP_HOST
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
-            # Before, the pod's name says it, which is not that of the host with hostNetwork.
+            # Before Kubernetes 1.28, the index comes from the hostname, which fails with hostNetwork.
             - name: EVERSTEP_NODE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
@@ -199,7 +199,7 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Looking at each file of a run would take minutes.
+        # Checking the owner of every file in the run directory would take minutes.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
@@ -282,7 +282,7 @@ metadata:
     app.kubernetes.io/component: agent
 spec:
   maxUnavailable: 1
-  # Pods of a job that is over are not ready, and must not keep their machines from being drained.
+  # The pods of a finished job are not ready, and must not block a node drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
@@ -303,7 +303,7 @@ metadata:
     app.kubernetes.io/component: controller
 spec:
   minAvailable: 1
-  # Pods of a job that is over are not ready, and must not keep their machines from being drained.
+  # The pods of a finished job are not ready, and must not block a node drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
@@ -330,7 +330,7 @@ spec:
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: etcd
 # etcd.yaml
-# Headless: a client connects to every member, so its next attempt reaches another one.
+# This Service is headless, so that a client connects to every member, and can retry on another.
 apiVersion: v1
 kind: Service
 metadata:
@@ -351,7 +351,7 @@ spec:
   ports:
     - {name: client, port: 2379, protocol: TCP}
 ---
-# For etcdctl, and for agents that were started with this address. Its clusterIP is immutable.
+# This Service is for etcdctl, and for agents started with its address. Its clusterIP is immutable.
 apiVersion: v1
 kind: Service
 metadata:
@@ -408,7 +408,7 @@ spec:
   serviceName: run1-etcd-peers
   replicas: 3
   podManagementPolicy: Parallel
-  # A job that begins anew after an uninstall reads its checkpoints, and needs nothing of these.
+  # A reinstalled job resumes from its checkpoints, and does not need etcd's old volumes.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete}
   selector:
     matchLabels:
@@ -431,7 +431,7 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Looking at each file of a run would take minutes.
+        # Checking the owner of every file in the run directory would take minutes.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
@@ -460,7 +460,7 @@ spec:
             - --initial-advertise-peer-urls=http://$(POD_NAME).run1-etcd-peers.prod.svc:2380
             - --initial-cluster=run1-etcd-0=http://run1-etcd-0.run1-etcd-peers.prod.svc:2380,run1-etcd-1=http://run1-etcd-1.run1-etcd-peers.prod.svc:2380,run1-etcd-2=http://run1-etcd-2.run1-etcd-peers.prod.svc:2380
             - --initial-cluster-token=prod-run1
-            # A plan of a large job is longer than the usual 1.5 MB.
+            # The plan of a large job exceeds etcd's default limit of 1.5 MB.
             - --max-request-bytes=67108864
             - --auto-compaction-mode=revision
             - --auto-compaction-retention=100000
@@ -558,7 +558,7 @@ spec:
       app.kubernetes.io/instance: run1
   policyTypes: [Ingress]
   ingress:
-    # Workers connect to each other on ports that the kernel gives them.
+    # Workers connect to each other on ephemeral ports.
     - from:
         - podSelector:
             matchLabels:
@@ -638,7 +638,7 @@ spec:
     runAsUser: 10001
     runAsGroup: 10001
     fsGroup: 10001
-    # Looking at each file of a run would take minutes.
+    # Checking the owner of every file in the run directory would take minutes.
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault

@@ -1,16 +1,16 @@
 # NOTES.txt
-Job run1 runs on 17 nodes with 8 devices each.
+Job run1 runs on 17 nodes with 8 GPUs each.
 
-How it is doing:
+To see the job's status:
   kubectl -n prod exec deploy/run1-controller -- everstep status /var/lib/everstep/run
 
-All processes of a job run the same configuration. To change it, end the job with a checkpoint, and
-start its pods again; it goes on where it was:
+All processes of a job must run the same configuration. To change it, stop the job with a checkpoint,
+upgrade the release, and restart the agent pods. The job then resumes from that checkpoint:
   kubectl -n prod exec deploy/run1-controller -- everstep stop /etc/everstep/job.yaml --save
   helm upgrade run1 ...
   kubectl -n prod delete pod -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
 
-The claim run1-run with its checkpoints stays when the release is uninstalled.
+Uninstalling the release keeps the PersistentVolumeClaim run1-run and its checkpoints.
 # agents.yaml
 apiVersion: batch/v1
 kind: Job
@@ -24,7 +24,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: 804454ce1dc3b0e17339b0009ba9f656d9c525c6c8e8b526da000448afef2286
+    everstep/pods: 1a04ff626b9a4683ae0d52bd0c401c4e5b54dd900d39f375ac527e9e3d95cfdb
 spec:
   completionMode: Indexed
   completions: 17
@@ -37,7 +37,7 @@ spec:
         onPodConditions:
           - {type: DisruptionTarget, status: "True"}
       - action: Ignore
-        # Early schemas require it.
+        # Older Kubernetes schemas require this field.
         onPodConditions: []
         onExitCodes:
           containerName: agent
@@ -55,7 +55,7 @@ spec:
     spec:
       serviceAccountName: run1-agent
       automountServiceAccountToken: false
-      # The agent hands its work over on SIGTERM, which takes until the step in flight is over.
+      # On SIGTERM the agent drains its node, which takes until the current step is done.
       terminationGracePeriodSeconds: 120
       restartPolicy: Never
       securityContext:
@@ -63,7 +63,7 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Looking at each file of a run would take minutes.
+        # Checking the owner of every file in the run directory would take minutes.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
@@ -100,7 +100,7 @@ spec:
             - --run-dir=/var/lib/everstep/run
             - --drained-exit-code=75
           env:
-            # Others reach it at its address: no name of a pod has to be looked up.
+            # Other nodes connect to the pod's IP address, so they need no DNS lookup.
             - name: EVERSTEP_HOST
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
@@ -198,7 +198,7 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Looking at each file of a run would take minutes.
+        # Checking the owner of every file in the run directory would take minutes.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
@@ -281,7 +281,7 @@ metadata:
     app.kubernetes.io/component: agent
 spec:
   minAvailable: 13
-  # Pods of a job that is over are not ready, and must not keep their machines from being drained.
+  # The pods of a finished job are not ready, and must not block a node drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
@@ -302,7 +302,7 @@ metadata:
     app.kubernetes.io/component: controller
 spec:
   minAvailable: 1
-  # Pods of a job that is over are not ready, and must not keep their machines from being drained.
+  # The pods of a finished job are not ready, and must not block a node drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
@@ -329,7 +329,7 @@ spec:
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: etcd
 # etcd.yaml
-# Headless: a client connects to every member, so its next attempt reaches another one.
+# This Service is headless, so that a client connects to every member, and can retry on another.
 apiVersion: v1
 kind: Service
 metadata:
@@ -350,7 +350,7 @@ spec:
   ports:
     - {name: client, port: 2379, protocol: TCP}
 ---
-# For etcdctl, and for agents that were started with this address. Its clusterIP is immutable.
+# This Service is for etcdctl, and for agents started with its address. Its clusterIP is immutable.
 apiVersion: v1
 kind: Service
 metadata:
@@ -407,7 +407,7 @@ spec:
   serviceName: run1-etcd-peers
   replicas: 3
   podManagementPolicy: Parallel
-  # A job that begins anew after an uninstall reads its checkpoints, and needs nothing of these.
+  # A reinstalled job resumes from its checkpoints, and does not need etcd's old volumes.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete}
   selector:
     matchLabels:
@@ -430,7 +430,7 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Looking at each file of a run would take minutes.
+        # Checking the owner of every file in the run directory would take minutes.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
@@ -459,7 +459,7 @@ spec:
             - --initial-advertise-peer-urls=http://$(POD_NAME).run1-etcd-peers.prod.svc:2380
             - --initial-cluster=run1-etcd-0=http://run1-etcd-0.run1-etcd-peers.prod.svc:2380,run1-etcd-1=http://run1-etcd-1.run1-etcd-peers.prod.svc:2380,run1-etcd-2=http://run1-etcd-2.run1-etcd-peers.prod.svc:2380
             - --initial-cluster-token=prod-run1
-            # A plan of a large job is longer than the usual 1.5 MB.
+            # The plan of a large job exceeds etcd's default limit of 1.5 MB.
             - --max-request-bytes=67108864
             - --auto-compaction-mode=revision
             - --auto-compaction-retention=100000
@@ -572,7 +572,7 @@ spec:
       app.kubernetes.io/instance: run1
   policyTypes: [Ingress]
   ingress:
-    # Workers connect to each other on ports that the kernel gives them.
+    # Workers connect to each other on ephemeral ports.
     - from:
         - podSelector:
             matchLabels:
@@ -584,7 +584,7 @@ spec:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  # Roles of clusters have no namespace.
+  # A ClusterRole has no namespace, so its name includes the release's namespace.
   name: prod-run1-controller
   labels:
     helm.sh/chart: everstep-0.4.0
@@ -709,7 +709,7 @@ spec:
     runAsUser: 10001
     runAsGroup: 10001
     fsGroup: 10001
-    # Looking at each file of a run would take minutes.
+    # Checking the owner of every file in the run directory would take minutes.
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
