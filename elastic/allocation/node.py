@@ -37,7 +37,14 @@ from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessSpec
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.serve import joined_agent, reached, until_drained
 from everstep.elastic.launch.signals import StopSignals, stop_signals
-from everstep.elastic.launch.stored_job import NoJob, Notify, claimed, read_job, request_stop
+from everstep.elastic.launch.stored_job import (
+    NoJob,
+    Notify,
+    claimed,
+    is_stopped_by_user,
+    read_job,
+    request_stop,
+)
 from everstep.elastic.protocol.keys import leader_key, start_key
 from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.store.port import AlreadyExists, Store
@@ -69,7 +76,16 @@ class NodeWork:
     kube_node: str
 
 
-async def serve_node(work: NodeWork, notify: Notify) -> Stop | End | None:
+@dataclass(frozen=True, slots=True)
+class JobOver:
+    """The end of a job, as its leader announced it."""
+
+    stop: Stop
+    by_user: bool
+    """Whether `everstep stop` requested the end, so that the job must not be started again."""
+
+
+async def serve_node(work: NodeWork, notify: Notify) -> JobOver | End | None:
     """Run this node until the job is over or cannot continue in this allocation.
 
     Returns None if the node has left the job. Raises any error that prevents the node's agent,
@@ -83,7 +99,7 @@ class _Node:
         self._work, self._notify = work, notify
         self._job = work.run.job
         self._loop = asyncio.get_running_loop()
-        self._result: asyncio.Future[Stop | End | None] = self._loop.create_future()
+        self._result: asyncio.Future[JobOver | End | None] = self._loop.create_future()
         self._signal: asyncio.Future[str] = self._loop.create_future()
         self._tasks: list[asyncio.Task[Any]] = []
         self._controller: asyncio.Task[None] | None = None
@@ -93,7 +109,7 @@ class _Node:
         # Servers time out first, so that thousands of nodes do not all try to end the job.
         self._patience = work.run.health.spawn_timeout_seconds + (0 if work.controller else 20)
 
-    async def run(self) -> Stop | End | None:
+    async def run(self) -> JobOver | End | None:
         work, requests = self._work, StopSignals(self._asked)
         for number in stop_signals():
             self._loop.add_signal_handler(number, self._signalled, requests, number)
@@ -148,14 +164,16 @@ class _Node:
         if not metrics.job_is_over and not over.done():
             self._end(None)
             return
+        by_user = False
         with suppress(TimeoutError, NoJob):
             # Wait for the leader to write the last files. Other nodes outwait the servers.
             async with asyncio.timeout(END_SECONDS if work.controller else 2 * END_SECONDS):
+                by_user = await is_stopped_by_user(store, self._job)
                 while not work.controller or (await read_job(store, self._job))[0].is_held:
                     await asyncio.sleep(LOOK_SECONDS / 4)
         # The first node prints the job's output, so it gets to report the end first.
         await asyncio.sleep(2 * LOOK_SECONDS if node else 0.0)
-        self._end(await over)
+        self._end(JobOver(await over, by_user))
 
     async def _await_start(self, store: Store) -> None:
         """Wait until the store is cleared of earlier launches.
@@ -258,7 +276,7 @@ class _Node:
         says = f"failed: The job's etcd on {where or work.store.endpoints[0]} is not responding."
         self._end(End(NODES_LOST, f"{says} See the logs in {work.run.logs}."))
 
-    def _end(self, result: Stop | End | None) -> None:
+    def _end(self, result: JobOver | End | None) -> None:
         if not self._result.done():
             self._result.set_result(result)
 

@@ -46,6 +46,7 @@ PROGRESS_SECONDS = 5.0
 LATE_SECONDS = 5.0
 """The time by which a store may be late in expiring a lease."""
 ASKED = "everstep stop was called"
+"""The reason that identifies a StopRequested of `everstep stop`. All versions write this value."""
 
 Notify = Callable[[str], None]
 """A function that shows the user a progress message."""
@@ -201,6 +202,12 @@ async def tell_if_over(store: Store, job: str, notify: Notify) -> None:
 async def request_stop(store: Store, job: str, request: StopRequested) -> None:
     """Ask the leader of `job` to end the job."""
     await store.put(key_of(job, request), encode(request))
+
+
+async def is_stopped_by_user(store: Store, job: str) -> bool:
+    """Return whether the latest request to end `job` came from `everstep stop`."""
+    requests = [StopRequested(ASKED, save=save) for save in (False, True)]
+    return await store.get(key_of(job, requests[0])) in map(encode, requests)
 
 
 async def request_drain(store: Store, job: str, node: int, reason: str) -> None:

@@ -67,7 +67,7 @@ def run(
         with run_dir_or_new(run_dir, loaded.job) as target:
             ended = run_job(loaded, injected, target, loaded.job, existing=existing)
     except RunRefused as error:
-        refuse(with_arguments(str(error)) if loaded.train.schedule_by_samples else str(error))
+        refuse(with_arguments(str(error)) if loaded.adapts_megatron_script else str(error))
     skipped = ended.summary.get("skipped_updates", 0)
     warning = f"; WARNING: {skipped} updates were skipped, as loss or gradients were not finite"
     typer.echo(

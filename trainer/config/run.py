@@ -453,6 +453,13 @@ class RunConfig(Settings):
         return self.script.loop == "megatron"
 
     @property
+    def adapts_megatron_script(self) -> bool:
+        """Whether everstep's loop runs a script that was written for Megatron's `pretrain`."""
+        if self.script.calls_pretrain is None:
+            return bool(self.script.path) and self.train.schedule_by_samples
+        return self.script.calls_pretrain
+
+    @property
     def vocabulary(self) -> int:
         """The number of rows of the embedding, including padding."""
         multiple = (self.model.make_vocab_size_divisible_by or 0) * self.parallel.tensor or 1

@@ -41,6 +41,10 @@ class ScriptConfig(Settings):
     fallback: bool = False
     """Let a job for Megatron's loop fall back to everstep's loop where only that loop can run it,
     such as on CPUs. A dry run without `--loop` turns this on (docs/loops.md)."""
+    calls_pretrain: bool | None = None
+    """On everstep's loop, whether the script calls Megatron's `pretrain` instead of
+    `everstep.train`. `everstep megatron` sets this. If it is null, as in job files of 0.3.0, a
+    script with train.schedule_by_samples is assumed to call `pretrain`."""
 
     @property
     def called(self) -> Script | None:

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from everstep.elastic.linux.system_calls import end_with
 from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.model.in_subprocess import refusal_for
 from everstep.trainer.script.tracebacks import users_traceback
 
 Result = TypeVar("Result")
@@ -68,4 +69,6 @@ def _outcome(function: Callable[[int], Result], rank: int) -> Result | ModelRefu
             error = error.__context__
         if isinstance(error, ModelRefused):
             return error
-        return ModelRefused(f"The model, its data or its loss raised:\n{users_traceback(error)}")
+        return refusal_for(
+            error, f"The model, its data or its loss raised:\n{users_traceback(error)}"
+        )

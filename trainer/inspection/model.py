@@ -14,6 +14,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.measure import measure
 from everstep.trainer.inspection.check import check
 from everstep.trainer.inspection.copies import in_copies
+from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.model.metadata import Answer, file_digest
 from everstep.trainer.model.provider import definition_of, settings_of
@@ -29,7 +30,10 @@ def main(function: str) -> None:
 
 
 def reply(function: str, question: bytes, _doing: str = "") -> bytes:
-    """Call `function` in a child process. Return the JSON pair [error, result], one being null."""
+    """Call `function` in a child process. Return the JSON pair [null, result].
+
+    If the function fails, the pair is [message, whether the failure is Inconclusive].
+    """
     snapshot.install()
     import_megatron()
     try:
@@ -37,7 +41,7 @@ def reply(function: str, question: bytes, _doing: str = "") -> bytes:
             [None, *in_copies(1, lambda _: resolve_name(function)(question))]
         )
     except ModelRefused as error:
-        return msgspec.json.encode([str(error), None])
+        return msgspec.json.encode([str(error), isinstance(error, Inconclusive)])
 
 
 def measured(question: bytes) -> Answer:

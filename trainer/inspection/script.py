@@ -37,7 +37,8 @@ def read(question: bytes) -> Read:
     """Return the job settings of a JSON-encoded Script, without opening its data."""
     script = msgspec.json.decode(question, type=Script)
     recipe, notes = recipe_of(script)
-    settings = {"model": {}, "train": {}} | msgspec.to_builtins(recipe.config, enc_hook=str)
+    settings: dict[str, Any] = {"script": {"calls_pretrain": False}, "model": {}, "train": {}}
+    settings |= msgspec.to_builtins(recipe.config, enc_hook=str)
     if recipe.model is None:
         return Read(settings, notes)
     if name := settings["model"].get("hf"):
@@ -50,8 +51,8 @@ def read(question: bytes) -> Read:
     config = provided[0] if isinstance(provided, tuple) else provided
     size = settings["model"].setdefault("vocab_size", getattr(config, "vocab_size", None) or 256)
     model = definition_of(Request({"vocab_size": size}, SCRIPT_MODEL, script=script))
-    layers, by_samples = settings["model"].get("transformer_impl"), "schedule_by_samples"
-    refused = refusals(settings_of(model), layers, bool(settings["train"].get(by_samples)))
+    layers = settings["model"].get("transformer_impl")
+    refused = refusals(settings_of(model), layers, bool(settings["script"].get("calls_pretrain")))
     notes += [f"A new run cannot start with {reason}" for reason in refused]
     with torch.device("meta"):
         built = build_chunk(model, EXACT, whole_slot(model))

@@ -22,7 +22,7 @@ from xxhash import xxh3_64_hexdigest
 
 import everstep
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.elastic.allocation.node import NodeWork, serve_node
+from everstep.elastic.allocation.node import JobOver, NodeWork, serve_node
 from everstep.elastic.allocation.node_membership import (
     NODES_LOST,
     SERVERS,
@@ -42,11 +42,10 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.addresses import interfaces, own_address
 from everstep.elastic.launch.process_keeper import ProcessRefused
 from everstep.elastic.launch.signals import outlive_terminal
-from everstep.elastic.launch.stored_job import ASKED
 from everstep.elastic.linux.system_calls import as_child
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.journal.notices import LauncherNotice
-from everstep.elastic.protocol.messages import PROTOCOL, Stop
+from everstep.elastic.protocol.messages import PROTOCOL
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import STDERR, STDOUT, open_log
 from everstep.elastic.run_files.run_dir import STEPS
@@ -286,17 +285,18 @@ def _controller(job: Prepared, store: StoreConfig, path: Path) -> tuple[str, ...
     return as_child(sys.executable, "-m", "everstep", *words, is_deaf=True)
 
 
-def _judged(result: Stop | End, job: Prepared, work: NodeWork, *, has_trained: bool) -> End:
+def _judged(result: JobOver | End, job: Prepared, work: NodeWork, *, has_trained: bool) -> End:
     """The end of the job. It is to go on only if this allocation brought it further or lost nodes:
     nothing else would be different next time."""
     if isinstance(result, End):
-        code, says = result.exit_code, result.says
+        code, says, by_user = result.exit_code, result.says, False
     else:
-        code, says = ExitCode.of(result.outcome), f"{result.outcome}: {result.reason}"
+        stop, by_user = result.stop, result.by_user
+        code, says = ExitCode.of(stop.outcome), f"{stop.outcome}: {stop.reason}"
     if not work.allocation.is_slurm:
         # torchrun and Kubernetes start again whatever fails.
-        return End(ExitCode.COMPLETED if ASKED in says else code, says)
-    if code in FINAL or ASKED in says:
+        return End(ExitCode.COMPLETED if by_user else code, says)
+    if code in FINAL or by_user:
         return End(code, says)
     now = newest_saved(job.config, job.run.run_dir)
     is_further = now is not None and now.step > max(card.saved for card in work.roll.cards)

@@ -6,7 +6,6 @@ everstep's loop, but cannot on Megatron's, gets everstep's.
 
 from __future__ import annotations
 
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -25,11 +24,10 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.megatron_job import Flags
 from everstep.trainer.launch.megatron_start import has_everstep_checkpoints, loop_of_run
 from everstep.trainer.launch.preflight import count_accelerators
+from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.weights.find_checkpoint import newest_checkpoint
 
 NO_GPUS: Final = "this machine has no GPUs"
-IO_ERROR: Final = re.compile(r"\[Errno \d+\]|\b(OS|Timeout)Error: ")
-"""Finds an I/O error in a refusal, which comes from another process as text."""
 
 
 class ScriptJob(NamedTuple):
@@ -96,6 +94,12 @@ def _new_job(command: Command) -> ScriptJob:
         return _on_everstep(command, f"Megatron's loop does not take --set {', '.join(names)}")
     try:
         job = command.on("megatron")
+    except Inconclusive as error:
+        # The run would stay on everstep's loop, even if the files can be read a moment later.
+        raise ModelRefused(
+            f"{error}\nAn I/O error or a crash does not decide the loop. Start the job again when "
+            "the files can be read, or give --loop everstep."
+        ) from None
     except (ModelRefused, ConfigError) as error:
         return _after_refusal(command, str(error))
     if why := next(_obstacles(job.config, command.faults), ""):
@@ -118,16 +122,10 @@ def _on_everstep(command: Command, why: str) -> ScriptJob:
 
 def _after_refusal(command: Command, refusal: str) -> ScriptJob:
     """The job on everstep's loop, after Megatron's loop has refused it."""
-    if IO_ERROR.search(refusal):
-        # The run would stay on everstep's loop, even if the files can be read a moment later.
-        raise ModelRefused(
-            f"{refusal}\nan I/O error does not decide the loop: start again when the files can be "
-            "read, or give --loop everstep"
-        )
     try:
         return command.on("everstep")._replace(why=f"Megatron's loop refuses it: {refusal}")
     except (ModelRefused, ConfigError) as error:
-        if str(error).splitlines()[-1] != refusal.splitlines()[-1]:
+        if str(error) != refusal:
             refusal = f"on Megatron's loop: {refusal}\non everstep's loop: {error}"
         raise ModelRefused(refusal) from None
 

@@ -255,10 +255,8 @@ def resume_errors(
     mathematics."""
     earlier = found.earlier
     if config.train.revision > 1 and not config.model.is_plain:
-        is_megatrons = bool(config.script.path) and config.train.schedule_by_samples
-        yield from refusals(
-            model_metadata(config).settings, config.model.transformer_impl, is_megatrons
-        )
+        fields, layers = model_metadata(config).settings, config.model.transformer_impl
+        yield from refusals(fields, layers, config.adapts_megatron_script)
     if earlier is not None and earlier.job not in (None, config.job):
         yield (
             f"{run_dir} has a run of job {earlier.job}, and this is job {config.job}; choose "

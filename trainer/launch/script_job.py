@@ -66,8 +66,8 @@ def read_script(script: Script) -> Read:
 
 def job_of(script: Script, nodes: int, found: Read) -> Read:
     """The job on everstep's loop that a script amounts to."""
-    settings = {"job": job_name(script.path), "script": msgspec.to_builtins(script)}
-    settings |= found.settings
+    settings: dict[str, Any] = {"job": job_name(script.path), "script": {}} | found.settings
+    settings["script"] = msgspec.to_builtins(script) | settings["script"]
     settings.setdefault("data", {})["kind"] = "script"
     if script.world_size:
         places = {"nodes": nodes, "devices_per_node": script.world_size // nodes}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 import sys
@@ -13,6 +14,24 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.script import snapshot
 
 Result = TypeVar("Result")
+_TRANSIENT = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT)
+
+
+class Inconclusive(ModelRefused):
+    """An I/O error or a crash of the subprocess, which says nothing about the model or script."""
+
+
+def refusal_for(error: BaseException, message: str) -> ModelRefused:
+    """Return the refusal that reports `error` with `message`. It is Inconclusive for an I/O error.
+
+    A library may wrap the error of a file system that fails temporarily, so causes count too.
+    """
+    is_io = type(error) in (OSError, TimeoutError) or (isinstance(error, OSError) and error.errno)
+    cause = error.__cause__ or error.__context__
+    while cause is not None and not is_io:
+        is_io = isinstance(cause, OSError) and cause.errno in _TRANSIENT
+        cause = cause.__context__
+    return Inconclusive(message) if is_io else ModelRefused(message)
 
 
 def run_in_subprocess(function: str, question: bytes, kind: type[Result], doing: str) -> Result:
@@ -23,7 +42,7 @@ def run_in_subprocess(function: str, question: bytes, kind: type[Result], doing:
     """
     refusal, result = msgspec.json.decode(_ask(function, question, doing))
     if refusal:
-        raise ModelRefused(refusal)
+        raise Inconclusive(refusal) if result else ModelRefused(refusal)
     return msgspec.convert(result, kind)
 
 
@@ -42,5 +61,5 @@ def _ask(function: str, question: bytes, doing: str) -> bytes:
     )
     if ended.returncode:
         errors = ended.stderr.decode(errors="replace")[-2000:]
-        raise ModelRefused(f"{activity} failed with exit code {ended.returncode}:\n{errors}")
+        raise Inconclusive(f"{activity} failed with exit code {ended.returncode}:\n{errors}")
     return ended.stdout.splitlines()[-1]

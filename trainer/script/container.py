@@ -45,6 +45,7 @@ def settings_of(container: Any, model: Any, length: int, notes: list[str]) -> di
         )
     slots = expert_slots(model) if model.num_moe_experts else 1
     return {
+        "script": {"calls_pretrain": True},
         "parallel": {
             "tensor": tensor,
             "pipeline": pipeline,

@@ -43,7 +43,7 @@ class Fitted(WeightSource):
     ) -> None:
         self._source, self._config, self._ids = source, config, config.model.vocab_size
         self.shapes, self.version, self.unread = source.shapes, source.version, dict(source.unread)
-        self._adds_zeros = bool(config.script.path) and config.train.schedule_by_samples
+        self._adds_zeros = config.adapts_megatron_script
         """A Megatron script's new rows may be its padding, which Megatron loads as zeros."""
         self._layers = 1 + max(layer_of(spec.name) or 0 for spec in specs)
         self._rows = {spec.name: rows for spec in specs if (rows := self._rows_of(spec))}

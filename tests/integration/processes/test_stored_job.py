@@ -15,6 +15,8 @@ from everstep.elastic.launch.stored_job import (
     Unanswered,
     claimed,
     end_job,
+    is_stopped_by_user,
+    request_stop,
     tell_if_over,
 )
 from everstep.elastic.protocol.keys import (
@@ -172,6 +174,20 @@ def test_the_leader_ends_a_job_that_lives(save_seconds: float | None, outcome: s
         assert notices[1] == f"Job job is over ({outcome}: everstep stop was called)."
         assert not any("no checkpoint" in text for text in notices)
         assert await keys(store) == []
+
+    run(main())
+
+
+@pytest.mark.parametrize("save_seconds", [None, 1.0])
+def test_only_the_stop_command_counts_as_a_stop_by_the_user(save_seconds: float | None) -> None:
+    async def main() -> None:
+        store = MemoryStore()
+        await left_behind(store)
+        assert not await is_stopped_by_user(store, "job")
+        await request_stop(store, "job", StopRequested("node0 received SIGTERM", save=True))
+        assert not await is_stopped_by_user(store, "job")
+        await end_job(store, "job", 5.0, Notices(), wait=False, save_seconds=save_seconds)
+        assert await is_stopped_by_user(store, "job")
 
     run(main())
 

@@ -25,6 +25,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.script import Script
 from everstep.trainer.megatron_loop.adapter import arguments, bridge_config, workarounds
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.model.in_subprocess import refusal_for
 from everstep.trainer.script import snapshot
 from everstep.trainer.script.recipe import RUNNING, Called
 from everstep.trainer.script.tracebacks import users_traceback
@@ -76,13 +77,14 @@ def flags_of(script: Script, notes: list[str]) -> Namespace:
         raise
     except SystemExit as exit:
         problem = f"exited before it began to train: {exit.code or 0}"
+        raise refusal_for(exit, f"{script.path} {problem}") from None
     except Exception as error:
         is_missing = isinstance(error, ImportError) or _LACKS_HERE.search(str(error))
         if is_missing and global_vars._GLOBAL_ARGS is not None:
             said = " ".join(str(error).split())
             notes.append(f"The flags are valid, but the script was not checked to its end: {said}")
             return Namespace(**vars(global_vars.get_args()))
-        problem = f"raised:\n{users_traceback(error)}"
+        raise refusal_for(error, f"{script.path} raised:\n{users_traceback(error)}") from None
     raise ModelRefused(f"{script.path} {problem}")
 
 

@@ -1,5 +1,6 @@
 """Which loop a command gets. What Megatron and everstep read from its script is given here."""
 
+import errno
 import json
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.launch.script_job import Read
 from everstep.trainer.launch.script_job_file import job_file
 from everstep.trainer.launch.written_job import Use, load_for
+from everstep.trainer.model.in_subprocess import refusal_for
 from everstep.trainer.script import snapshot
 
 RELEASED_RUN = Path(__file__).parents[3] / "released/3005860/megatron/runs/focal"
@@ -30,7 +32,8 @@ class Machine:
 
     def sections(self, loop):
         if loop in self.refusals:
-            raise ModelRefused(self.refusals[loop])
+            refusal = self.refusals[loop]
+            raise refusal if isinstance(refusal, ModelRefused) else ModelRefused(refusal)
         return {
             "parallel": {"tensor": 2, "pipeline": 1, "replicas": 4},
             "train": dict(TRAIN),
@@ -148,10 +151,18 @@ def test_a_script_that_megatrons_loop_refuses_gets_eversteps_or_both_refusals(ma
         machine.loop()
 
 
-def test_an_io_error_does_not_decide_the_loop(machine):
-    machine.refusals["megatron"] = "OSError: [Errno 116] Stale file handle"
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_an_io_error_does_not_decide_the_loop(machine, is_wrapped):
+    stale, wrapper = OSError(errno.ESTALE, "Stale file handle"), RuntimeError("no tokenizer")
+    wrapper.__context__ = stale
+    machine.refusals["megatron"] = refusal_for(wrapper if is_wrapped else stale, str(stale))
     with pytest.raises(ModelRefused, match=r"Stale file handle\n.* --loop everstep"):
         machine.loop()
+
+
+def test_a_refusal_that_only_quotes_an_io_error_decides_the_loop(machine):
+    machine.refusals["megatron"] = refusal_for(ValueError(), "OSError: [Errno 2] is an example")
+    assert machine.loop() == "everstep"
 
 
 def test_the_file_of_a_dry_run_falls_back_to_the_job_that_eversteps_loop_would_have(machine):
