@@ -76,7 +76,7 @@ def flags_of(script: Script, notes: list[str]) -> Namespace:
     except ModelRefused:
         raise
     except SystemExit as exit:
-        problem = f"exited before it began to train: {exit.code or 0}"
+        problem = f"exited before training began: {exit.code or 0}"
         raise refusal_for(exit, f"{script.path} {problem}") from None
     except Exception as error:
         is_missing = isinstance(error, ImportError) or _LACKS_HERE.search(str(error))
