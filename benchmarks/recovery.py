@@ -126,7 +126,7 @@ def _options() -> argparse.Namespace:
         choices=list(Fault),
         help="Faults to inject (default: all).",
     )
-    names = ", ".join((EVERSTEP, *(peer.name for peer in PEERS)))
+    names = ", ".join(map(repr, (EVERSTEP, *(peer.name for peer in PEERS))))
     parser.add_argument(
         "--systems",
         nargs="+",

@@ -5,9 +5,9 @@ exit code is 0 if all checks pass, 1 if a check fails, and 2 if there is no GPU.
 exit code is 3 if the emulator reports a fault, such as a race. `make gpu-check` exits with 2 in all
 of these error cases.
 
-The checks of Megatron's loop need megatron-core 0.19 or newer. To run them without a GPU, run `make
-conda-install`, and then:
+The checks of Megatron's loop need megatron-core 0.19 or newer. To run them without a GPU:
 
+    make conda-install
     PYTHONPATH=src .venv-conda/bin/python -m benchmarks.gpu_check --cpu --only Megatron
 """
 
