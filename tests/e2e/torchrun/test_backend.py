@@ -66,7 +66,7 @@ def test_rounds_over_tls_with_a_spare_and_an_agent_that_fails(tmp_path):
     ("options", "words"),
     [
         ({"password": "x"}, "Use password_env"),
-        ({"protocol": "https"}, "protocol.* takes ca, cert"),
+        ({"protocol": "https"}, "protocol.* accepts ca, cert"),
     ],
 )
 def test_options_that_it_cannot_use_are_refused(options, words):
