@@ -15,9 +15,7 @@ from everstep.elastic.protocol.messages import StopRequested
 def test_the_first_signal_saves_and_the_next_ends_the_job_at_once(saves: bool) -> None:
     requests: list[StopRequested] = []
     said: list[str] = []
-    handler = StopHandler(
-        requests.append, lambda _, fields: said.append(fields["says"]), saves=saves
-    )
+    handler = StopHandler(requests.append, lambda notice: said.append(notice.says), saves=saves)
     for number in (signal.SIGTERM, signal.SIGINT):
         handler(number)
     assert requests == [

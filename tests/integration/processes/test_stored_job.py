@@ -93,7 +93,7 @@ def test_a_run_takes_the_name_of_a_killed_one_over(requested: bool) -> None:
                 return await keys(store)
 
         taking = asyncio.create_task(take())
-        await notices.wait_for("waiting")
+        await notices.wait_for("Waiting up to")
         assert (
             "processes: the agent of node1, controller controller0; leader: controller0"
             in notices[0]
@@ -116,7 +116,7 @@ def test_a_run_does_not_wait_for_a_job_that_writes() -> None:
                 raise AssertionError("it had the name of a job that lives")
 
         taking = asyncio.create_task(take())
-        await notices.wait_for("waiting")
+        await notices.wait_for("Waiting up to")
         await store.put(position_key("job"), b"17")
         with pytest.raises(OtherJob, match=r"is running \(processes: .*everstep stop"):
             await taking
@@ -143,7 +143,7 @@ def test_one_of_two_runs_gets_the_name() -> None:
         store, notices = MemoryStore(), Notices()
         async with claimed(store, "job", 5.0, notices):
             second = asyncio.create_task(claimed(store, "job", 5.0, notices).__aenter__())
-            await notices.wait_for("waiting")
+            await notices.wait_for("Waiting up to")
             await store.put(settings_key("job"), b"settings")
             with pytest.raises(OtherJob, match="the launcher"):
                 await second
