@@ -1,5 +1,6 @@
 """Conversion between journal entries and the JSON lines of journal.jsonl."""
 
+import json
 from collections.abc import Mapping
 from functools import reduce
 from operator import or_
@@ -39,7 +40,13 @@ def entry_to_json(entry: JournalEntry) -> dict[str, Any]:
 
 def encode_entry(entry: JournalEntry) -> bytes:
     """Return the line of an entry, with its line break."""
-    return msgspec.json.encode(entry_to_json(entry)) + b"\n"
+    fields = entry_to_json(entry)
+    try:
+        return msgspec.json.encode(fields) + b"\n"
+    except UnicodeEncodeError:
+        # A file name that is not UTF-8 must not end the leader. Its invalid bytes become "?".
+        text = json.dumps(fields, ensure_ascii=False, separators=(",", ":"))
+        return text.encode(errors="replace") + b"\n"
 
 
 def entry_from_json(fields: Mapping[str, Any]) -> JournalEntry:

@@ -9,10 +9,9 @@ from everstep.elastic.protocol.journal.encoding import (
     EVENTS,
     encode_entry,
     entry_from_json,
-    entry_to_json,
 )
 from everstep.elastic.protocol.journal.entry import JournalEntry, UnknownEntry
-from everstep.elastic.protocol.journal.job import StartEntry
+from everstep.elastic.protocol.journal.job import DamagedFileEntry, StartEntry
 from everstep.elastic.protocol.journal.recovery import RunningEntry
 from everstep.elastic.protocol.journal.training import RunsComparedEntry
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_journal
@@ -33,16 +32,71 @@ def test_every_stored_line_is_encoded_as_it_was_written(path):
     assert Tail(path, kind=JournalEntry).read() == entries
 
 
-def test_the_entries_of_the_first_release_are_read():
-    failure = {
-        "at": 2.0, "event": "failure", "id": "node0/1#1", "kind": "process_exit",
-        "severity": "transient", "device": "node0/1", "member": "node0/1#1", "evidence": "killed",
-        "detected_at": 1.5, "fault": None, "fault_at": None, "fault_phase": None,
-        "phase": "running", "at_step": 3, "placed": True, "generation": 1,
-    }  # fmt: skip
-    assert entry_to_json(entry_from_json(failure)) == failure
+FAILURE = {
+    "event": "failure", "id": "node0/1#1", "kind": "process_exit", "severity": "transient",
+    "device": "node0/1", "member": "node0/1#1", "evidence": "killed", "detected_at": 1.5,
+    "fault": None, "fault_at": None, "fault_phase": None, "phase": "running", "at_step": 3,
+    "placed": True, "generation": 1,
+}  # fmt: skip
+PLAN = {
+    "event": "plan", "generation": 2, "action": "REDUCE_TP", "reason": "a GPU failed",
+    "resume_step": 3, "applies_vote": False, "redone": True, "kept_samples": 2,
+    "redone_samples": 6, "lost_steps": 0, "degrees": [[1], [2]], "batch_split": [3, 5],
+    "kept_replicas": [1], "moves": 4, "moved_elements": 512, "throughput": 0.75, "digest": "0f",
+    "slots": {"replica 0 stage 0 slot 1": None},
+    "alternatives": [{"action": "DROP_REPLICA", "throughput": 0.5, "why_not": "it is slower"}],
+}  # fmt: skip
+STARTED = {"format": 1, "workers": 8, "booted_at": 0.5}
+SAVE = {"step": 9, "generation": 1, "tier": "shared"}
+RELEASED_FORMS = {
+    "0.1.0 failure": FAILURE,
+    "0.1.0 plan": PLAN,
+    "0.1.0 fault of a component": {
+        "event": "fault_injected", "fault": 0, "component": "store", "step": 3, "fired_at": 1.5,
+    },
+    "0.2.0 failure of the program": FAILURE | {
+        "scope": "workload", "device": None, "member": None, "signals": [], "same_as": [],
+    },
+    "0.2.0 start": {"event": "start", "job": "demo", **STARTED, "settings": {"train": {}}},
+    "0.2.0 restart by a leader": {"event": "restart", **STARTED},
+    "0.2.0 restart by the launcher": {
+        "event": "restart", **STARTED, "committed_steps": 4, "checkpoint": None,
+        "changed": {"train.steps": [4, 8]},
+    },
+    "0.2.0 checkpoint that another leader began": {"event": "checkpoint", **SAVE, "bytes": 64},
+    "0.2.0 checkpoint that no worker began": {
+        "event": "checkpoint_given_up", **SAVE, "step": None, "failures": 1, "reason": "late",
+    },
+    "0.2.0 checkpoint that the leader refused": {
+        "event": "checkpoint_refused", **SAVE, "reason": "damaged",
+    },
+    "0.2.0 difference that is not finite": {
+        "event": "runs_compared", "step": 3, "difference": None,
+    },
+    "0.3.0 plan": PLAN | {"first_sample": None, "teams": [3], "team_slots": 4},
+    "0.3.0 calibration": {
+        "event": "calibrated", "generation": 2, "paces": {"TP1": 1.1}, "throughput": 0.7,
+    },
+}  # fmt: skip
+"""Lines of released versions that lack a field of their event, or have null in it."""
+
+
+@pytest.mark.parametrize("fields", RELEASED_FORMS.values(), ids=RELEASED_FORMS)
+def test_the_lines_of_released_versions_are_read_unchanged(fields):
+    line = {"at": 2.0, **fields}
+    entry = parse(json.dumps(line).encode(), JournalEntry, "")
+    assert json.loads(encode_entry(entry)) == line
+
+
+def test_the_start_of_the_first_release_has_the_first_format():
     start = {"at": 1.0, "event": "start", "job": "demo", "workers": 8}
     assert entry_from_json(start) == StartEntry(at=1.0, job="demo", format=1, workers=8)
+
+
+def test_a_file_name_that_is_not_utf8_is_written():
+    name = b"caf\xe9/gr\xc3\xb6\xc3\x9fe".decode(errors="surrogateescape")
+    line = encode_entry(DamagedFileEntry(problem=name))
+    assert parse(line, JournalEntry, "") == DamagedFileEntry(problem="caf?/größe")
 
 
 def test_unknown_events_and_fields_do_not_hide_their_neighbors(tmp_path):
