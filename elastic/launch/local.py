@@ -24,7 +24,7 @@ from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import relayed
 from everstep.elastic.launch.local_nodes import LocalNode, follow_size
 from everstep.elastic.launch.metrics import ProcessMetrics
-from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec
+from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec, record_restart
 from everstep.elastic.launch.signals import StopHandler, stop_signals
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.protocol.messages import StopRequested
@@ -68,7 +68,7 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
     clock = await join_clock(store, run.job)
     if run.restart is not None:
         await run.restart.prepare(store, run.job)
-        listener(run.restart.record(run.run_dir, len(run.devices), clock))
+        listener(record_restart(run, clock))
     agents: list[Agent] = []
     nodes = [
         LocalNode(partial(Agent, spec, store, spawner), agents, spec.node < run.cluster.nodes)

@@ -34,7 +34,7 @@ from everstep.elastic.launch.local_nodes import follow_size
 from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.notices import pass_notices
 from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessRefused, ProcessSpec
-from everstep.elastic.launch.run_spec import RunSpec
+from everstep.elastic.launch.run_spec import RunSpec, record_restart
 from everstep.elastic.launch.signals import StopHandler, stop_signals
 from everstep.elastic.launch.stored_job import claimed
 from everstep.elastic.protocol.journal.job import FinishEntry
@@ -103,7 +103,7 @@ async def _run(
             clock = await join_clock(store, run.job)
             if run.restart is not None:
                 await run.restart.prepare(store, run.job)
-                run.restart.record(run.run_dir, len(run.devices), clock)
+                record_restart(run, clock)
         except asyncio.CancelledError:
             return RunResult("interrupted", "the launcher was stopped before the job began", {})
         end = JobEnd(store, run.job, endpoints)

@@ -6,21 +6,12 @@ earlier run's IDs. So the IDs already used are written to the store before any p
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 
-from msgspec.structs import replace
-
-from everstep.elastic.protocol.journal.encoding import encode_entry
-from everstep.elastic.protocol.journal.entry import FORMAT
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.keys import encode, key_of, life_key
 from everstep.elastic.protocol.messages import FaultFiredNotice
 from everstep.elastic.run_files.earlier_run import EarlierRun
-from everstep.elastic.run_files.lines import LineFile
-from everstep.elastic.run_files.run_dir import JOURNAL
-from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import Store
 
 
@@ -38,16 +29,3 @@ class Restart:
         for fault in sorted(self.earlier.struck):
             notice = FaultFiredNotice(fault, everywhere=True)
             await store.put(key_of(job, notice), encode(notice))
-
-    def record(self, run_dir: Path, workers: int, clock: JobClock) -> RestartEntry:
-        """Append the restart entry to the journal before there is a leader, and return it."""
-        entry = replace(
-            self.entry,
-            at=clock.now(),
-            format=FORMAT,
-            workers=workers,
-            booted_at=clock.booted_at,
-        )
-        with suppress(OSError):  # As with any other entry, a failed write does not stop the job.
-            LineFile(run_dir / JOURNAL).append(encode_entry(entry))
-        return entry

@@ -33,11 +33,13 @@ from everstep.elastic.launch.restart import Restart
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.checkpoint_location import FolderLocation
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices
+from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.entry import FORMAT
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.run_files.journal import Listener, Recorder
+from everstep.elastic.run_files.lines import LineFile
 from everstep.elastic.run_files.moved_dir import FollowedDir
-from everstep.elastic.run_files.run_dir import reopen
+from everstep.elastic.run_files.run_dir import JOURNAL, reopen
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import Store
 from everstep.health.events import DeviceId
@@ -139,6 +141,29 @@ def rack_of(environment: Mapping[str, str]) -> str:
     return environment.get("EVERSTEP_RACK") or switches.rpartition(".")[2]
 
 
+def record_restart(run: RunSpec, clock: JobClock) -> RestartEntry:
+    """Append the restart entry to the journal before there is a leader, and return it."""
+    entry = _restart_entry(run, clock)
+    with suppress(OSError):  # As with any other entry, a failed write does not stop the job.
+        LineFile(run.run_dir / JOURNAL).append(encode_entry(entry))
+    return entry
+
+
+def _restart_entry(run: RunSpec, clock: JobClock) -> RestartEntry:
+    entry = run.restart.entry if run.restart is not None else RestartEntry()
+    return structs.replace(entry, at=clock.now(), **_start_fields(run, clock))
+
+
+def _start_fields(run: RunSpec, clock: JobClock) -> dict[str, Any]:
+    """Return the fields that the `start` and `restart` entries have in common."""
+    return {
+        "format": FORMAT,
+        "workers": len(run.devices),
+        "booted_at": clock.booted_at,
+        "loop": UNSET if run.shape.megatron is None else "megatron",
+    }
+
+
 def make_candidate(
     run: RunSpec, store: Store, name: str, listener: Listener, clock: JobClock
 ) -> Candidate:
@@ -162,22 +187,17 @@ def make_candidate(
             run.inputs,
             FollowedDir(run.run_dir).open_file,
         )
-        about: dict[str, Any] = {
-            "format": FORMAT,
-            "workers": len(run.devices),
-            "booted_at": clock.booted_at,
-            "loop": UNSET if run.shape.megatron is None else "megatron",
-        }
         if recorder.is_new:
             code = UNSET if run.code is None else run.code.digests
-            started = StartEntry(job=run.job, settings=run.settings, code=code, **about)
+            started = StartEntry(
+                job=run.job, settings=run.settings, code=code, **_start_fields(run, clock)
+            )
             recorder.add_entry(clock.now(), started)
         elif recorder.has_plan and not controller.plans:
             # The files contain a run that the store does not know, so the job was restarted.
             with suppress(OSError):
                 reopen(run.run_dir)
-            restarted = run.restart.entry if run.restart is not None else RestartEntry()
-            recorder.add_entry(clock.now(), structs.replace(restarted, **about))
+            recorder.add_entry(clock.now(), _restart_entry(run, clock))
         return recorder
 
     lease_seconds = run.health.leader_lease_seconds

@@ -18,11 +18,16 @@ from megatron_stage import MegatronStage, shape_of
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, latest_iteration
+from everstep.elastic.launch.run_spec import record_restart
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.messages import CheckpointRefused
 from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.journal import Recorder
+from everstep.elastic.run_files.lines import read_journal
+from everstep.elastic.run_files.summary import summarize
 from everstep.elastic.snapshots.files import share_name
+from everstep.elastic.store.job_clock import HostClocks, JobClock
 from everstep.trainer.config.file import ConfigError, load, overridden
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch import megatron_job, preflight
@@ -194,6 +199,17 @@ def test_a_run_that_has_saved_resumes_from_there_whatever_the_flags_say(job):
     assert f"resumes after iteration 20, from {job.save}" in found.describe(job.run_dir)
     assert found.restart({}).entry.checkpoint == "iter_0000020"
     assert newest_saved(job.config(), job.run_dir).step == 19
+
+
+def test_a_relaunched_job_is_still_shown_on_megatrons_loop(job):
+    job.has_run(5)
+    saved(job.save, 5)
+    record_restart(job.prepare().run, JobClock(HostClocks("boot"), 0.0))
+    entries, stats = list(read_journal(job.run_dir)), JobStats()
+    for entry in entries:
+        stats.add(entry)
+    assert entries[-1].checkpoint == "iter_0000005"
+    assert stats.loop == summarize("pretrain", entries, [], "saved").get("loop") == "megatron"
 
 
 def test_every_start_resumes_from_the_newest_checkpoint(job):
