@@ -1,7 +1,7 @@
-"""Charts of a run for its report: loss and throughput by step, and who was in which slot when.
+"""The charts of `everstep report`: loss and throughput by step, and each slot's workers over time.
 
-They are bounded, whatever the length of the run. A series keeps its extremes and what is next to a
-failure; of the slots those are drawn that changed.
+A chart's size is bounded for a run of any length. A curve keeps its extremes and the steps around
+failures, and only slots whose worker changed are drawn.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ ROW = 14.0
 
 
 class Point(NamedTuple):
-    """The value of a step; not finite: it has no place on the axis, and gets a mark."""
+    """The value of one step. A value that is not finite is drawn as a mark instead of on the
+    curve."""
 
     step: int
     value: float
@@ -33,13 +34,14 @@ class Point(NamedTuple):
 
 @dataclass(slots=True)
 class Series:
-    """A value for each step, of which there may be millions; nan where it was not finite."""
+    """A compact list of one value per step, for millions of steps. A missing value is NaN."""
 
     steps: array[int] = field(default_factory=lambda: array("q"))
     values: array[float] = field(default_factory=lambda: array("d"))
 
     def add(self, step: int, value: float | None) -> None:
-        """Add a step; those from it on are taken again."""
+        """Add a step, and discard earlier values of this and later steps, which were rolled
+        back."""
         while self.steps and self.steps[-1] >= step:
             self.steps.pop()
             self.values.pop()
@@ -47,40 +49,45 @@ class Series:
         self.values.append(math.nan if value is None else value)
 
     def thinned(self, kept: frozenset[int], most: int = MOST_POINTS) -> list[Point]:
-        """At most about `most` points: the least and the largest of each stretch, the first, the
-        last, those that are not finite, as many at most, and those whose steps are `kept`."""
+        """Return the series downsampled to about `most` points.
+
+        The result has the minimum and maximum of each interval, the first and last points, the
+        steps in `kept`, and up to `most` points that are not finite.
+        """
         number = len(self.steps)
         if number <= most:
-            return [Point(*each) for each in zip(self.steps, self.values, strict=True)]
+            return [Point(*pair) for pair in zip(self.steps, self.values, strict=True)]
         length = math.ceil(2 * number / most)
         chosen = {0, number - 1}
-        wrong: list[int] = []
+        not_finite: list[int] = []
         for start in range(0, number, length):
-            places = range(start, min(start + length, number))
-            finite = [place for place in places if math.isfinite(self.values[place])]
+            indices = range(start, min(start + length, number))
+            finite = [index for index in indices if math.isfinite(self.values[index])]
             if finite:
                 chosen |= {
                     min(finite, key=self.values.__getitem__),
                     max(finite, key=self.values.__getitem__),
                 }
-            if len(finite) < len(places):
-                wrong += [place for place in places if not math.isfinite(self.values[place])]
-        chosen.update(wrong[:: math.ceil(len(wrong) / most) or 1])
+            if len(finite) < len(indices):
+                not_finite += [index for index in indices if not math.isfinite(self.values[index])]
+        chosen.update(not_finite[:: math.ceil(len(not_finite) / most) or 1])
         for step in kept:
-            place = bisect_left(self.steps, step)
-            if place < number and self.steps[place] == step:
-                chosen.add(place)
-        return [Point(self.steps[place], self.values[place]) for place in sorted(chosen)]
+            index = bisect_left(self.steps, step)
+            if index < number and self.steps[index] == step:
+                chosen.add(index)
+        return [Point(self.steps[index], self.values[index]) for index in sorted(chosen)]
 
 
 def loss_chart(losses: Series, failures: Sequence[int], other: Series | None = None) -> str:
-    """The loss by step. `failures` are the steps in which something failed, `other` is another run
-    of the job, drawn beneath."""
+    """Return the chart of the loss by step.
+
+    `failures` are the steps with a failure. `other` is a second run, which is drawn for comparison.
+    """
     return _step_chart("the loss by step", losses, failures, other)
 
 
 def throughput_chart(rates: Series, failures: Sequence[int], other: Series | None = None) -> str:
-    """The same for tokens per second. The axis begins at 0, so that dips are to scale."""
+    """Return the chart of tokens per second by step. The axis starts at 0, so dips are to scale."""
     return _step_chart("tokens per second by step", rates, failures, other, from_zero=True)
 
 
@@ -96,15 +103,15 @@ def _step_chart(
     near = frozenset(step + near for step in failures[-MOST_POINTS:] for near in (-1, 0, 1))
     own = values.thinned(near)
     beneath = other.thinned(near) if other is not None else []
-    finite = [each.value for each in (*own, *beneath) if math.isfinite(each.value)]
+    finite = [point.value for point in (*own, *beneath) if math.isfinite(point.value)]
     if not finite:
         return ""
     low, high = 0.0 if from_zero else min(finite), max(finite)
     margin = 0.05 * (high - low) or 0.5
     low, high = low if from_zero else low - margin, high + margin
     # A run may begin from a checkpoint of a late iteration.
-    first = min(each.step for each in (*own[:1], *beneath[:1]))
-    last = max(first + 1, *(each.step for each in (*own[-1:], *beneath[-1:])))
+    first = min(point.step for point in (*own[:1], *beneath[:1]))
+    last = max(first + 1, *(point.step for point in (*own[-1:], *beneath[-1:])))
 
     def x(step: float) -> float:
         return LEFT + (WIDTH - LEFT - RIGHT) * max(0, step - first) / (last - first)
@@ -114,9 +121,9 @@ def _step_chart(
 
     def line(series: Sequence[Point], kind: str) -> Iterator[str]:
         places = " ".join(
-            f"{x(each.step):.1f},{y(each.value):.1f}"
-            for each in series
-            if math.isfinite(each.value)
+            f"{x(point.step):.1f},{y(point.value):.1f}"
+            for point in series
+            if math.isfinite(point.value)
         )
         if places:
             yield f'<polyline class="{kind}" points="{places}"/>'
@@ -142,7 +149,7 @@ def _step_chart(
 
 
 def slot_chart(plans: Sequence[PlanEntry], ended_at: float) -> str:
-    """Who was in which slot, from plan to plan: slots that changed, and a band for all others."""
+    """Return a timeline of each slot's workers. Slots that never changed share one band."""
     if not plans:
         return ""
     rows: dict[str, list[tuple[float, str | None]]] = {}
@@ -191,19 +198,19 @@ def _svg(title: str, height: float, body: Sequence[str]) -> str:
 
 
 def _short(value: float) -> str:
-    """A number that fits beside an axis: 2.5, 800, 40k, 1.5M."""
+    """Format a number compactly for an axis: 2.5, 800, 40k, 1.5M."""
     size, unit = (1e6, "M") if value >= 1e6 else (1e3, "k") if value >= 1e3 else (1.0, "")
     return f"{value / size:g}{unit}"
 
 
 def _ticks(low: float, high: float) -> list[float]:
-    """Round numbers from `low` to `high`, about five."""
+    """Return about five round numbers between `low` and `high`."""
     size = 10.0 ** math.floor(math.log10((high - low) / 4))
-    step = next(size * each for each in (1, 2, 5, 10) if (high - low) / (size * each) <= 6)
+    step = next(size * factor for factor in (1, 2, 5, 10) if (high - low) / (size * factor) <= 6)
     first = math.ceil(low / step)
-    return [round(step * each, 10) for each in range(first, math.floor(high / step) + 1)]
+    return [round(step * factor, 10) for factor in range(first, math.floor(high / step) + 1)]
 
 
 def _by_number(slot: str) -> tuple[int, ...]:
-    """Slot 10 comes after slot 9."""
+    """Return a sort key that puts slot 10 after slot 9."""
     return tuple(int(word) for word in slot.split() if word.isdecimal())

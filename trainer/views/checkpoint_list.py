@@ -1,4 +1,4 @@
-"""The checkpoints of a run, or of any location: listed, and chosen for removal. Without torch."""
+"""The listing and selection of checkpoints for `everstep checkpoint`, without importing torch."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ HEADINGS = ("checkpoint", "written", "size", "layout")
 
 
 def locations_of(run_dir_or_location: str) -> tuple[str, ...]:
-    """Where there are checkpoints: those of a run, if the path is a run's directory.
+    """Return the checkpoint locations of a run directory, or the argument if it is itself a
+    location.
 
-    Those are at its location, and then on the disk of this machine, with a folder for each node.
-    Raises ValueError if there is no such directory, or its configuration cannot be read.
+    A run's shared location comes first, followed by the node-local directories on this machine.
+    Raises ValueError if the directory does not exist or its configuration cannot be read.
     """
     path = Path(run_dir_or_location)
     config = path / "config.yaml"
@@ -34,41 +35,46 @@ def locations_of(run_dir_or_location: str) -> tuple[str, ...]:
         settings = _settings(read_yaml(config)).under(path)
         return settings.location, *node_locations(settings)
     if "://" not in run_dir_or_location and not path.is_dir():
-        raise ValueError(f"{path} is no directory; give that of a run, or of its checkpoints")
+        raise ValueError(
+            f"{path} is not a directory. Give a run directory or a directory of checkpoints."
+        )
     return (run_dir_or_location,)
 
 
 def node_locations(settings: CheckpointConfig) -> list[str]:
-    """Where the nodes that run on this machine keep checkpoints on its disk."""
+    """Return the directories of node-local checkpoints on this machine."""
     local = settings.local.directory
     return sorted(map(str, Path(local).glob("node*"))) if local is not None else []
 
 
 def rows(location: str) -> list[tuple[str, ...]]:
-    """What `HEADINGS` name, for each folder with the name of a checkpoint, newest first."""
-    return [(each.folder, *_described(join(location, each.folder))) for each in folders(location)]
+    """Return a row of `HEADINGS` for each checkpoint directory at a location, newest first."""
+    return [
+        (checkpoint.folder, *_details(join(location, checkpoint.folder)))
+        for checkpoint in folders(location)
+    ]
 
 
 def chosen(locations: Sequence[str], names: Sequence[str]) -> list[tuple[str, CheckpointId]]:
-    """The folders with these names, newest first, each with its location.
+    """Return the location and ID of each checkpoint with one of the given names, newest first.
 
-    Raises ValueError if a name is at none of them.
+    Raises ValueError if a name is at none of the locations.
     """
     there = {location: folders(location) for location in locations}
-    known = {each.folder: each for found in there.values() for each in found}
+    known = {checkpoint.folder: checkpoint for found in there.values() for checkpoint in found}
     if unknown := [name for name in names if name not in known]:
-        others = f"there are {', '.join(known)}" if known else "there is none"
-        raise ValueError(f"{locations[0]} has no checkpoint {', '.join(unknown)}; {others}")
+        others = f"It has {', '.join(known)}." if known else "It has no checkpoints at all."
+        raise ValueError(f"{locations[0]} has no checkpoint {', '.join(unknown)}. {others}")
     return [
-        (location, each)
-        for each in newest_first({known[name] for name in names})
+        (location, checkpoint)
+        for checkpoint in newest_first({known[name] for name in names})
         for location, found in there.items()
-        if each in found
+        if checkpoint in found
     ]
 
 
 def _settings(config: object) -> CheckpointConfig:
-    """What a run's configuration, written by whichever version, says of where they are."""
+    """Extract the checkpoint locations from a run's configuration, whichever version wrote it."""
     match config:
         case {"checkpoint": {"location": str(location), "local": {"directory": str(directory)}}}:
             local = LocalCheckpointConfig(directory=directory)
@@ -79,7 +85,7 @@ def _settings(config: object) -> CheckpointConfig:
             return CheckpointConfig()
 
 
-def _described(folder: str) -> tuple[str, ...]:
+def _details(folder: str) -> tuple[str, ...]:
     try:
         manifest = read_manifest(folder)
         written = written_at(folder).astimezone()
@@ -95,7 +101,9 @@ def _described(folder: str) -> tuple[str, ...]:
 
 
 def missing_here(location: str, checkpoint: CheckpointId) -> str | None:
-    """How much of a sound checkpoint is on the disks of other nodes; None: nothing is."""
+    """Describe how many shards of an intact checkpoint are on other nodes, or return None if none
+    is.
+    """
     with suppress(FileNotFoundError):  # Its job may remove it at any time.
         return _elsewhere(read_manifest(join(location, checkpoint.folder)))
     return None
@@ -103,11 +111,13 @@ def missing_here(location: str, checkpoint: CheckpointId) -> str | None:
 
 def _elsewhere(manifest: Manifest) -> str | None:
     total, here = len(manifest.shares()), len(manifest.present_shares)
-    return f"{total - here} of {total} shares are on other nodes" if here < total else None
+    return f"{total - here} of {total} shards are on other nodes" if here < total else None
 
 
 def _layout(manifest: Manifest) -> str:
-    """Degrees, the highest first, with the number of replicas that have them: TP4x2+TP3 PP2."""
+    """Format a checkpoint's TP degrees, highest first, with their numbers of replicas: TP4x2+TP3
+    PP2.
+    """
     degrees = Counter(replica.degree for replica in manifest.layout.replicas)
     parts = [
         f"TP{degree}" + (f"x{replicas}" if replicas > 1 else "")

@@ -1,22 +1,24 @@
-"""Hold two runs against each other: did they take the same steps, on the same samples?
+"""`everstep compare`: check whether two runs trained the same steps on the same samples.
 
-Theory of operation. A run directory is a contract (`steps.jsonl`, one line a committed step, and
-`summary.json`), so two runs are compared from their files alone. They are equal when they committed
-the same steps, every step consumed the same samples, and no loss differs by more than a tolerance.
-Digests of the weights are reported but do not decide: another layout adds the same numbers in
-another order, which changes the last bits of the weights of a run that is entirely right.
-How a run ended does not decide either, and one without summary.json has not ended, or could not
-say so.
+Runs are compared from their files alone: steps.jsonl, which has one line per committed step, and
+summary.json. Two runs are equal if they committed the same steps, every step consumed the same
+samples, and no loss differs by more than a tolerance.
 
-Where steps have left samples to the next one (`train.batch_tolerance`), samples count instead: each
-step must begin where the one before it ended, and is held against the step of the other run that
-has its middle sample. Losses of unlike batches differ by more than rounding.
+Digests of the weights are reported but do not affect the verdict. A different layout adds the same
+numbers in a different order, which changes the last bits of the weights in a correct run.
+Megatron's loop records no such digests. How a run ended does not affect the verdict either. A run
+without summary.json has not ended, or could not write the file.
 
-A run on Megatron's loop may begin from a checkpoint of any iteration. It is compared from there on.
+If steps deferred samples (`train.batch_tolerance`), steps are matched by their samples. Each step
+must begin where the previous one ended, and is compared with the other run's step that contains its
+middle sample. The losses of different batches differ by more than rounding, so they need a larger
+tolerance.
 
-A file has each step once, also where a run went back to a checkpoint; one that repeats a step is
-damaged. A comparison without evidence (a run with no committed step) is refused rather than called
-equal.
+A run on Megatron's loop may start from a checkpoint of any iteration, and is compared from its
+first step.
+
+steps.jsonl has each step once, even after a rollback, so a file that repeats a step is damaged. A
+run without committed steps is rejected, so that it is never called equal without evidence.
 """
 
 from __future__ import annotations
@@ -40,43 +42,40 @@ from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """What two runs, a and b, have in common.
-
-    Attributes:
-        tolerance: largest absolute difference of losses that still counts as equal.
-        steps_a: number of committed steps in a's steps.jsonl.
-        steps_b: number of committed steps in b's steps.jsonl.
-        first_missing_step: first step that only one of the runs committed; None: there is none.
-        max_loss_difference: largest absolute difference of losses over the common steps.
-        max_loss_step: the step where it is; None: no common step has a finite loss on both sides.
-        first_loss_step: first step whose losses differ by more than the tolerance.
-        first_nan_step: first step where the loss is not a number in exactly one run.
-        first_sample_step: first step that consumed different samples.
-        weights_compared: number of steps for which both runs have a digest of the weights.
-        first_weights_step: first of these whose digests differ.
-        outcome_a: how a ended, from its summary.json; "no summary" without one.
-        outcome_b: how b ended, likewise.
-        first_batch_step: first step whose batch begins elsewhere in b, or has another size.
-        from_step: where the later run began, if the steps before that were left out.
-        settings: those that differ, with both values; None unless both have a config.yaml.
-    """
+    """The result of comparing two runs, a and b. A step is None if there is no such step."""
 
     tolerance: float
+    """The largest absolute difference of losses that counts as equal."""
     steps_a: int
+    """The number of committed steps in a's steps.jsonl."""
     steps_b: int
+    """The number of committed steps in b's steps.jsonl."""
     first_missing_step: int | None
+    """The first step that only one of the runs committed."""
     max_loss_difference: float
+    """The largest absolute difference of losses over the common steps."""
     max_loss_step: int | None
+    """The step with the largest difference, or None if no step has comparable losses."""
     first_loss_step: int | None
+    """The first step whose losses differ by more than the tolerance."""
     first_nan_step: int | None
+    """The first step whose loss is NaN in exactly one run."""
     first_sample_step: int | None
+    """The first step that consumed different samples."""
     weights_compared: int
+    """The number of steps for which both runs have a digest of the weights."""
     first_weights_step: int | None
+    """The first step whose digests of the weights differ."""
     outcome_a: str
+    """The outcome in a's summary.json, or "no summary" without that file."""
     outcome_b: str
+    """The outcome in b's summary.json, or "no summary" without that file."""
     settings: Mapping[str, tuple[object, object]] | None
+    """Both values of each setting that differs, or None if a run has no config.yaml."""
     first_batch_step: int | None = None
+    """The first step whose batch starts at a different sample or has a different size."""
     from_step: int | None = None
+    """The first step of the run that started later, if earlier steps were not compared."""
 
     @property
     def equal(self) -> bool:
@@ -91,7 +90,8 @@ class Comparison:
 
 
 class _Step(msgspec.Struct, frozen=True):
-    """What is compared of a line of steps.jsonl. Strict JSON has no nan: null stands for it."""
+    """The compared fields of a line of steps.jsonl. Strict JSON has no NaN, so null stands for
+    it."""
 
     step: int
     loss: int | float | None
@@ -106,24 +106,24 @@ class _Summary(msgspec.Struct, frozen=True):
 
 
 def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
-    """Compare two run directories; losses at most `tolerance` apart count as equal.
+    """Compare two run directories. Losses at most `tolerance` apart count as equal.
 
-    Raises DamagedFile for a file that is missing, damaged or without any committed step, and
-    ValueError for a tolerance that is negative or not a number.
+    Raises DamagedFile if a file is missing, is damaged or has no committed step. Raises ValueError
+    if the tolerance is negative or NaN.
     """
     if not tolerance >= 0:
-        raise ValueError(f"tolerance is {tolerance}; it must be a number of at least 0")
+        raise ValueError(f"The tolerance is {tolerance}, but it must be a number of at least 0.")
     steps_a, steps_b = _read_steps(a / "steps.jsonl"), _read_steps(b / "steps.jsonl")
     config_a, config_b = read_config(a), read_config(b)
     common = sorted(steps_a.keys() & steps_b.keys())
     begins, later = max((min(steps_a), config_a), (min(steps_b), config_b), key=itemgetter(0))
-    has_moved_in = later.get("script", {}).get("loop") == "megatron" and begins in common
-    from_step = begins if has_moved_in and min(steps_a) != min(steps_b) else None
+    starts_from_checkpoint = later.get("script", {}).get("loop") == "megatron" and begins in common
+    from_step = begins if starts_from_checkpoint and min(steps_a) != min(steps_b) else None
     missing = [step for step in steps_a.keys() ^ steps_b.keys() if step >= (from_step or 0)]
     pairs = {step: (steps_a[step], steps_b[step]) for step in common}
     same_samples = {step: x.sample_digest == y.sample_digest for step, (x, y) in pairs.items()}
     same_batch: dict[int, bool] = {}
-    if any(each.first_sample is not None for each in (*steps_a.values(), *steps_b.values())):
+    if any(line.first_sample is not None for line in (*steps_a.values(), *steps_b.values())):
         spans_a, spans_b = _spans(a, steps_a, config_a), _spans(b, steps_b, config_b)
         same_batch = {step: spans_a[step] == spans_b[step] for step in common}
         pairs = {x: (steps_a[x], steps_b[y]) for x, y in _by_samples(spans_a, spans_b)}
@@ -135,7 +135,7 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
         }
     losses = {step: _loss_difference(x.loss, y.loss) for step, (x, y) in pairs.items()}
     finite = {step: value for step, value in losses.items() if not math.isnan(value)}
-    weighed = {
+    same_weights = {
         step: x.weights_digest == y.weights_digest
         for step, (x, y) in pairs.items()
         if x.weights_digest is not None and y.weights_digest is not None
@@ -152,8 +152,8 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
         first_loss_step=_first({step: value <= tolerance for step, value in finite.items()}),
         first_nan_step=_first({step: not math.isnan(value) for step, value in losses.items()}),
         first_sample_step=_first(same_samples),
-        weights_compared=len(weighed),
-        first_weights_step=_first(weighed),
+        weights_compared=len(same_weights),
+        first_weights_step=_first(same_weights),
         outcome_a=_read_outcome(a / "summary.json"),
         outcome_b=_read_outcome(b / "summary.json"),
         settings=dict(differing(config_a, config_b)) if config_a and config_b else None,
@@ -163,26 +163,27 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
 
 
 def _spans(run: Path, steps: Mapping[int, _Step], config: Any) -> dict[int, range]:
-    """The samples of each step, by their numbers in the order of all."""
+    """Return the range of sample indices that each step consumed."""
     spans, end = {}, 0
-    for step, each in sorted(steps.items()):
-        if each.samples is None and not config:
-            raise DamagedFile(f"{run}: config.yaml is missing, which has the size of the batch")
-        start = end if each.first_sample is None else each.first_sample
-        end = start + (each.samples or config["train"]["global_batch_size"])
+    for step, line in sorted(steps.items()):
+        if line.samples is None and not config:
+            raise DamagedFile(f"{run} has no config.yaml, which is needed for the batch size.")
+        start = end if line.first_sample is None else line.first_sample
+        end = start + (line.samples or config["train"]["global_batch_size"])
         spans[step] = range(start, end)
     return spans
 
 
 def _follows(spans: Mapping[int, range], step: int) -> bool:
-    """Whether a step begins where the one before it ended, as far as is known."""
+    """Return whether a step begins where the previous step ended, or True if that is unknown."""
     return step - 1 not in spans or spans[step - 1].stop == spans[step].start
 
 
 def _by_samples(
     ours: Mapping[int, range], theirs: Mapping[int, range]
 ) -> Iterator[tuple[int, int]]:
-    """Our steps, each with theirs that has its middle sample, if one has."""
+    """Pair each step of `ours` with the step of `theirs` that contains its middle sample, if
+    any."""
     steps, starts = list(theirs), [span.start for span in theirs.values()]
     for step, span in ours.items():
         middle = span[len(span) // 2]
@@ -191,31 +192,31 @@ def _by_samples(
 
 
 def render(found: Comparison) -> Table:
-    """A table of what was compared, for a terminal."""
+    """Return the comparison as a table."""
     table = Table(
-        "compared",
+        "check",
         "result",
-        "decides",
+        "must match",
         title="The runs are equal" if found.equal else "The runs differ",
     )
     counts = f"{found.steps_a} and {found.steps_b}"
     if found.from_step is not None:
-        counts += f"; compared from step {found.from_step}, where one run began"
+        counts += f", compared from step {found.from_step}, where one run began"
     if found.first_missing_step is not None:
-        counts += f"; only one run has step {found.first_missing_step}"
+        counts += f", only one run has step {found.first_missing_step}"
     table.add_row("committed steps", counts, "yes")
     table.add_row("samples", _since(found.first_sample_step), "yes")
     if found.first_batch_step is not None:
-        paired = "steps are compared by their samples"
-        table.add_row("batches", f"{_since(found.first_batch_step)}; {paired}", "no")
+        paired = "so steps are matched by their samples"
+        table.add_row("batches", f"{_since(found.first_batch_step)}, {paired}", "no")
     if found.max_loss_step is None:
-        loss = "no step with a number on both sides"
+        loss = "no step has a finite loss in both runs"
     else:
-        loss = f"at most {found.max_loss_difference:.3g} apart, at step {found.max_loss_step}"
+        loss = f"largest difference {found.max_loss_difference:.3g} at step {found.max_loss_step}"
     if found.first_loss_step is not None:
-        loss += f"; beyond {found.tolerance:.3g} since step {found.first_loss_step}"
+        loss += f", first above {found.tolerance:.3g} at step {found.first_loss_step}"
     if found.first_nan_step is not None:
-        loss += f"; not a number in one run at step {found.first_nan_step}"
+        loss += f", NaN in only one run at step {found.first_nan_step}"
     table.add_row("loss", loss, "yes")
     weights = _since(found.first_weights_step) if found.weights_compared else "no digests"
     table.add_row(f"weights ({found.weights_compared} steps)", weights, "no")
@@ -231,12 +232,15 @@ def _since(step: int | None) -> str:
 
 
 def _first(agreement: Mapping[int, bool]) -> int | None:
-    """First step on which the runs do not agree."""
+    """Return the first step on which the runs disagree, or None."""
     return min((step for step, agrees in agreement.items() if not agrees), default=None)
 
 
 def _loss_difference(a: float | None, b: float | None) -> float:
-    """Absolute difference; 0 for two nans or equal infinities, nan for a nan on one side only."""
+    """Return the absolute difference of two losses.
+
+    The result is 0 for two NaNs or equal infinities, and NaN if only one loss is NaN.
+    """
     a, b = (math.nan if loss is None else loss for loss in (a, b))
     if a == b or (math.isnan(a) and math.isnan(b)):
         return 0.0
@@ -248,15 +252,13 @@ def _read_steps(path: Path) -> dict[int, _Step]:
     try:
         for number, taken in read_lines(path, _Step):
             if taken.step in steps:
-                raise DamagedFile(f"{path}, line {number}: step {taken.step} is there twice")
+                raise DamagedFile(f"{path}, line {number}: Step {taken.step} appears twice.")
             steps[taken.step] = taken
     except OSError as error:
-        raise DamagedFile(f"{path}: cannot be read: {error}") from None
+        raise DamagedFile(f"{path} cannot be read: {error}") from None
     if not steps:
-        missing = "" if path.exists() else "cannot be read: there is no such file, or it "
-        raise DamagedFile(
-            f"{path}: {missing}holds no committed step, so there is nothing to compare"
-        )
+        problem = "has no committed step" if path.exists() else "does not exist"
+        raise DamagedFile(f"{path} {problem}, so there is nothing to compare.")
     return steps
 
 
@@ -266,4 +268,4 @@ def _read_outcome(path: Path) -> str:
     except FileNotFoundError:
         return "no summary"
     except OSError as error:
-        raise DamagedFile(f"{path}: cannot be read: {error}") from None
+        raise DamagedFile(f"{path} cannot be read: {error}") from None

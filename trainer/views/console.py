@@ -1,4 +1,4 @@
-"""The terminal that commands print tables to, as wide as it is."""
+"""The console that commands print their tables to."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 PLAIN_COLUMNS = 120
-"""Width of what goes into a file or a pipe, unless COLUMNS is set."""
+"""The width of output that goes to a file or a pipe, unless COLUMNS is set."""
 
 
 def console() -> Console:
-    """Standard output, for tables."""
+    """Return a rich console for standard output."""
     # Imported here, so that --help stays quick.
     from rich.console import Console
 

@@ -1,4 +1,4 @@
-"""What each kind of process shows of a job: its view, and under Megatron's loop the ranks' log."""
+"""The output of launchers and agents: the job's view and, on Megatron's loop, the ranks' logs."""
 
 from __future__ import annotations
 
@@ -12,15 +12,18 @@ from everstep.elastic.run_files.script_output import WorkerLogs, passed_on, writ
 from everstep.trainer.config.run import RunConfig
 
 PATIENCE_SECONDS = 10.0
-"""A node whose job is over waits so long for an output that takes nothing."""
+"""The time for which a node waits for a blocked output after its job has ended."""
 
 
 @contextmanager
 def shown_job(
     config: RunConfig, title: str, logs: Path, nodes: Collection[int]
 ) -> Iterator[Listener]:
-    """A listener that shows the journal's entries. What the ranks of `nodes` print is shown too, on
-    a terminal above the live view."""
+    """Show the job, and yield the listener to pass journal entries to.
+
+    On Megatron's loop, the output of the ranks on `nodes` is shown too. On a terminal it appears
+    above the live panel.
+    """
     from everstep.trainer.views.console import console
     from everstep.trainer.views.live import view
 
@@ -42,10 +45,10 @@ def shown_job(
 def shown_node(
     config: RunConfig, logs: Path, node: int, output: int, notify: Callable[[str], None]
 ) -> Iterator[Callable[[str], None]]:
-    """Pass what the ranks of `node` print on to the descriptor `output`.
+    """Forward the output of the ranks on `node` to the file descriptor `output`.
 
-    Yields what stands for `notify` meanwhile. The ranks' lines may fill the output's pipe, and the
-    agent must not wait for that.
+    Yields a function to use instead of `notify` within the block. The ranks' lines may fill the
+    output's pipe, and the agent must not block on it.
     """
     if not config.on_megatron_loop:
         yield notify

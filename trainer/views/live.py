@@ -1,8 +1,8 @@
-"""The view of a running job: a live panel on a terminal, plain lines elsewhere.
+"""The output of a running job: a live panel on a terminal, and log lines elsewhere.
 
-Both are listeners of the journal: they show its entries, and what the launcher says before it has
-any. A reader that is slow, such as a pager, or a terminal that was stopped with Ctrl-S, delays only
-the view: whatever writes has a thread of its own.
+Both listen to the journal, and also show the launcher's notices from before the journal exists.
+Each writes in its own thread, so a slow reader, such as a pager or a terminal paused with Ctrl-S,
+delays only the output and never the job.
 """
 
 from __future__ import annotations
@@ -112,66 +112,70 @@ from everstep.trainer.views.progress_text import (
     size_asked,
     size_reached,
     snapshots_of,
+    with_period,
 )
 from everstep.trainer.views.update_text import sentence_of
 
 PLAIN_EVERY_STEPS = 10
 WAITING_LINES = 10_000
-"""Plain lines that are kept for a slow reader; further ones are left out, and counted."""
+"""The number of log lines that are buffered for a slow reader. Further lines are dropped and
+counted."""
 RECENT_EVENTS = 6
 GRID_ROWS = 8
-"""Rows of slots that are shown; in a larger job, those of reduced replicas."""
+"""The most rows in the panel's grid of slots. A larger job shows only replicas that lost a GPU."""
 BAR_COLUMNS = 60
 MARGIN_COLUMNS = 6
-"""What the panel's frame takes of a line."""
+"""The number of columns that the panel's frame and padding take."""
 SENTENCES: dict[type[JournalEntry], str] = {
-    LauncherNotice: "{says}",
-    PlanEntry: "generation {generation}: {action}, {reason}",
-    RunningEntry: "generation {generation} runs",
-    CheckpointRefusedEntry: "the checkpoint of step {step}{where} is of no use: {reason}",
+    PlanEntry: "Generation {generation}: {action}, {reason}",
+    RunningEntry: "Generation {generation} is running",
+    CheckpointRefusedEntry: "The checkpoint of step {step}{where} cannot be loaded: {reason}",
     ForkServerLostEntry: (
-        "node{node}: its fork server ended ({reason}); workers go on, "
-        "and none is started before the next one is ready"
+        "The fork server of node{node} exited ({reason}). Running workers continue, but the node "
+        "cannot start workers until a new fork server is ready"
     ),
     ForkServerReadyEntry: "node{node} can start workers again",
-    ScaleRefusedEntry: "a request for another size is refused: {reason}",
-    ScaleRevertedEntry: "the job returns to its size of {wanted}, as {reason}",
-    LateStartEntry: "begins late: {reason}",
-    DrainedEntry: "node{node} may leave: nothing of it is in use",
-    PodTroubleEntry: "node{node} has no agent; its pod: {reason}",
-    QuarantinedEntry: "quarantine: {reason}",
-    QuarantineOverEntry: "{device} may be used again",
-    HangEntry: "hang in step {step}: {reason}",
+    ScaleRefusedEntry: "A request to scale the job was refused: {reason}",
+    ScaleRevertedEntry: "The job returns to its previous size of {wanted}: {reason}",
+    LateStartEntry: "The job starts late: {reason}",
+    DrainedEntry: "node{node} is drained and can be removed",
+    PodTroubleEntry: "node{node} has no agent. The status of its pod is: {reason}",
+    QuarantinedEntry: "Quarantine: {reason}",
+    QuarantineOverEntry: "{device} is released from quarantine",
+    HangEntry: "Training hangs in step {step}: {reason}",
     StragglerEntry: "{reason}",
     UserCodeSlowEntry: "WARNING: {reason}",
-    StalledEntry: "stalled: {reason}",
+    StalledEntry: "Training is stalled: {reason}",
     ReplicasDifferEntry: "REPLICAS DIFFER after step {step}: {digests}",
-    NonFiniteEntry: "step {step}: loss or gradients are not finite, update skipped",
+    NonFiniteEntry: (
+        "The loss or the gradients of step {step} are not finite, so the update was skipped"
+    ),
     FilesWaitNotice: (
-        "the run's files cannot be written, and {lines} lines wait in memory; "
-        "training goes on: {problem}"
+        "The run's files cannot be written. Training continues, and {lines} lines are buffered "
+        "in memory. The error is: {problem}"
     ),
-    DamagedFileEntry: "left out of the run's files: {problem}",
+    DamagedFileEntry: "Damaged content in the run's files is ignored: {problem}",
     DisksAwaitedEntry: (
-        "step {step} is on the disks of nodes of which some are gone; they have "
-        "{seconds:.0f} s to return, or the job goes on with step {resume_step}"
+        "The node-local checkpoint of step {step} needs nodes that are missing. Unless they "
+        "return within {seconds:.0f} s, the job resumes at step {resume_step}"
     ),
-    LastCheckpointAwaitedEntry: "{reason}; the job ends once its last checkpoint is written",
+    LastCheckpointAwaitedEntry: "The job ends once its last checkpoint is written: {reason}",
     SnapshotDamagedEntry: (
-        "node{node}: its copy of rank {rank}'s snapshot of step {step} is damaged, and is not used"
+        "node{node} has a damaged copy of rank {rank}'s snapshot of step {step}. "
+        "The copy is not used"
     ),
-    SnapshotWrittenEntry: "the snapshot of step {step} is saved in {folder}",
-    SnapshotNotWrittenEntry: "the snapshot of step {step} cannot be saved in {folder}: {reason}",
-    WaitingForDevicesEntry: "waiting up to {seconds:.0f} s for GPUs: {reason}",
-    ScriptErrorEntry: "the script raised an exception in step {step} on {member}:\n{traceback}",
-    FaultHealedEntry: "fault {fault} is healed",
-    FaultNotInjectedEntry: "fault {fault} never struck: nobody was in its place in time",
+    SnapshotWrittenEntry: "The snapshot of step {step} is saved in {folder}",
+    SnapshotNotWrittenEntry: "The snapshot of step {step} cannot be saved in {folder}: {reason}",
+    WaitingForDevicesEntry: "The job is waiting up to {seconds:.0f} s for GPUs: {reason}",
+    ScriptErrorEntry: "The script raised an exception in step {step} on {member}:\n{traceback}",
+    FaultHealedEntry: "Injected fault {fault} is healed",
+    FaultNotInjectedEntry: "Fault {fault} never fired, because no worker was at its target in time",
     FaultRefusedEntry: (
-        "somebody injected fault {fault} ({component}) through the "
-        "store; it is refused, as the job was started without it"
+        "Fault {fault} ({component}) was injected through the store. It is refused, because the "
+        "job was not started with this fault"
     ),
 }
-"""For the entries whose fields are only filled in."""
+"""The templates of log lines that need only an entry's fields. `describe` adds the period."""
 LONG = (
     CallbackOutputEntry,
     AnomalyEntry,
@@ -180,14 +184,15 @@ LONG = (
     UpdateRefusedEntry,
     UpdateRevertedEntry,
 )
-"""The panel has one line for an event. These have several, and are printed above it."""
+"""The entries with several lines. They are printed above the panel, which has one line per event.
+"""
 
 
 @contextlib.contextmanager
 def view(
     console: Console, title: str, parallel: ParallelConfig, steps: int, loop: str = "everstep"
 ) -> Iterator[Listener]:
-    """A listener for the journal's entries; shows the job until the block ends."""
+    """Show the job until the block ends, and yield the listener to pass journal entries to."""
     lines = _Lines(console, title, steps, loop)
     if not console.is_terminal or console.is_dumb_terminal:
         with lines.writing():
@@ -205,7 +210,10 @@ def view(
 
 
 class _Lines:
-    """One line per event worth reading, and one every few steps unless Megatron logs these."""
+    """The job's log: one line per notable event, and a progress line every few steps.
+
+    Megatron's loop gets no progress lines, because Megatron logs its own.
+    """
 
     def __init__(self, console: Console, title: str, steps: int, loop: str) -> None:
         self._loop = loop
@@ -213,11 +221,11 @@ class _Lines:
         self._title = title
         self._steps = steps
         self._waiting: queue.Queue[str | None] = queue.Queue(WAITING_LINES)
-        self._left_out = 0
+        self._dropped = 0
         self._recent = RecentSteps()
 
     def listen(self, entry: JournalEntry | StepLine) -> None:
-        """Take one entry of the journal."""
+        """Queue the log line for a journal entry or a step, if it has one."""
         if isinstance(entry, JournalEntry):
             if (sentence := describe(entry, self._loop)) is not None:
                 self._add(sentence)
@@ -228,14 +236,14 @@ class _Lines:
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
-        """Write lines as they come, in a thread, until the end of the block."""
+        """Print the queued lines in a thread until the block ends."""
         thread = threading.Thread(target=self._write, name="view", daemon=True)
         thread.start()
         try:
             yield
         finally:
-            if left_out := self._left_out:
-                self._waiting.put(f"{left_out} lines were left out, as nobody read them in time")
+            if dropped := self._dropped:
+                self._waiting.put(f"{dropped} lines were dropped, because the output was blocked.")
             self._waiting.put(None)
             thread.join()
 
@@ -249,11 +257,11 @@ class _Lines:
         try:
             self._waiting.put_nowait(text)
         except queue.Full:
-            self._left_out += 1
+            self._dropped += 1
 
 
 class _Panel:
-    """The state of a job as a panel; rich renders it a few times a second, in a thread."""
+    """The live panel of a job, which rich renders in a thread several times a second."""
 
     def __init__(
         self, title: str, parallel: ParallelConfig, steps: int, loop: str = "everstep"
@@ -274,12 +282,12 @@ class _Panel:
         self._saved = ""
         self._workers = 0
         self._ready: dict[int, int] = {}
-        self._decision = "the processes of the run are starting"
+        self._decision = "starting the job's processes"
         self._events: tuple[str, ...] = ()
         self._began = time.monotonic()
 
     def listen(self, entry: JournalEntry | StepLine) -> None:
-        """Take one entry of the journal."""
+        """Update the panel with a journal entry or a step."""
         if not isinstance(entry, JournalEntry):
             self._recent.add((entry,))
             return
@@ -312,7 +320,7 @@ class _Panel:
             case CheckpointEntry() if self._loop == "megatron":
                 self._saved = f"iteration {entry.step + 1}"
             case CheckpointEntry():
-                where = " (on the nodes' disks)" if entry.tier == Tier.LOCAL else ""
+                where = " (node-local)" if entry.tier == Tier.LOCAL else ""
                 self._saved = f"step {entry.step}{where}"
             case LauncherNotice():
                 self._decision = entry.says
@@ -323,20 +331,20 @@ class _Panel:
 
     def _count_ready(self) -> None:
         ready, workers = sum(self._ready.values()), counted(self._workers, "worker")
-        self._decision = f"{ready} of {workers} ready; the first import of torch takes some seconds"
+        self._decision = f"{ready} of {workers} ready (importing torch takes a few seconds)"
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """The panel now, as wide as the terminal."""
+        """Render the current state at the width of the terminal."""
         columns = options.max_width - MARGIN_COLUMNS
         progress = self._recent.progress(self._steps)
         figures = (
             *figures_of(progress, self._loop).items(),
             ("generation", str(self._generation)),
-            *([("saved", self._saved)] if self._saved else []),
+            *([("checkpoint", self._saved)] if self._saved else []),
             ("elapsed", duration(round(time.monotonic() - self._began))),
         )
         rows: list[RenderableType] = [
-            *_filled(figures, columns),
+            *_wrap_metrics(figures, columns),
             ProgressBar(
                 self._steps,
                 progress.step + 1 if progress else 0,
@@ -364,13 +372,16 @@ class _Panel:
         yield Panel(Group(*rows), title=self._title, title_align="left", padding=(0, 2))
 
     def _grid(self, columns: int) -> RenderableType:
-        """A row of slots for each stage of each replica: all of them, or those that lack some."""
+        """Return a grid of slots, with a row for each pipeline stage of each replica.
+
+        A large job shows only the rows that lack a GPU.
+        """
         parallel, slots = self._parallel, self._slots
         rows = {
             place: [str(Coordinate(*place, slot)) in slots for slot in range(parallel.tensor)]
             for place in product(self._replicas, range(parallel.pipeline))
         }
-        guests = {each: guest.degree for guest in self._guests for each in guest.replicas}
+        guests = {replica: guest.degree for guest in self._guests for replica in guest.replicas}
         reduced = {at: held for at, held in rows.items() if not all(held) or at[0] in guests}
         shown = rows if len(rows) <= GRID_ROWS else dict(list(reduced.items())[:GRID_ROWS])
         named = {
@@ -380,7 +391,7 @@ class _Panel:
             )
             for (replica, stage), held in shown.items()
         }
-        # Numbers for the slots, where there is room for them.
+        # Slots are numbered only if the numbers fit.
         free_columns = (
             columns - max(map(len, named), default=0) - len("  TP00" + " guest" * bool(guests))
         )
@@ -396,19 +407,21 @@ class _Panel:
             if sum(held) == guest_degree:
                 degree = Text(f"TP{guest_degree} guest", style="bold yellow")
             elif self._loop == "megatron" and not all(held):
-                # Only guests run with fewer GPUs there.
-                degree = Text("stopped" if any(held) else "left out", style="bold yellow")
+                # On Megatron's loop, only guests run with fewer GPUs.
+                degree = Text("stopped" if any(held) else "dropped", style="bold yellow")
             grid.add_row(Text(name, style="dim"), *cells, degree)
         if len(shown) == len(rows):
             return grid
-        whole = f"{len(rows) - len(reduced)} of {len(rows)} at TP{parallel.tensor}"
-        lack = "left out" if self._loop == "megatron" and not guests else "reduced"
-        more = f", {len(reduced) - len(shown)} more are {lack}" if len(reduced) > len(shown) else ""
-        return Group(grid, Text(whole + more, style="dim"))
+        full = f"{len(rows) - len(reduced)} of {len(rows)} at TP{parallel.tensor}"
+        state = "dropped" if self._loop == "megatron" and not guests else "reduced"
+        more = (
+            f", {len(reduced) - len(shown)} more are {state}" if len(reduced) > len(shown) else ""
+        )
+        return Group(grid, Text(full + more, style="dim"))
 
 
-def _filled(figures: Iterable[tuple[str, str]], columns: int) -> list[Text]:
-    """Lines of figures, each of which stays with its name."""
+def _wrap_metrics(figures: Iterable[tuple[str, str]], columns: int) -> list[Text]:
+    """Wrap metrics into lines, without separating a value from its name."""
     lines: list[Text] = []
     for name, value in figures:
         figure = Text.assemble((f"{name}\N{NO-BREAK SPACE}", "dim"), (value, "bold"))
@@ -418,77 +431,86 @@ def _filled(figures: Iterable[tuple[str, str]], columns: int) -> list[Text]:
 
 
 def describe(entry: JournalEntry, loop: str = "everstep") -> str | None:
-    """An entry of the journal as a sentence; None for those that are not shown.
+    """Return the log line for a journal entry, or None if the entry is not shown.
 
-    How the job ended is not: whoever shows it says that behind the view.
+    The end of the job has no line here, because the command prints it after the view has closed.
     """
+    match entry:
+        case LauncherNotice():
+            return entry.says
+        case CallbackOutputEntry():
+            return entry.text
+    text = _sentence(entry, loop)
+    return with_period(text) if text else sentence_of(entry)
+
+
+def _sentence(entry: JournalEntry, loop: str) -> str | None:
+    """Return the text for an entry without its final period, unless it is about an update."""
     where = " on the nodes' disks" if getattr(entry, "tier", None) == Tier.LOCAL else ""
     match entry:
         case StartEntry() | RestartEntry():
-            return (
-                f"starting {counted(entry.workers, 'worker')}; the first import of torch takes"
-                " some seconds"
-            )
+            workers = counted(entry.workers, "worker")
+            return f"Starting {workers}. Importing torch takes a few seconds"
         case FailureEntry():
-            what = f"{entry.device or 'the program'} "
-            # Where no process ended, the job goes on as it was.
-            what += "failed" if entry.member else "has trouble"
-            return f"{what}: {gist(entry.evidence)} (step {entry.at_step})"
-        case CallbackOutputEntry():
-            return entry.text
+            # If no worker ended, the job continues unchanged.
+            verb = "failed" if entry.member else "has a problem"
+            subject = entry.device or "The program"
+            return f"{subject} {verb}: {gist(entry.evidence)} (step {entry.at_step})"
         case AnomalyEntry() if entry.kind == AnomalyKind.USER_CODE:
-            # The others are the reason of a failure, or of the job's end.
+            # Other anomalies are shown as the reason for a failure or for the job's end.
             is_warning = entry.action in (Remedy.REDO, Remedy.CONTINUE)
             return f"WARNING: {entry.reason}" if is_warning else None
         case TakenBackEntry() if entry.steps:
             steps = counted(entry.steps, "committed step")
-            return f"{steps} are taken again, from step {entry.step} on"
+            return f"The job rolls back to step {entry.step} and repeats {steps}"
         case CheckpointRefusedEntry() if loop == "megatron":
-            what = "the snapshot on disk" if where else "the checkpoint"
+            what = "The snapshot on disk" if where else "The checkpoint"
             return f"{what} of iteration {entry.step + 1} cannot be loaded: {entry.reason}"
         case RestoredEntry() if loop == "megatron":
-            source = entry.checkpoint or "what the script's flags say"
-            return f"training resumes after iteration {entry.step}, from {source}"
+            source = f"from {entry.checkpoint}" if entry.checkpoint else "as the script's flags say"
+            return f"Training resumes after iteration {entry.step}, {source}"
         case RestoredEntry():
-            source = entry.checkpoint or "the start, as there is no checkpoint"
-            return f"all workers go on with step {entry.step}, from {source}{where}"
+            source = entry.checkpoint or "the initial state, because there is no checkpoint"
+            return f"Training resumes at step {entry.step}, from {source}{where}"
         case SnapshotIntervalEntry() if entry.steps > 1:
-            return f"copies cannot keep up: a snapshot is taken every {entry.steps:g} steps"
+            return f"Copying cannot keep up, so a snapshot is taken every {entry.steps:g} steps"
         case SnapshotIntervalEntry():
-            return "a snapshot is taken of every step again"
+            return "A snapshot is taken after every step again"
         case NoSnapshotsEntry():
             return f"WARNING: {no_snapshots(entry.reason, entry.saves)}"
         case GuestsRefusedEntry():
-            return f"from now on {no_guests(entry.reason)}"
+            return f"From now on, {no_guests(entry.reason)}"
         case ReplacementAwaitedEntry():
             devices = ", ".join(entry.devices)
-            return f"waiting up to {entry.seconds:.0f} s for new workers on {devices}"
+            return f"The job is waiting up to {entry.seconds:.0f} s for new workers on {devices}"
         case ScaleRequestedEntry():
             return size_asked(entry.wanted, entry.reason)
         case ScaledEntry():
             return size_reached(entry)
         case DrainRequestedEntry():
             if not entry.reason:
-                return f"node{entry.node} may work again"
-            return f"node{entry.node} is to hand its work over: {entry.reason}"
+                return f"The drain of node{entry.node} is canceled"
+            return f"Draining node{entry.node}: {entry.reason}"
         case DrainWaitsEntry():
             nodes = ", ".join(f"node{node}" for node in entry.nodes)
-            return f"{nodes} is to leave, but the job cannot go on without: {entry.reason}"
+            return (
+                f"The drain waits, because the job cannot continue without {nodes}: {entry.reason}"
+            )
         case ConnectionLostEntry():
             return f"{entry.member} lost a connection: {gist(entry.detail)}"
         case WallClockSetEntry():
             ahead = entry.ahead_seconds
             side = "ahead of" if ahead > 0 else "behind"
-            return f"the wall clock was set: it is {abs(ahead):.0f} s {side} the times of this run"
+            return f"The system clock was changed, and is {abs(ahead):.0f} s {side} the job's clock"
         case FilesWrittenLateEntry():
             dropped = entry.dropped_steps + entry.dropped_entries
-            lacking = f", but lack {dropped} lines for which memory had no room" if dropped else ""
-            return f"the run's files are written again, after {entry.seconds:.0f} s{lacking}"
+            lost = f". The buffer was full, so {dropped} lines were lost" if dropped else ""
+            return f"The run's files can be written again after {entry.seconds:.0f} s{lost}"
         case CheckpointAlarmEntry():
             return (
-                f"NO CHECKPOINT{where.upper()}: {entry.failures} saves in a row failed, and "
-                f"training goes on: {gist(entry.reason)}"
+                f"NO CHECKPOINT{where.upper()}: {entry.failures} saves in a row failed. "
+                f"Training continues. The error is: {gist(entry.reason)}"
             )
         case CheckpointLocationFailsEntry():
-            return f"the location of checkpoints fails: {gist(entry.problem)}"
-    return SENTENCES.get(type(entry), "").format(**asdict(entry), where=where) or sentence_of(entry)
+            return f"The checkpoint storage has a problem: {gist(entry.problem)}"
+    return SENTENCES.get(type(entry), "").format(**asdict(entry), where=where)

@@ -1,4 +1,4 @@
-"""What ``everstep checkpoint ls`` and ``verify`` print of Megatron's checkpoints."""
+"""The output of `everstep checkpoint ls` and `verify` for Megatron's checkpoints."""
 
 from __future__ import annotations
 
@@ -20,8 +20,11 @@ HEADINGS = ("checkpoint", "iteration", "written", "size", "format", "state")
 
 
 def found_in(where: str) -> list[Stored] | None:
-    """What a run, a --save directory or the folder of an iteration has; None if it is none of
-    Megatron's. Raises OSError."""
+    """Return the Megatron checkpoints in a run directory, a --save directory or one iter_N
+    directory.
+
+    Returns None if the path is none of these. Raises OSError if it cannot be read.
+    """
     if is_checkpoint(Path(where)):
         return [stored_at(Path(where))]
     save = save_directory(where)
@@ -29,7 +32,7 @@ def found_in(where: str) -> list[Stored] | None:
 
 
 def row(stored: Stored) -> tuple[str, ...]:
-    """What `HEADINGS` name."""
+    """Return the row of `HEADINGS` for a checkpoint."""
     size, at = stored.size_and_time()
     written = f"{datetime.fromtimestamp(at, UTC).astimezone():%Y-%m-%d %H:%M}" if at else ""
     state = "complete" if stored.is_complete else "incomplete" if at else "missing"
@@ -38,11 +41,12 @@ def row(stored: Stored) -> tuple[str, ...]:
 
 
 def verify_all(found: list[Stored], say: Callable[[str], None]) -> bool:
-    """Say what is wrong with each; returns whether any is damaged."""
+    """Verify each checkpoint, report the result through `say`, and return whether any is
+    damaged."""
     is_damaged = False
     for stored in found:
         if not stored.is_complete and not stored.is_newest:
-            say(f"{stored.name}: incomplete; its save is under way, or was interrupted")
+            say(f"{stored.name}: incomplete (the save is in progress or was interrupted)")
             continue
         damages, checked = verify(stored)
         say(f"{stored.name}: damaged" if damages else f"{stored.name}: sound (checked: {checked})")

@@ -1,4 +1,6 @@
-"""``everstep model check``: what a model consists of, and whether it can be cut unevenly."""
+"""The output of `everstep model check`: a model's tensors, and whether they can be sharded
+unevenly.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +16,19 @@ from everstep.trainer.views.plan_formatting import axis_name
 
 
 def tensors_by_axis(model: ModelMetadata) -> Iterator[str]:
-    """Lines with the tensors of each axis, those of like layers once."""
+    """Yield lines that list the tensors of each sharded axis, with identical layers merged."""
     counts = model.counts
     most = min(map(counts.of, counts.axes))
-    yield f"{model.parameters:,} parameters in {model.layers} layers; it can be cut up to TP{most}"
+    yield f"{model.parameters:,} parameters in {model.layers} layers, shardable up to TP{most}"
     for axis in (*counts.axes, None):
         specs = [spec for spec in model.tensors if spec.axis == axis]
-        title = "not split, whole on every slot"
+        title = "replicated on every TP rank"
         if axis is not None:
             title = f"{counts.of(axis):,} {axis_name(axis)} ({', '.join(model.fields[axis])})"
         yield f"\n{title}: {sum(prod(spec.shape) for spec in specs):,} elements"
         alike = Counter(
             re.sub(r"layers\.\d+", "layers.N", f"{spec.name} {list(spec.shape)}")
-            + ", gradient summed" * spec.partial_gradient
+            + ", gradient all-reduced" * spec.partial_gradient
             + ", no gradient" * (spec.update is not Update.GRADIENT)
             for spec in specs
         )
@@ -34,8 +36,8 @@ def tensors_by_axis(model: ModelMetadata) -> Iterator[str]:
 
 
 def verdict(checked: Checked) -> str:
-    """What a check that passed has seen."""
+    """Return the line that reports a passed check."""
     return (
-        f"TP{checked.degree} equals TP1 in {checked.steps} steps of a narrow copy: losses within "
-        f"{checked.loss:.0e}, gradients within {checked.gradient:.0e}"
+        f"TP{checked.degree} equals TP1 in {checked.steps} steps of a smaller copy of the model. "
+        f"Losses agree within {checked.loss:.0e}, and gradients within {checked.gradient:.0e}."
     )

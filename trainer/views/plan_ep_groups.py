@@ -1,4 +1,4 @@
-"""What a forecast says of teams: who has which experts and positions, and what placement costs."""
+"""The rows of `everstep plan` about expert-parallel (EP) groups and the cost of their placement."""
 
 from __future__ import annotations
 
@@ -20,17 +20,20 @@ from everstep.trainer.views.plan_formatting import axis_name, numbers
 def ep_group_figures(
     forecast: Forecast, devices: Sequence[DeviceId], length: int
 ) -> Iterator[tuple[str, str]]:
-    """Figures by name, for sequences of that `length`; none without teams."""
+    """Yield labels and values for the EP groups, or nothing if the job has none.
+
+    `length` is the sequence length, which context parallelism divides.
+    """
     shape, plan = forecast.shape, forecast.after
     if shape.ep_groups is None:
         return
     alike: defaultdict[str, list[int]] = defaultdict(list)
     for ep_group in forecast.before.by_ep_group:
         alike[
-            _ep_group(plan, ep_group, length) if ep_group in plan.by_ep_group else "left out"
+            _ep_group(plan, ep_group, length) if ep_group in plan.by_ep_group else "dropped"
         ].append(ep_group)
     for words, ep_groups in alike.items():
-        yield f"team{'s' * (len(ep_groups) > 1)} {numbers(ep_groups)}", words
+        yield f"EP group{'s' * (len(ep_groups) > 1)} {numbers(ep_groups)}", words
     if problem := adoption_problem(shape):
         yield "WARNING", problem
     for name, packs in (("spread", False), ("packed", True)):
@@ -41,7 +44,7 @@ def ep_group_figures(
 def _ep_group(plan: Plan, ep_group: int, length: int) -> str:
     ep_groups, experts = plan.ep_groups, plan.experts
     assert ep_groups is not None
-    words = [counted(sum(each.degree for each in plan.by_ep_group[ep_group]), "slot")]
+    words = [counted(sum(replica.degree for replica in plan.by_ep_group[ep_group]), "slot")]
     if experts is not None:
         owners = experts.layout.replica(ep_group)
         atoms = [owners.shards.local_atoms(ep_groups.axis, slot) for slot in owners.active]
@@ -50,24 +53,26 @@ def _ep_group(plan: Plan, ep_group: int, length: int) -> str:
         words += [f"and {counted(ep_groups.mirrors, 'mirror')}"] if ep_groups.mirrors else []
     if ep_groups.context > 1:
         cuts = (ep_groups.positions(group, length) for group in plan.context_groups(ep_group))
-        sizes = dict.fromkeys(" + ".join(str(sum(map(len, each))) for each in cut) for cut in cuts)
-        words.append(f"positions {' or '.join(few(sizes))}")
+        sizes = dict.fromkeys(" + ".join(str(sum(map(len, rank))) for rank in cut) for cut in cuts)
+        words.append(f"tokens per CP rank {' or '.join(few(sizes))}")
     return ", ".join(words)
 
 
 def _placed(shape: JobShape, devices: Sequence[DeviceId]) -> str:
-    """Over how many nodes a team exchanges tokens, and what follows when the first node is lost."""
+    """Describe how many nodes an EP group's all-to-all spans, and the effect of losing the first
+    node.
+    """
     shape = with_mirrors_apart(shape, devices)
     assert shape.ep_groups is not None
     homes, size = home_devices(shape, devices), shape.ep_groups.size
     nodes: defaultdict[tuple[int, int], set[int]] = defaultdict(set)
     for place, device in homes.items():
         nodes[place.replica // size, place.stage].add(device.node)
-    spans = f"a stage of a team is on {counted(max(map(len, nodes.values())), 'node')}"
+    spans = f"each stage of an EP group spans {counted(max(map(len, nodes.values())), 'node')}"
     if shape.ep_groups.mirrors and (near := on_one_node(shape.ep_groups, homes)[0]):
         spans += f", {counted(near, 'mirror')} on the owner's node"
     left = [device for device in devices if device.node or device in homes.values()]
     plans = plans_after(shape, left, [place for place, device in homes.items() if not device.node])
     if isinstance(plans, NoPlan):
-        return f"{spans}; without node0 the job needs a checkpoint, or ends"
-    return f"{spans}; without node0 {plans.after.throughput:.1%}"
+        return f"{spans}; without node0, the job needs a checkpoint or ends"
+    return f"{spans}; without node0, throughput is {plans.after.throughput:.1%}"

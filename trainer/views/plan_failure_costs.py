@@ -1,4 +1,5 @@
-"""What random losses cost a job, and what other settings would keep of it."""
+"""The throughput that a job keeps after random GPU failures, with its own and with other
+settings."""
 
 from __future__ import annotations
 
@@ -28,42 +29,42 @@ TOLERANCE = 0.01
 
 
 def random_places(shape: JobShape, lost: int, seed: int) -> list[Coordinate]:
-    """So many of a job's places."""
+    """Return the coordinates of `lost` randomly chosen workers."""
     slots = (divmod(n, shape.tensor) for n in Random(seed).sample(range(shape.workers), lost))
     return sorted(Coordinate(*divmod(group, shape.stages), slot) for group, slot in slots)
 
 
 def random_losses(config: RunConfig, lost: int, seeds: int) -> Group:
-    """The forecast for so many devices, lost at once, in each of `seeds` draws."""
+    """Return the forecast for `lost` GPUs that fail at once, over `seeds` random trials."""
     shape, devices, element = job_shape(config), cluster_devices(config), element_bytes(config)
     shapes = {"": shape, **_other_shapes(config, shape)}
     found: dict[str, list[Plans]] = {name: [] for name in shapes}
     progress = Console(stderr=True)
     for seed in track(range(seeds), "planning", console=progress, transient=True):
-        for name, each in shapes.items():
-            plans = plans_after(each, devices, random_places(shape, lost, seed))
+        for name, variant in shapes.items():
+            plans = plans_after(variant, devices, random_places(shape, lost, seed))
             found[name] += [] if isinstance(plans, NoPlan) else [plans]
     own = found.pop("")
-    figures = [("ideal", f"{1 - lost / shape.workers:.1%} of full strength")]
+    figures = [("ideal", f"{1 - lost / shape.workers:.1%} of full speed")]
     if own:
         held = [max(slot_bytes(shape, plans.after, element).values()) for plans in own]
-        whole = amount(max(slot_bytes(shape, own[0].before, element).values()))
+        full = amount(max(slot_bytes(shape, own[0].before, element).values()))
         figures += [
-            ("throughput at once", _spread([plans.after.throughput for plans in own])),
-            ("  once the damage is gathered", _spread([p.gathered.throughput for p in own])),
+            ("throughput after recovery", _spread([plans.after.throughput for plans in own])),
+            ("  after consolidating failures", _spread([p.gathered.throughput for p in own])),
             *_settings(shape, own, found),
             (
-                "memory of the fullest slot",
-                f"{whole} at full strength, {amount(max(held))} at most",
+                "peak memory per GPU",
+                f"{full} with all GPUs, at most {amount(max(held))} after the failures",
             ),
         ]
     if over := [why for plans in own if (why := plan_warning(shape, plans.after))]:
-        figures.append(("WARNING", f"in {counted(len(over), 'draw')}, such as: {over[0]}"))
+        figures.append(("WARNING", f"in {counted(len(over), 'trial')}, for example: {over[0]}"))
     if len(own) < seeds:
         figures.append(
-            ("state is lost", f"in {counted(seeds - len(own), 'draw')}, not counted above")
+            ("state is lost", f"in {counted(seeds - len(own), 'trial')}, not counted above")
         )
-    title = f"{lost} of {counted(shape.workers, 'device')} lost at random, {counted(seeds, 'draw')}"
+    title = f"{lost} of {counted(shape.workers, 'GPU')} lost at random, {counted(seeds, 'trial')}"
     return Group(
         Text(f"{config.job}: {title}", style="bold"),
         figure_table(figures),
@@ -73,7 +74,7 @@ def random_losses(config: RunConfig, lost: int, seeds: int) -> Group:
 
 
 def what_would_help(config: RunConfig, failed: Sequence[Coordinate], own: Plans) -> list[Figure]:
-    """What other settings would keep after these places are lost."""
+    """Return the throughput that other settings would keep after the GPUs at `failed` are lost."""
     shape, devices = job_shape(config), cluster_devices(config)
     if own.gathered.throughput >= 1:
         return []
@@ -83,7 +84,7 @@ def what_would_help(config: RunConfig, failed: Sequence[Coordinate], own: Plans)
 
 
 def _other_shapes(config: RunConfig, shape: JobShape) -> dict[str, JobShape]:
-    """The job with settings that it does not have, by their names."""
+    """Return variants of the job with settings that could raise its throughput, by label."""
     others = {}
     if not shape.batch_tolerance:
         others[f"train.batch_tolerance={TOLERANCE}"] = replace(shape, batch_tolerance=TOLERANCE)
@@ -105,7 +106,7 @@ def _settings(
     batch = min(absorbing_batch(shape, plans.gathered) for plans in own)
     if shape.replicas <= batch < shape.global_batch_size and not shape.batch_tolerance:
         kept = f"{batch / shape.global_batch_size:.1%}"
-        yield f"  with a batch of {batch:,}", f"{kept}: no step is longer than it is now"
+        yield f"  with a batch of {batch:,}", f"{kept}, at no more than the original step time"
 
 
 def _spread(throughputs: Sequence[float]) -> str:

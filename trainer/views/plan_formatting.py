@@ -1,4 +1,4 @@
-"""How the forecast of a failure names things, in text and in the drawing alike."""
+"""Formatting shared by the text and the drawing of `everstep plan`."""
 
 from __future__ import annotations
 
@@ -17,17 +17,18 @@ from everstep.health.formatting import counted
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.reshard.senders import atom_name
+from everstep.trainer.views.progress_text import with_period
 
 UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 
 
 def axis_name(axis: Axis) -> str:
-    """An axis by its atoms."""
+    """Return the name of a sharded axis, which is the plural of its atoms' name."""
     return f"{atom_name(axis)}s"
 
 
 def amount(count: int) -> str:
-    """A number of bytes with three digits: 1.58 MB, in powers of 1000."""
+    """Format a number of bytes with three digits, in powers of 1000: 1.58 MB."""
     value, unit = float(count), UNITS[0]
     for larger in UNITS[1:]:
         if value < 999.5:
@@ -37,14 +38,14 @@ def amount(count: int) -> str:
 
 
 def owned_ranges(pieces: Iterable[Range]) -> str:
-    """First and last atom of each range, the home first: 0-1 + 4."""
+    """Format ranges of atoms by their first and last index, with the base shard first: 0-1 + 4."""
     return " + ".join(
-        f"{each.start}-{each.stop - 1}" if len(each) > 1 else f"{each.start}" for each in pieces
+        f"{span.start}-{span.stop - 1}" if len(span) > 1 else f"{span.start}" for span in pieces
     )
 
 
 def numbers(values: Sequence[int]) -> str:
-    """Ascending whole numbers, runs joined: 0, 2-5."""
+    """Format ascending integers, with consecutive ones as ranges: 0, 2-5."""
     runs: list[tuple[int, int]] = []
     for value in values:
         if runs and runs[-1][1] == value - 1:
@@ -55,15 +56,14 @@ def numbers(values: Sequence[int]) -> str:
 
 
 def failure_title(forecast: Forecast) -> str:
-    """What fails: slots, and where only some stages of a slot fail, these."""
+    """Return a title that names the lost slots, with their stages if only some stages fail."""
     devices = len(forecast.before.placement)
     if not forecast.failed:
-        return f"all {counted(devices, 'device')} at work"
+        return f"all {counted(devices, 'GPU')} in use"
     names = list(_failures(forecast))
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     return (
-        f"{', '.join(names[:3])}{more} lost "
-        f"({len(forecast.failed)} of {counted(devices, 'device')})"
+        f"{', '.join(names[:3])}{more} lost ({len(forecast.failed)} of {counted(devices, 'GPU')})"
     )
 
 
@@ -75,15 +75,20 @@ def _failures(forecast: Forecast) -> Iterator[str]:
 
 
 def after_a_loss(shape: JobShape, devices: Sequence[DeviceId], saves: bool = True) -> str:
-    """What a lost GPU leads to on Megatron's own loop. `saves`: the script has a --save."""
+    """Describe what a job on Megatron's loop does if it loses one GPU.
+
+    `saves` is whether the script has --save.
+    """
     names = defaultdict[str, list[str]](list)
     for name, lost in single_losses(shape, devices).items():
         names[loss_outcome(shape, outcome_of_loss(shape, devices, [lost]), saves)].append(name)
-    return "; ".join(f"if {' or '.join(lost)} is lost, {then}" for then, lost in names.items())
+    return " ".join(
+        with_period(f"If {' or '.join(lost)} is lost, {then}") for then, lost in names.items()
+    )
 
 
 def loss_outcome(shape: JobShape, outcome: Outcome | NoPlan, saves: bool) -> str:
-    """What a job on Megatron's own loop does after a loss."""
+    """Return a clause that says how a job on Megatron's loop continues after losing GPUs."""
     if isinstance(outcome, NoPlan):
         waits = "saves and waits" if saves else "waits, and cannot save without --save"
         return f"the job {waits}: {outcome.reason}"
@@ -95,10 +100,10 @@ def loss_outcome(shape: JobShape, outcome: Outcome | NoPlan, saves: bool) -> str
     replicas = f"the job continues with {outcome.whole} of {shape.replicas} replicas"
     speed = f"and the same global batch, at {outcome.throughput:.0%} of its throughput"
     if not outcome.guests:
-        why = outcome.why_no_guest and f"; there is no guest: {outcome.why_no_guest}"
+        why = outcome.why_no_guest and f". No guest is used: {outcome.why_no_guest}"
         return f"{replicas} {speed}{why}"
-    guests = ", ".join(_guests(*each) for each in Counter(outcome.guests).items())
-    return f"{replicas} whole, {guests} {speed} ({outcome.dropping:.0%} without guests)"
+    guests = ", ".join(_guests(size, count) for size, count in Counter(outcome.guests).items())
+    return f"{replicas} at full TP, {guests} {speed} ({outcome.dropping:.0%} without guests)"
 
 
 def _guests(size: GuestSize, count: int) -> str:
@@ -107,11 +112,11 @@ def _guests(size: GuestSize, count: int) -> str:
 
 
 def alike_title(alike: ReplicasAlike, batch: int) -> str:
-    """The replicas that look so, at what degree, with which share of the batch."""
+    """Return the title for a group of identical replicas, with their TP degree and local batch."""
     who = "replica" if len(alike.replicas) == 1 else "replicas"
     name = f"{who} {numbers(alike.replicas)}"
     if not alike.active:
-        return f"{name}: no slot left, dropped"
+        return f"{name}: dropped"
     fewest, most = min(alike.samples), max(alike.samples)
     share = f"{most}" if fewest == most else f"{fewest} to {most}"
     each = " each" if len(alike.replicas) > 1 else ""

@@ -1,4 +1,4 @@
-"""`everstep plan` for a job on Megatron's own loop: what a lost GPU or node leads to."""
+"""The output of `everstep plan` on Megatron's loop: the effect of losing a GPU or a node."""
 
 from __future__ import annotations
 
@@ -26,24 +26,25 @@ from everstep.trainer.views.plan_text import figure_table
 Figure = tuple[str, str]
 
 MODEL = (
-    "After any failure all ranks restart from the last snapshot in host memory. Throughput follows"
-    " from the number of microbatches a replica runs. A guest's pace is estimated from its matrix"
-    " multiplications and from its transfers at megatron.network_gbps; other communication is left"
-    " out. Memory is an estimate for the fullest GPU, without activations."
+    "After any failure, all ranks restart from the last snapshot in host memory. Throughput follows"
+    " from the number of microbatches that each replica runs. A guest is a replica that continues"
+    " at a reduced TP degree. Its speed is estimated from its matmuls and its transfers at"
+    " megatron.network_gbps, and other communication is ignored. Memory is an estimate for the"
+    " fullest GPU, without activations."
 )
 OF_MODULES = (
-    "After any failure all ranks restart from the last snapshot in host memory. The throughput is a"
-    " lower bound: it takes the encoders to be as busy as the language model."
+    "After any failure, all ranks restart from the last snapshot in host memory. The throughput is"
+    " a lower bound, because it assumes that the encoders are as busy as the language model."
 )
 
 
 def forecast_losses(
     config: RunConfig, failed: Sequence[Coordinate], lose: int | None, seeds: int
 ) -> tuple[Group, bool]:
-    """The forecast, and whether the job trains on without the GPUs of the `failed` places.
+    """Return the forecast, and whether the job keeps training without the GPUs at `failed`.
 
-    If there are none, it is that for `lose` random GPUs in each of `seeds` draws, or else for any
-    one GPU and any one node.
+    If `failed` is empty, the forecast is for `lose` random GPUs in each of `seeds` trials. If
+    `lose` is None too, it is for any one GPU and any one node.
     """
     shape, devices, saves = job_shape(config), cluster_devices(config), config.checkpoint.is_on
     homes = home_devices(shape, devices)
@@ -56,13 +57,13 @@ def forecast_losses(
     else:
         losses = {f"if {gpu} is lost": [[it]] for gpu, it in single_losses(shape, devices).items()}
         if config.cluster.nodes > 1:
-            losses["if a node is lost"] = [[each for each in devices if each.node == 0]]
+            losses["if a node is lost"] = [[device for device in devices if device.node == 0]]
     figures, waits = list[Figure](), False
     for name, draws in losses.items():
         results = _results(shape, devices, draws)
-        waits |= any(isinstance(each, NoPlan) for each in results)
+        waits |= any(isinstance(result, NoPlan) for result in results)
         for result, times in results.most_common():
-            often = f" (in {times} of {len(draws)} draws)" if len(results) > 1 else ""
+            often = f" (in {times} of {len(draws)} trials)" if len(results) > 1 else ""
             figures.append((name, loss_outcome(shape, result, saves) + often))
             if len(results) == 1 and isinstance(result, Outcome):
                 figures += _memory(shape, result)
@@ -90,29 +91,36 @@ def _results(
 
 
 def _memory(shape: JobShape, outcome: Outcome) -> Iterator[Figure]:
-    """The weights, gradients and optimizer state of a GPU after a loss, if sizes are known."""
+    """Yield a row with a GPU's weights, gradients and optimizer state after a loss, if sizes are
+    known.
+    """
     before = whole_bytes(shape, shape.replicas)
     if before and outcome.whole < shape.replicas:
         after = whole_bytes(shape, outcome.whole, len(outcome.guests))
-        text = f"a GPU of a whole replica then holds {amount(after)} instead of {amount(before)}"
+        text = f"a GPU of a full replica then holds {amount(after)} instead of {amount(before)}"
         if outcome.guests:
             largest = max(guest_bytes(shape, size) for size in outcome.guests)
-            text += f", and one of a guest {amount(largest)}"
+            text += f", and a GPU of a guest holds {amount(largest)}"
         yield "", text
 
 
 def _state(config: RunConfig, shape: JobShape, waits: bool) -> Iterator[Figure]:
-    """For how long the job waits, and which loss its snapshots do not survive."""
+    """Yield rows that say how long the job waits for GPUs, and which loss its snapshots do not
+    survive.
+    """
     saves = config.checkpoint.is_on
     if waits:
         seconds = duration(shape.return_seconds or config.health.spawn_timeout_seconds)
         ends = "ends as saved" if saves else "halts"
-        yield "if no GPU comes back", f"it {ends} after {seconds} (cluster.return_timeout_seconds)"
+        yield (
+            "if no GPU returns",
+            f"the job {ends} after {seconds} (cluster.return_timeout_seconds)",
+        )
     has_buddies = shape.workers > config.cluster.devices_per_node
-    back = "it resumes from Megatron's newest checkpoint"
-    back = back if saves else "all steps are lost, as the script has no --save"
+    back = "the job resumes from Megatron's latest checkpoint"
+    back = back if saves else "all steps are lost, because the script has no --save"
     if why := config.megatron.without_snapshots:
-        yield "after any failure", f"{back}; it takes no snapshots, as {why}"
+        yield "after any failure", f"{back}. No snapshots are taken, because {why}"
     else:
         yield (
             "if a node and its buddy are lost" if has_buddies else "if the ranks' node is lost",

@@ -1,4 +1,8 @@
-"""The part of `everstep plan` that lists the training stages and checks the memory of each."""
+"""The part of `everstep plan` that lists the training stages and checks the memory of each.
+
+The estimate counts weights, gradients, optimizer state and activations. It omits the CUDA context,
+NCCL's buffers and fragmentation.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ SAVINGS: Sequence[tuple[str, str, Any]] = (
 
 
 class Memory(NamedTuple):
-    """The bytes of one GPU."""
+    """The memory use of one GPU, in bytes."""
 
     state: int
     activations: int
@@ -48,49 +52,52 @@ class Memory(NamedTuple):
 def stage_report(
     config: RunConfig, ahead: Forecast, devices: Sequence[DeviceId], gpu_bytes: int | None
 ) -> tuple[Group, bool]:
-    """The table of the stages with the verdict, and whether each one fits at full strength.
+    """Return the tables of the training stages, and whether every stage fits with all GPUs.
 
-    The memory after a loss is that after the forecast's, or else after that of one GPU without a
-    spare. Without `gpu_bytes`, a stage that is too large for a usual GPU only gets a warning.
+    The tables also show the memory after the forecast's failure or, if it has none, after losing
+    one GPU without a spare. Without `gpu_bytes`, a stage that exceeds `USUAL_GPU_BYTES` only gets a
+    warning.
     """
     after: Plan | None = ahead.after
     if not ahead.failed:
         first = ahead.before.placement[0].coordinate
         plans = plans_after(ahead.shape, devices[: ahead.shape.workers], [first])
         after = None if isinstance(plans, NoPlan) else plans.after
-    whole = _Gpus(config, ahead.shape, ahead.before)
+    full = _Gpus(config, ahead.shape, ahead.before)
     reduced = None if after is None else _Gpus(config, ahead.shape, after)
     loss = "after the loss" if ahead.failed else "after losing a GPU"
     limit = gpu_bytes or USUAL_GPU_BYTES
     headings = ("stage", "steps", "tokens", "batch", "sequence", "rotary base", "peak LR", "data")
     settings = Table(*headings, box=None, pad_edge=False)
-    memory = Table("stage", "at full strength", loss, box=None, pad_edge=False)
+    memory = Table("stage", "with all GPUs", loss, box=None, pad_edge=False)
     problems, fits = [], True
     for stage, end in with_ends(config.train):
         own = config.model_copy(update={"train": stage.train})
         settings.add_row(*map(Text, _settings(config, stage, end)))
         later = str(reduced.fullest(own)) if reduced else "no replica is left"
-        memory.add_row(str(stage.number), str(whole.fullest(own)), later)
-        for gpus, when in ((whole, "at full strength"), (reduced, loss)):
+        memory.add_row(str(stage.number), str(full.fullest(own)), later)
+        for gpus, when in ((full, "with all GPUs"), (reduced, loss)):
             if gpus and (needed := sum(gpus.fullest(own))) > limit:
-                fits &= gpus is not whole or gpu_bytes is None
+                fits &= gpus is not full or gpu_bytes is None
                 problems.append(
-                    f"WARNING: stage {stage.number} does not fit {when}: it needs about "
-                    f"{amount(needed)} on a GPU; {_remedy(own, gpus, limit)}"
+                    f"WARNING: Stage {stage.number} does not fit {when}. It needs about "
+                    f"{amount(needed)} per GPU. {_remedy(own, gpus, limit)}"
                 )
                 break
-    given = "--gpu-memory" if gpu_bytes else "give yours with --gpu-memory"
-    title = f"Memory per GPU = state + estimated activations, of {amount(limit)} ({given}):"
-    verdict = [Text(each, style="bold red") for each in problems] or [Text("Every stage fits.")]
+    given = "--gpu-memory" if gpu_bytes else "change it with --gpu-memory"
+    title = (
+        f"Memory per GPU = state + estimated activations. The limit is {amount(limit)} ({given})."
+    )
+    verdict = [Text(line, style="bold red") for line in problems] or [Text("Every stage fits.")]
     return Group(Text(), settings, Text(), Text(title), memory, *verdict), fits
 
 
 class _Gpus:
-    """The GPUs of a job under a plan."""
+    """A memory estimator for the GPUs of a job under one plan."""
 
     def __init__(self, config: RunConfig, shape: JobShape, plan: Plan) -> None:
         self._model, self._places = sharded(config), sum(plan.batch_split)
-        # The most state by pipeline stage, TP degree and share of the batch.
+        # The largest state for each pipeline stage, TP degree and local batch.
         self._state: defaultdict[tuple[int, int, int], int] = defaultdict(int)
         groups = [group for ep_group in plan.by_ep_group for group in plan.context_groups(ep_group)]
         shares = list(by_group(shape, plan.layout, plan.batch_split))
@@ -99,13 +106,15 @@ class _Gpus:
             one = replace(shape, sizes=shape.sizes[own], frozen=shape.frozen[own])
             held = slot_bytes(one, plan, element_bytes(config))
             for share, group in zip(shares, groups, strict=True):
-                for each in group:
-                    key = number, each.degree, share
-                    slots = (held[SlotRef(each.replica, slot)] for slot in each.active)
+                for replica in group:
+                    key = number, replica.degree, share
+                    slots = (held[SlotRef(replica.replica, slot)] for slot in replica.active)
                     self._state[key] = max(self._state[key], *slots)
 
     def fullest(self, config: RunConfig) -> Memory:
-        """The fullest one, with the batch and the sequence length of `config`."""
+        """Return the memory of the fullest GPU, with the batch size and sequence length of
+        `config`.
+        """
         found = []
         for (number, degree, share), state in self._state.items():
             samples = -(-share * config.train.global_batch_size // self._places)
@@ -124,16 +133,17 @@ def _settings(config: RunConfig, stage: TrainingStage, end: int) -> Iterator[str
     yield str(stage.rotary_base or own)
     yield f"{stage_schedules(config.train)[stage.number].rates.learning_rate:.3g}"
     data = config.data
-    weights = {each.path: each.weight for each in stage.blend} or data.weighted_paths
+    weights = {source.path: source.weight for source in stage.blend} or data.weighted_paths
     if len(weights) > 1:
         total = sum(weights.values())
-        yield ", ".join(f"{Path(path).name} {each / total:.0%}" for path, each in weights.items())
+        yield ", ".join(f"{Path(path).name} {part / total:.0%}" for path, part in weights.items())
     else:
         yield Path(next(iter(weights), data.path or data.kind)).name
 
 
 def _remedy(config: RunConfig, gpus: _Gpus, limit: int) -> str:
-    """The `SAVINGS` with which a stage fits, or else what needs more GPUs."""
+    """Return advice for a stage that does not fit: the `SAVINGS` that suffice, or more
+    parallelism."""
     changes, memory = [], gpus.fullest(config)
     for section, name, value in SAVINGS:
         changed = getattr(config, section).model_copy(update={name: value})
@@ -142,8 +152,8 @@ def _remedy(config: RunConfig, gpus: _Gpus, limit: int) -> str:
             config, memory = tried, less
             changes.append(f"{section}.{name}={str(value).lower()}")
         if sum(memory) <= limit:
-            return f"with {' and '.join(changes)} it needs {amount(sum(memory))}"
+            return f"With {' and '.join(changes)}, it needs {amount(sum(memory))}."
     if memory.state > memory.activations:
         shard = "" if config.train.shard_optimizer else "set train.shard_optimizer, or "
-        return f"most of that is state, so {shard}raise parallel.tensor or parallel.pipeline"
-    return "raise parallel.context or parallel.tensor, or lower the stage's seq_length"
+        return f"Most of that is state, so {shard}raise parallel.tensor or parallel.pipeline."
+    return "Raise parallel.context or parallel.tensor, or lower the stage's seq_length."

@@ -1,9 +1,9 @@
-"""The forecast of a failure as a drawing (SVG), readable on light and on dark grounds.
+"""The drawing of `everstep plan --svg`, which is readable on light and dark backgrounds.
 
-A card for each kind of replica, as in the text; in it a column for each slot, with one bar an axis.
-The height of a bar is what the slot owns, and the dashed line is its share at full strength; the
-colours show which slot's home the atoms belong to. Arrows between slots are moves; where there
-would be too many, only the amounts beside the slots are given.
+Each group of identical replicas has a card. A card has a column for each slot, with one bar per
+sharded axis. A bar's height is the slot's shard size, and a dashed line marks the size with all
+GPUs. Colors show which slot's base shard the atoms come from. Arrows show transfers. If there would
+be too many arrows, only the amounts next to the slots are shown.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from everstep.trainer.views.plan_formatting import (
     failure_title,
     owned_ranges,
 )
-from everstep.trainer.views.svg import document, home_colour, rect, text
+from everstep.trainer.views.svg import base_shard_color, document, rect, text
 
 CARDS_SHOWN = 12
 ARROWS_SHOWN = 60
@@ -40,7 +40,7 @@ CARD = BARS + 96.0
 
 @dataclass(frozen=True, slots=True)
 class _Sheet:
-    """Where things are, in pixels. `scale`: height of a bar that holds a share of full strength."""
+    """The geometry of the drawing, in pixels. `scale` is the height of a base shard's bar."""
 
     slots: int
     cards: int
@@ -53,12 +53,12 @@ class _Sheet:
 
     @property
     def bars(self) -> float:
-        """Width of the bars of a slot together."""
+        """The total width of a slot's bars."""
         return min(0.72 * self.column, 100.0)
 
     @property
     def wide(self) -> bool:
-        """Whether a column has room for words."""
+        """Whether a column is wide enough for labels with words."""
         return self.column >= 100
 
     @property
@@ -75,17 +75,17 @@ class _Sheet:
         return HEADER + card * (CARD + self.gap)
 
     def floor(self, card: int) -> float:
-        """Where the bars of a card stand."""
+        """Return the y coordinate of the bottom of a card's bars."""
         return self.top(card) + 56 + BARS
 
     @property
     def bottom(self) -> float:
-        """Where the cards end."""
+        """The y coordinate of the bottom of the last card."""
         return self.top(self.cards - 1) + CARD
 
 
 def draw(job: str, forecast: Forecast, element: ElementBytes) -> str:
-    """The whole drawing, as the text of an SVG file."""
+    """Return the drawing of a forecast as the text of an SVG file."""
     shown = forecast.alike[:CARDS_SHOWN]
     arrows = _arrows(forecast)
     traced = 0 < len(arrows) <= ARROWS_SHOWN and len(shown) == len(forecast.alike)
@@ -123,11 +123,10 @@ def _figures(forecast: Forecast, element: ElementBytes) -> tuple[str, str]:
     (before, after), throughput = forecast.memory(element), forecast.throughput
     least = f" ({forecast.moved / forecast.least:.2f} x the lower bound)" if forecast.least else ""
     return (
-        f"moves {amount(forecast.moved * element.moved)}{least}; fullest slot "
+        f"transfers {amount(forecast.moved * element.moved)}{least}, peak memory per GPU "
         f"{amount(before)} → {amount(after)}",
-        f"throughput {throughput.planned:.1%} of full strength; with an equal split "
-        f"{throughput.equal_split:.1%}, without the reduced replicas "
-        f"{throughput.without_reduced:.1%}",
+        f"throughput {throughput.planned:.1%} of full speed ({throughput.equal_split:.1%} with an "
+        f"equal batch split, {throughput.without_reduced:.1%} with only the full replicas)",
     )
 
 
@@ -165,18 +164,18 @@ def _card(
 
 
 def _bars(sheet: _Sheet, slot: int, floor: float, shards: ShardMap) -> Iterator[str]:
-    """One bar an axis: home atoms below, adopted ones above, each in the colour of their home."""
+    """Yield a slot's bars, one per axis, with its base shard below the atoms that it took over."""
     owned = (f"{axis_name(axis.axis)} {owned_ranges(axis.owned[slot])}" for axis in shards.axes)
     yield f"<title>slot {slot}: {', '.join(owned)}</title>"
     pitch = sheet.bars / len(shards.axes)
     for position, axis in enumerate(shards.axes):
         x = sheet.middle(slot) + (position - len(shards.axes) / 2) * pitch + pitch * 0.08
         y = floor
-        for home, atoms in (each for piece in axis.owned[slot] for each in cut(axis.home, piece)):
+        for home, atoms in (part for piece in axis.owned[slot] for part in cut(axis.home, piece)):
             height = len(atoms) * shards.tp_base / axis.atoms * sheet.scale
             y -= height
-            fill = f'fill="{home_colour(home)}" rx="1.5"'
-            # A pixel less, so that pieces can be told apart.
+            fill = f'fill="{base_shard_color(home)}" rx="1.5"'
+            # A gap of one pixel separates the segments.
             yield rect(x, y, pitch * 0.84, max(height - 1, 0.5), fill)
 
 
@@ -187,7 +186,7 @@ def _vacant(sheet: _Sheet, slot: int, floor: float) -> Iterator[str]:
 
 
 def _tallest(alike: ReplicasAlike) -> float:
-    """The tallest bar of a card, 1 being a share at full strength."""
+    """Return the height of a card's tallest bar, relative to a base shard."""
     if alike.shards is None:
         return 1.0
     base = alike.shards.tp_base
@@ -200,7 +199,8 @@ def _tallest(alike: ReplicasAlike) -> float:
 
 @dataclass(frozen=True, slots=True)
 class _Arrow:
-    """From a slot of a card to another, for atoms of one home."""
+    """An arrow from one card's slot to another's, for the atoms of the base shard of slot
+    `home`."""
 
     card: int
     slot: int
@@ -210,7 +210,7 @@ class _Arrow:
 
 
 def _arrows(forecast: Forecast) -> dict[_Arrow, int]:
-    """Elements that move between places of the drawing, which stand for all replicas alike."""
+    """Return the number of elements that each arrow carries, summed over identical replicas."""
     cards = {
         replica: card for card, alike in enumerate(forecast.alike) for replica in alike.replicas
     }
@@ -221,14 +221,14 @@ def _arrows(forecast: Forecast) -> dict[_Arrow, int]:
             ends = cards[move.source.replica], move.source.slot
             to_ends = cards[move.target.replica], move.target.slot
             if move.axis is None or move.atoms is None:
-                continue  # It belongs to no home; the amounts beside the slots count it.
+                continue  # The move is of no base shard. The amounts next to the slots include it.
             for home, atoms in cut(homes[move.axis], move.atoms):
                 arrows[_Arrow(*ends, *to_ends, home)] += sizes.of(move.axis) * len(atoms)
     return dict(arrows)
 
 
 def _curves(sheet: _Sheet, arrows: Mapping[_Arrow, int]) -> Iterator[str]:
-    """Arrows between the edges of the cards; the cards hide what passes behind them."""
+    """Yield the arrows as curves between the edges of cards, which are drawn over them."""
     most = max(arrows.values())
     for arrow, elements in arrows.items():
         card, to_card = arrow.card, arrow.to_card
@@ -237,7 +237,8 @@ def _curves(sheet: _Sheet, arrows: Mapping[_Arrow, int]) -> Iterator[str]:
         y = sheet.top(card) - 2 if up else sheet.top(card) + CARD + 2
         to_y = sheet.top(to_card) - 2 if card < to_card else sheet.top(to_card) + CARD + 2
         bend, to_bend = (-44, 44) if up else (44, -44 if card < to_card else 44)
-        stroke = f'stroke="{home_colour(arrow.home)}" stroke-width="{1 + 4 * elements / most:.1f}"'
+        width = 1 + 4 * elements / most
+        stroke = f'stroke="{base_shard_color(arrow.home)}" stroke-width="{width:.1f}"'
         yield (
             f'<path class="arrow" {stroke} marker-end="url(#head)" d="M{x:.1f} {y:.1f} '
             f'C{x:.1f} {y + bend:.1f} {to_x:.1f} {to_y + to_bend:.1f} {to_x:.1f} {to_y:.1f}"/>'
@@ -245,11 +246,11 @@ def _curves(sheet: _Sheet, arrows: Mapping[_Arrow, int]) -> Iterator[str]:
 
 
 def _legend(sheet: _Sheet, forecast: Forecast) -> Iterator[tuple[float, int, str, str]]:
-    """Place and line, attributes of the swatch, and words of each entry."""
+    """Yield the x coordinate, line number, swatch attributes and label of each legend entry."""
     active = set(forecast.after.layout.slots())
     lost = {ref.slot for ref in forecast.before.layout.slots() if ref not in active}
     slots = range(sheet.slots) if sheet.slots <= LEGEND_SHOWN else sorted(lost)[:LEGEND_SHOWN]
-    entries = [(f'fill="{home_colour(slot)}"', f"home of slot {slot}") for slot in slots]
+    entries = [(f'fill="{base_shard_color(slot)}"', f"shard of slot {slot}") for slot in slots]
     if lost:
         entries.append(('class="empty"', "vacant"))
     entry = 118.0
@@ -261,24 +262,23 @@ def _legend(sheet: _Sheet, forecast: Forecast) -> Iterator[tuple[float, int, str
 def _notes(forecast: Forecast, traced: bool) -> Iterator[str]:
     names = ", ".join(axis_name(axis) for axis, _ in forecast.before.layout.homes)
     yield (
-        f"Bars of a slot, left to right: {names}. Their height is what it owns; the dashed line is "
-        "its share at full strength."
+        f"The bars of a slot (TP rank) show, from left to right: {names}. A bar's height is the "
+        "shard size, and the dashed line is the size with all GPUs."
     )
     if forecast.shape.tensor > LEGEND_SHOWN:
-        yield "At the foot of each bar is the slot's own home, in a colour of its own."
+        yield "The bottom of each bar is the slot's original shard, in the slot's own color."
     if forecast.transfers:
         yield (
-            "Above a slot is what it receives, below what it sends, parameters and optimizer state"
-            " together; of replicas drawn as one, the most."
+            "The amounts above and below a slot are the parameters and optimizer state that it"
+            " receives and sends. Replicas that are drawn as one show their largest amount."
         )
         if not traced:
             pairs = counted(len(forecast.transfers), "pair")
-            yield f"{pairs} of slots exchange something: too many arrows to draw."
+            yield f"{pairs} of slots exchange data, which is too many arrows to draw."
     if hidden := forecast.alike[CARDS_SHOWN:]:
         replicas = sum(len(alike.replicas) for alike in hidden)
         yield f"Not drawn: {counted(replicas, 'more replica')} in {counted(len(hidden), 'kind')}."
     yield (
-        "Throughput is that of a model: samples x work of the most loaded slot, without "
-        "communication, a pipeline's bubble and the rounding to whole microbatches, all devices "
-        "equally fast."
+        "Throughput is estimated from the samples and the work of the most loaded slot. The "
+        "estimate ignores communication and assumes equally fast GPUs."
     )

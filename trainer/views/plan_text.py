@@ -1,7 +1,7 @@
-"""The forecast of a failure as text for a terminal.
+"""The text output of `everstep plan` on everstep's loop: the forecast for a failure.
 
-Replicas that look alike are shown once, so that a job of thousands of slots fits a screen; of many
-moves the largest are listed, and the totals count all.
+Identical replicas are shown once, so that a job with thousands of GPUs fits on a screen. Only the
+largest transfers are listed, but the totals include all of them.
 """
 
 from __future__ import annotations
@@ -37,25 +37,25 @@ from everstep.trainer.views.plan_formatting import (
 )
 
 TABLES_SHOWN = 6
-"""Kinds of replicas whose slots are listed; of the others only the title is shown."""
+"""The most groups of identical replicas that get a table of slots. The others get only a title."""
 
 ANY_WIDTH = 10_000
-"""Columns of a terminal in which every table would fit."""
+"""A terminal width at which every table fits."""
 PAIRS_SHOWN = 12
 SHARES_SHOWN = 16
 
 MODEL = (
-    "Throughput is that of a model: a step takes as long as its slowest replica computes, with the"
-    " time to fill and drain its pipeline. It leaves out communication, and takes all devices to be"
-    " equally fast. Memory leaves out activations, of which a slot has more for each sample as it"
-    " has more of the model."
+    "Throughput is an estimate: a step takes as long as its slowest replica computes, including"
+    " the pipeline bubble. The estimate ignores communication and assumes equally fast GPUs."
+    " Memory excludes activations, which grow with a slot's (TP rank's) part of the model."
 )
 
 
 def render(
     job: str, forecast: Forecast, element: ElementBytes, more: Iterable[tuple[str, str]] = ()
 ) -> Group:
-    """The whole forecast, from top to bottom; `more` are further figures, by name."""
+    """Return the complete forecast. `more` has further rows for the summary, as labels and
+    values."""
     return Group(
         Text(f"{job}: {failure_title(forecast)}", style="bold"),
         Text(f"{forecast.after.action}: {forecast.after.reason}"),
@@ -80,7 +80,7 @@ def _replicas(forecast: Forecast, element: ElementBytes) -> Iterator[RenderableT
 
 @dataclass(frozen=True, slots=True)
 class _Slots:
-    """A table with a row for each slot, or lines where it does not fit."""
+    """The slots of a replica as a table, or as lines if the table is wider than the terminal."""
 
     table: Table
     lines: Group
@@ -93,9 +93,9 @@ class _Slots:
 def _slots(
     forecast: Forecast, element: ElementBytes, alike: ReplicasAlike, shards: ShardMap
 ) -> RenderableType:
-    """For each slot what it owns, first and last atom of each range, and what it moves."""
+    """List the atom ranges, the memory and the transferred bytes of each slot of a replica."""
     sizes = forecast.shape.sizes
-    whole = sum(each.of(axis.axis) * axis.atoms for each in sizes for axis in shards.axes)
+    whole = sum(stage.of(axis.axis) * axis.atoms for stage in sizes for axis in shards.axes)
     sent, received = forecast.sent(), forecast.received()
     held = slot_bytes(forecast.shape, forecast.after, element)
     table = Table()
@@ -103,7 +103,7 @@ def _slots(
     for axis in shards.axes:
         table.add_column(f"{axis_name(axis.axis)}\n({axis.atoms})")
     for heading in (
-        "of the\nmodel" if forecast.after.experts is None else "of the\nrest",
+        "part of\nmodel" if forecast.after.experts is None else "part of\nnon-expert",
         "\nmemory",
         "\nsends",
         "\nreceives",
@@ -118,7 +118,7 @@ def _slots(
             table.add_row(str(slot), Text("vacant", style="bold red"), *blank, *moved)
             lines.append(Text(f"slot {slot}: vacant{_moving(*moved)}"))
             continue
-        work = [slot_work(shards, slot, each) for each in sizes]
+        work = [slot_work(shards, slot, stage) for stage in sizes]
         owned = [owned_ranges(axis.owned[slot]) for axis in shards.axes]
         share, memory = f"{sum(work) / whole:.1%}", amount(max(held[ref] for ref in refs))
         table.add_row(str(slot), *owned, share, memory, *moved)
@@ -142,43 +142,45 @@ def _moved(totals: Mapping[SlotRef, int], refs: Sequence[SlotRef], element: Elem
 
 
 def _balance(sizes: Sequence[AtomSizes], alike: ReplicasAlike, shards: ShardMap) -> str:
-    """Most loaded slot over the mean, of each axis and of all work of the worst stage."""
+    """Describe the load imbalance between slots, for each axis and for the worst stage's total
+    work.
+    """
     parts = [
         f"{axis_name(axis.axis)} "
         f"{imbalance([sum(map(len, axis.owned[slot])) for slot in alike.active]):.3f}"
         for axis in shards.axes
     ]
     work = max(imbalance([slot_work(shards, slot, s) for slot in alike.active]) for s in sizes)
-    return f"most loaded slot over the mean: {', '.join(parts)}; all work {work:.3f}"
+    return f"load imbalance (max / mean): {', '.join(parts)}, total {work:.3f}"
 
 
 def _moves(forecast: Forecast, element: ElementBytes) -> Iterator[RenderableType]:
     transfers = forecast.transfers
     if not transfers:
-        yield Text("nothing moves")
+        yield Text("No shards are transferred.")
         return
-    table = Table(title="what moves", title_justify="left")
+    table = Table(title="transfers", title_justify="left")
     for heading in ("from", "to"):
         table.add_column(heading)
-    for heading in ("parameters", "optimizer state", "bytes"):
+    for heading in ("parameters", "optimizer state", "total"):
         table.add_column(heading, justify="right")
-    for each in transfers[:PAIRS_SHOWN]:
+    for transfer in transfers[:PAIRS_SHOWN]:
         table.add_row(
-            slot_name(each.source),
-            slot_name(each.target),
-            amount(each.elements * element.parameter),
-            amount(each.elements * element.optimizer),
-            amount(each.elements * element.moved),
+            slot_name(transfer.source),
+            slot_name(transfer.target),
+            amount(transfer.elements * element.parameter),
+            amount(transfer.elements * element.optimizer),
+            amount(transfer.elements * element.moved),
         )
     yield table
     if hidden := transfers[PAIRS_SHOWN:]:
         most = amount(hidden[0].elements * element.moved)
-        total = amount(sum(each.elements for each in hidden) * element.moved)
-        yield Text(f"and {counted(len(hidden), 'more pair')} of at most {most}, {total} in all")
+        total = amount(sum(transfer.elements for transfer in hidden) * element.moved)
+        yield Text(f"and {counted(len(hidden), 'more pair')} of at most {most}, {total} in total")
 
 
 def figure_table(figures: Iterable[tuple[str, str]]) -> Table:
-    """Figures beside their names."""
+    """Return a two-column table of labels and values."""
     table = Table.grid(padding=(0, 2))
     for name, value in figures:
         table.add_row(Text(name, style="dim"), value)
@@ -197,26 +199,26 @@ def _figures(forecast: Forecast, element: ElementBytes) -> Iterator[tuple[str, s
         if totals:
             busiest = max(totals, key=totals.__getitem__)
             bytes_ = amount(totals[busiest] * element.moved)
-            others = f", of {len(totals)} {name}s" if len(totals) > 1 else ""
+            others = f" ({len(totals)} {name}s in total)" if len(totals) > 1 else ""
             yield f"busiest {name}", f"{slot_name(busiest)}, {bytes_}{others}"
-    whole, reduced = map(amount, forecast.memory(element))
-    yield "memory of the fullest slot", f"{whole} at full strength, {reduced} after"
+    full, reduced = map(amount, forecast.memory(element))
+    yield "peak memory per GPU", f"{full} with all GPUs, {reduced} after the failure"
     if problem := sharding_problem(forecast.shape):
         yield "WARNING", problem
     before, after, most = (f"{samples:.4g}" for samples in forecast.activations)
     yield (
-        "samples with activations",
-        f"{before} at full strength, {after} after, {most} at most whatever fails",
+        "samples in flight",
+        f"{before} with all GPUs, {after} after the failure, at most {most} after any failure",
     )
     split = forecast.after.batch_split
     few = len(split) <= SHARES_SHOWN
     yield "batch split", " + ".join(map(str, split)) if few else f"{min(split)} to {max(split)}"
     throughput = forecast.throughput
-    yield "throughput", f"{throughput.planned:.1%} of full strength"
+    yield "throughput", f"{throughput.planned:.1%} of full speed"
     if forecast.gathered is not forecast.after:
-        yield "  once the damage is gathered", f"{forecast.gathered.throughput:.1%}"
-    yield "  with an equal split", f"{throughput.equal_split:.1%}"
-    left = "" if throughput.without_reduced else " (none is whole)"
-    yield "  without the reduced replicas", f"{throughput.without_reduced:.1%}{left}"
+        yield "  after consolidating failures", f"{forecast.gathered.throughput:.1%}"
+    yield "  with an equal batch split", f"{throughput.equal_split:.1%}"
+    left = "" if throughput.without_reduced else " (no full replica is left)"
+    yield "  with only the full replicas", f"{throughput.without_reduced:.1%}{left}"
     for other in forecast.after.alternatives:
         yield f"  {other.action} instead", f"{other.throughput:.1%}: {other.why_not}"

@@ -1,6 +1,6 @@
-"""`everstep report`: a run on one HTML page, which needs no script and no network.
+"""`everstep report`: a run as one HTML page that needs neither JavaScript nor a network.
 
-All figures come from `elastic.run_files.status` and the ledger, like those of `everstep status`.
+All numbers come from `elastic.run_files.status` and the time breakdown, as in `everstep status`.
 """
 
 from __future__ import annotations
@@ -42,17 +42,18 @@ from everstep.trainer.views.progress_text import (
     rates_of,
     replicas_of,
     snapshots_of,
+    with_period,
 )
 from everstep.trainer.views.status import open_run, status_now
 
 NO_WORK = (
-    '<p class="dim">Time in which no work was done, by what it was spent on. The time to '
-    "recover also has the work on the next step.</p>"
+    '<p class="dim">The table shows the time without training, by recovery phase. The time to '
+    "recover also includes the first step after the recovery.</p>"
 )
 MOST_ROWS = 500
-"""Failures and recoveries in the tables: the last ones."""
+"""The most rows in a table. The latest rows are shown."""
 MOST_DRAWINGS = 20
-"""Different sets of vacant slots of which the plan is drawn: the last ones."""
+"""The most drawings of plans, one for each set of vacant slots. The latest sets are drawn."""
 STYLE = """
 :root { color-scheme: light dark; --ink: #1f2328; --dim: #59636e; --ground: #ffffff;
   --card: #f6f8fa; --line: #d1d9e0; --good: #2f7d4f; --fair: #9a6700; --bad: #b3261e;
@@ -90,66 +91,69 @@ svg .active { fill: var(--good); } svg .steady { fill: var(--good); opacity: 0.4
 svg .empty { fill: var(--bad); }
 """
 STATES = {
-    State.PRODUCTIVE: "goodput: the committed steps at full speed",
-    State.DEGRADED: "steps took longer because GPUs were missing",
-    State.SLOW: "steps took longer with all GPUs: warm-up, stragglers, data",
-    State.REDO: "work that was lost",
-    State.DETECT: "until a failure was noticed",
-    State.QUIESCE: "until the others had stopped",
-    State.PLAN: "until there was a plan",
-    State.REBUILD: "communicators",
+    State.PRODUCTIVE: "committed steps at full speed (goodput)",
+    State.DEGRADED: "extra step time while GPUs were missing",
+    State.SLOW: "extra step time with all GPUs: warmup, stragglers, data loading",
+    State.REDO: "interrupted work and rolled-back steps",
+    State.DETECT: "detecting failures",
+    State.QUIESCE: "stopping the other workers",
+    State.PLAN: "planning the new layout",
+    State.REBUILD: "rebuilding process groups",
     State.RESHARD: "moving shards",
-    State.RESUME: "until the next step began",
-    State.CHECKPOINT: "training stood still for a save",
+    State.RESUME: "starting the next step",
+    State.CHECKPOINT: "blocking checkpoint saves",
     State.STARTUP: "from the launch until the first step began",
-    State.VALIDATION: "measuring the loss on validation data",
-    State.DATA: "long waits for the data set",
+    State.VALIDATION: "computing the validation loss",
+    State.DATA: "long waits for the dataset",
     State.CALLBACK: "slow callbacks of the script",
-    State.HALTED: "between an end and the next start",
+    State.HALTED: "gaps between launches",
 }
 OF_MEGATRON_LOOP = {
-    State.QUIESCE: "until all ranks were stopped",
-    State.PLAN: "until there was a plan, with any wait for GPUs",
+    State.QUIESCE: "stopping all ranks",
+    State.PLAN: "planning the new layout, and waiting for GPUs",
     State.REBUILD: "starting the script, process groups and model",
     State.RESHARD: "loading the snapshot",
-    State.RESUME: "data loaders, and a first snapshot",
+    State.RESUME: "building data loaders and taking the first snapshot",
 }
-"""The states that mean something else there."""
+"""The states that have a different meaning on Megatron's loop."""
 CAUSES = (
     "detecting failures",
-    "recoveries, or restarts",
+    "recoveries or restarts",
     "lost work",
-    "training without some GPUs",
-    "saves",
+    "training with missing GPUs",
+    "checkpoint saves",
 )
-"""The fields of `Cost`, in words."""
+"""The labels of the fields of `Cost`, in order."""
 KEPT = Told | StartEntry | CheckpointEntry
 
 
 @dataclass(slots=True)
 class _Run:
-    """What the page needs of a run. `told` are all entries of `KEPT`, `torn` the files whose last
-    line is not whole. `rates` are tokens per second, and `stalls` the seconds for which saves
-    stopped training. `sums` adds up the steps on equal GPUs, as a run may have millions."""
+    """The data of a run that the report needs."""
 
     figures: JobStats = field(default_factory=JobStats)
     losses: Series = field(default_factory=Series)
     rates: Series = field(default_factory=Series)
+    """The tokens per second of each step."""
     sums: dict[tuple[Any, ...], dict[str, Any]] = field(default_factory=dict)
+    """Totals of the steps by GPU count and peak FLOP/s, because a run may have millions."""
     stalls: list[float] = field(default_factory=list)
+    """The seconds for which each checkpoint save blocked training."""
     told: list[JournalEntry] = field(default_factory=list)
+    """All journal entries of the types in `KEPT`."""
     script_errors: list[ScriptErrorEntry] = field(default_factory=list)
     torn: tuple[str, ...] = ()
+    """The files whose last line is incomplete."""
 
     def add_step(self, line: StepLine) -> None:
-        """Take a line of steps.jsonl into account."""
+        """Add a line of steps.jsonl to the curves and totals."""
         self.losses.add(line["step"], line["loss"])
         if line["save_seconds"]:
             self.stalls.append(line["save_seconds"])
         if (seconds := training_seconds(line)) <= 0 or not line["tokens"]:
             return
         self.rates.add(line["step"], line["tokens"] / seconds)
-        # Steps of an earlier version lack the GPUs and the FLOPs, so they have a sum of their own.
+        # Steps that an older version wrote lack the GPUs and FLOPs, so they are summed separately.
         gpus, peak = key = line["gpus"], line["peak_flops"]
         if key not in self.sums:
             self.sums[key] = defaultdict(float, gpus=gpus, peak_flops=peak)
@@ -160,25 +164,28 @@ class _Run:
 
 
 def report(run_dir: Path, other: Path | None = None) -> str:
-    """The page for the run in `run_dir`; `other` is drawn beneath its curves. Raises ValueError
-    where there is no run."""
+    """Return the HTML report of the run in `run_dir`.
+
+    The curves of the run in `other` are drawn for comparison. Raises ValueError if a directory has
+    no run.
+    """
     run = _read(run_dir)
     beneath = _read(other) if other is not None else None
     figures = run.figures
     status = status_now(figures, run_dir)
     plans = [entry for entry in run.told if isinstance(entry, PlanEntry)]
     failures = summarize_failures(run.told)
-    failed_in = [each["at_step"] for each in failures]
+    failed_in = [failure["at_step"] for failure in failures]
     compared = (
-        "" if other is None else f'<p class="dim">The grey curve is {escape(str(other))}.</p>'
+        "" if other is None else f'<p class="dim">The gray curve is {escape(str(other))}.</p>'
     )
     hangs = [(e.step, e.cause, e.reason) for e in run.told if isinstance(e, HangEntry)]
     slowest = [
-        (device, each, figures.slow[device].reason if device in figures.slow else "")
-        for device, each in status.slowest_devices.items()
+        (device, ratio, figures.slow[device].reason if device in figures.slow else "")
+        for device, ratio in status.slowest_devices.items()
     ]
     is_megatrons = status.loop == "megatron"
-    errors = [(each.step, each.member, each.error) for each in run.script_errors]
+    errors = [(entry.step, entry.member, entry.error) for entry in run.script_errors]
     drawings = "" if is_megatrons else _drawings(run_dir, plans)
     losses = loss_chart(run.losses, failed_in, beneath.losses if beneath else None)
     rates = throughput_chart(run.rates, failed_in, beneath.rates if beneath else None)
@@ -189,13 +196,13 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         _notes(run),
         _section("Loss", _wide(losses), compared),
         _section("Throughput", _wide(rates), _mean_speed(run, bool(failures)) + compared),
-        _section("Where the time went", _time(status)),
+        _section("Time breakdown", _time(status)),
         _section("Compared with checkpoint and restart", _restarting(cost) if cost else ""),
         _section("Ranks" if is_megatrons else "Slots", _wide(slot_chart(plans, figures.last_at))),
         _section("Failures", _kinds(failures, status) + _failures(failures)),
-        _section("Errors of the script", _table(("step", "worker", "error"), (0,), errors)),
-        _section("Hangs", _table(("step", "cause", "who, and where"), (0,), hangs)),
-        _section("Slowest devices", _table(("device", "times as long", ""), (1,), slowest)),
+        _section("Script errors", _table(("step", "worker", "error"), (0,), errors)),
+        _section("Hangs", _table(("step", "cause", "details"), (0,), hangs)),
+        _section("Slowest GPUs", _table(("GPU", "relative step time", ""), (1,), slowest)),
         _section("Recoveries", _recoveries(figures.time_breakdown.recoveries), NO_WORK),
         _section("Plans", _plans(plans, is_megatrons) + drawings),
         _configuration(run_dir),
@@ -215,7 +222,7 @@ def report(run_dir: Path, other: Path | None = None) -> str:
 def _read(run_dir: Path) -> _Run:
     run, reader = _Run(), open_run(run_dir)
     for batch in reader.batches():
-        # The page has nothing of the last hour.
+        # The report has no statistics of the last hour, so none are kept.
         run.figures.add_batch(batch, now=float("inf"))
         if isinstance(batch, list):
             for line in batch:
@@ -231,14 +238,14 @@ def _read(run_dir: Path) -> _Run:
 
 
 def _notes(run: _Run) -> str:
-    """What the reader of the page should know of the files."""
-    notes = [f"The last line of {name} is not whole, and is left out." for name in run.torn]
+    """Return notes about incomplete lines, unknown journal entries and changes of the clock."""
+    notes = [f"The last line of {name} is incomplete and is ignored." for name in run.torn]
     if unknown := run.figures.unknown:
         names = ", ".join(f"{name} ({number})" for name, number in unknown.most_common(10))
-        notes.append(f"Entries of which this version knows nothing are left out: {names}.")
+        notes.append(f"Journal entries that this version does not know are ignored: {names}.")
     if run.figures.clock_skew > 1.0:
         skew = duration(run.figures.clock_skew)
-        notes.append(f"A clock was set by {skew}; times are those of the job's own clock.")
+        notes.append(f"A system clock was changed by {skew}. All times follow the job's own clock.")
     return "".join(f'<p class="dim">{escape(note)}</p>' for note in notes)
 
 
@@ -258,9 +265,14 @@ def _head(status: JobStatus, plans: Sequence[PlanEntry], failures: Sequence[dict
     snapshots = snapshots_of(
         status.snapshot_copies, status.snapshot_interval, status.why_no_snapshots
     )
-    loop = f'<p class="dim">Megatron\'s own loop. Snapshots: {snapshots}.</p>' if snapshots else ""
+    loop = (
+        f'<p class="dim">Megatron\'s training loop. Snapshots: {snapshots}.</p>'
+        if snapshots
+        else ""
+    )
     if status.why_no_guests:
-        loop += f'<p class="dim">No guests: {escape(no_guests(status.why_no_guests))}.</p>'
+        note = with_period(f"No guests: {no_guests(status.why_no_guests)}")
+        loop += f'<p class="dim">{escape(note)}</p>'
     return (
         f"<h1>{escape(status.job)}: {status.condition}</h1>"
         f'<p class="dim">{escape(status.reason)}</p>{loop}<dl class="figures">{shown}</dl>'
@@ -272,12 +284,13 @@ def _section(title: str, content: str, note: str = "") -> str:
 
 
 def _wide(drawing: str) -> str:
-    """A drawing or table that a narrow window scrolls."""
+    """Wrap a drawing or a table so that it scrolls in a narrow window."""
     return f'<div class="wide">{drawing}</div>' if drawing else ""
 
 
 def _time(status: JobStatus) -> str:
-    """A waterfall: each state's bar begins where the one above it ends."""
+    """Return the time breakdown as a waterfall chart, in which each bar starts where the last
+    ends."""
     total = sum(status.time_breakdown.values())
     rows: list[str] = []
     before = 0.0
@@ -300,19 +313,19 @@ def _mean_speed(run: _Run, has_failures: bool) -> str:
     known = (f"{value} {name}" for name, value in rates_of(speed).items() if value)
     marks = " Dashed lines mark failures." if has_failures else ""
     return (
-        f'<p class="dim">The curve shows tokens per second by step.{marks} The mean of all steps, '
-        f"with their recoveries, is {', '.join(known)}.</p>"
+        f'<p class="dim">The curve shows tokens per second by step.{marks} The mean over all '
+        f"steps, including recoveries, is {', '.join(known)}.</p>"
     )
 
 
 def _restarting(cost: RestartCost) -> str:
-    """What the failures cost, what they would have cost, and what that estimate assumes."""
+    """Compare the cost of the run's failures with an estimate for checkpoint and restart."""
     rows = [
         (cause, duration(own), duration(other))
         for cause, own, other in zip(CAUSES, cost.own, cost.restarting, strict=True)
     ]
     rows += [
-        ("all of these", duration(sum(cost.own)), duration(sum(cost.restarting))),
+        ("total", duration(sum(cost.own)), duration(sum(cost.restarting))),
         ("goodput", f"{cost.own_goodput:.1%}", f"{cost.restarting_goodput:.1%}"),
     ]
     saved = sum(cost.restarting) - sum(cost.own)
@@ -323,68 +336,73 @@ def _restarting(cost: RestartCost) -> str:
     )
     interval = duration(cost.interval)
     if cost.is_own_interval:
-        saves = f"It saves every {interval}, as this run did, and its saves stall it as long."
+        saves = f"The job saves every {interval}, and each save blocks training, as in this run."
     elif cost.stall is not None:
         saves = (
-            f"A save stalls it for {duration(cost.stall)}, as in this run. This run has too few "
-            f"checkpoints to give an interval, so it saves every {interval}, which is Young's "
-            "optimum for these failures, but at least one step."
+            f"A save blocks training for {duration(cost.stall)}, as in this run. This run has too "
+            f"few checkpoints to measure their interval, so the job saves every {interval}. That "
+            "is Young's optimum for these failures, but at least one step."
         )
     else:
-        saves = "This run has measured no save, so that job saves after every step, at no cost."
+        saves = "This run measured no save, so the job saves after every step, at no cost."
     assumptions = (
-        f"That job needs {counted(cost.restarts, 'restart')}. A restart takes "
-        f"{duration(cost.startup)}, as long as this run took until its first step began.",
+        f"The job needs {counted(cost.restarts, 'restart')}. A restart takes "
+        f"{duration(cost.startup)}, as long as this run's startup.",
         saves,
         "A failure loses half a checkpoint interval, and at most the work since the last restart.",
-        "It detects failures as quickly as this run did, and never waits for a spare or in a "
+        "The job detects failures as quickly as this run did, and never waits for a spare or in a "
         "scheduler's queue.",
-        "Its steps take as long as this run's steps with all GPUs.",
-        "This run's column also has any pauses and rollbacks that no failure caused.",
+        "A step takes as long as this run's steps with all GPUs.",
     )
     head = ("time lost to", "this run", "checkpoint and restart (estimate)")
-    listed = "".join(f"<li>{escape(each)}</li>" for each in assumptions)
+    listed = "".join(f"<li>{escape(assumption)}</li>" for assumption in assumptions)
     return (
         f"<p>{verdict}</p>{_table(head, (1, 2), rows)}"
-        f'<p class="dim">The estimate assumes this:</p><ul class="dim">{listed}</ul>'
+        '<p class="dim">This run\'s column includes pauses and rollbacks that no failure caused. '
+        "The estimate assumes the following about the restarting job:</p>"
+        f'<ul class="dim">{listed}</ul>'
     )
 
 
 def _kinds(failures: Sequence[dict[str, Any]], status: JobStatus) -> str:
-    """How often each kind of failure comes, and how long it takes."""
+    """Return a table of the frequency and the recovery time of each kind of failure."""
     by_kind: dict[str, list[dict[str, Any]]] = defaultdict(list)
     for failure in failures:
         by_kind[failure["kind"]].append(failure)
     wall_clock = sum(status.time_breakdown.values())
     rows = [
         (kind, f"{len(found):,}", _time_to_recover(found), duration(wall_clock / len(found)))
-        for kind, found in sorted(by_kind.items(), key=lambda each: -len(each[1]))
+        for kind, found in sorted(by_kind.items(), key=lambda item: -len(item[1]))
     ]
-    head = ("kind", "failures", "mean time to recover", "mean time between")
+    head = ("kind", "failures", "mean time to recover", "mean time between failures")
     return _table(head, (1, 2, 3), rows)
 
 
 def _failures(failures: Sequence[dict[str, Any]]) -> str:
-    rows = [(each["line"], " > ".join(each["log"])) for each in failures]
-    return _table(("what, why, and what followed", "its log"), (), rows)
+    rows = [(failure["line"], " > ".join(failure["log"])) for failure in failures]
+    return _table(("failure, cause and recovery", "worker's log"), (), rows)
 
 
 def _time_to_recover(failures: Sequence[dict[str, Any]]) -> str:
-    """The mean one; nothing if none is known."""
-    took = [each["recover_seconds"] for each in failures if each["recover_seconds"] is not None]
+    """Format the mean time to recover from the failures, or return an empty string if it is
+    unknown.
+    """
+    took = [
+        failure["recover_seconds"] for failure in failures if failure["recover_seconds"] is not None
+    ]
     return duration(sum(took) / len(took)) if took else ""
 
 
 def _recoveries(recoveries: Sequence[Recovery]) -> str:
     rows = [
         (
-            ", ".join(str(failure.device) for failure in each.failures) or "a device came back",
-            *(duration(each.seconds[state]) for state in RECOVERING),
-            duration(each.total),
+            ", ".join(str(failure.device) for failure in recovery.failures) or "a GPU returned",
+            *(duration(recovery.seconds[state]) for state in RECOVERING),
+            duration(recovery.total),
         )
-        for each in recoveries
+        for recovery in recoveries
     ]
-    head = ("what", *RECOVERING, "all")
+    head = ("cause", *RECOVERING, "total")
     return _table(head, range(1, len(head)), rows)
 
 
@@ -399,7 +417,7 @@ def _plans(plans: Sequence[PlanEntry], is_megatrons: bool) -> str:
         )
         for plan in plans
     ]
-    layout = "layout" if is_megatrons else "active slots"
+    layout = "layout" if is_megatrons else "TP by replica"
     table = _table(("generation", "action", layout, "throughput", "reason"), (0, 3), rows)
     return f"<details><summary>{len(plans)} generations</summary>{table}</details>" if plans else ""
 
@@ -411,13 +429,18 @@ def _replicas(plan: PlanEntry) -> str:
 
 
 def _active_slots(plan: PlanEntry) -> str:
-    ep_groups = f"; by team {'+'.join(map(str, plan.ep_groups))}"[:60] if plan.ep_groups else ""
+    ep_groups = (
+        f", slots by EP group {'+'.join(map(str, plan.ep_groups))}"[:70] if plan.ep_groups else ""
+    )
     return "+".join("/".join(map(str, stages)) for stages in plan.degrees)[:60] + ep_groups
 
 
 def _drawings(run_dir: Path, plans: Sequence[PlanEntry]) -> str:
-    """The plans with vacant slots, as `everstep plan` draws them: it plans anew, from the same
-    configuration, so those that come out otherwise are left out."""
+    """Draw the plans that have vacant slots, as `everstep plan` does.
+
+    Each plan is computed again from the run's configuration. It is not drawn if its TP degrees
+    differ from the journal's.
+    """
     try:
         config = load(run_dir / "config.yaml", ())
         shape, devices, element = job_shape(config), cluster_devices(config), element_bytes(config)
@@ -433,17 +456,19 @@ def _drawings(run_dir: Path, plans: Sequence[PlanEntry]) -> str:
             generations[frozenset(vacant)].append(plan.generation)
     degrees = {plan.generation: plan.degrees for plan in plans}
     drawn = []
-    for places, of in list(generations.items())[-MOST_DRAWINGS:]:
-        names = sorted({".".join(re.findall(r"(?:replica|slot) (\d+)", each)) for each in places})
+    for places, numbers in list(generations.items())[-MOST_DRAWINGS:]:
+        names = sorted({".".join(re.findall(r"(?:replica|slot) (\d+)", name)) for name in places})
         try:
             ahead = forecast(shape, devices, failed_places(names, shape, devices))
         except ValueError:
-            continue  # The job had another shape then.
-        if isinstance(ahead, Forecast) and [*map(list, ahead.after.degrees())] == degrees[of[0]]:
-            title = (
-                f"generation {', '.join(map(str, of[:5]))}: {', '.join(sorted(places)[:5])} vacant"
-            )
-            # As an image, since the styles of an SVG in the page would be those of all of it.
+            continue  # The job had a different shape at that time.
+        if (
+            isinstance(ahead, Forecast)
+            and [*map(list, ahead.after.degrees())] == degrees[numbers[0]]
+        ):
+            generation = ", ".join(map(str, numbers[:5]))
+            title = f"generation {generation}: {', '.join(sorted(places)[:5])} vacant"
+            # An inline SVG's styles would apply to the whole page, so it is embedded as an image.
             data = b64encode(draw(config.job, ahead, element).encode()).decode()
             image = f'<img alt="{escape(title)}" src="data:image/svg+xml;base64,{data}">'
             drawn.append(f"<details><summary>{escape(title)}</summary>{_wide(image)}</details>")
@@ -460,18 +485,20 @@ def _configuration(run_dir: Path) -> str:
 
 
 def _table(head: Sequence[str], numbers: Sequence[int], rows: Sequence[Sequence[object]]) -> str:
-    """A table of the last rows; columns with `numbers` stand to the right."""
+    """Return an HTML table of the last `MOST_ROWS` rows. The columns in `numbers` are
+    right-aligned.
+    """
     if not rows:
         return ""
-    left_out = len(rows) - MOST_ROWS
-    note = f'<p class="dim">The first {left_out:,} are left out.</p>' if left_out > 0 else ""
+    omitted = len(rows) - MOST_ROWS
+    note = f'<p class="dim">The first {omitted:,} rows are omitted.</p>' if omitted > 0 else ""
     body = "".join(f"<tr>{_cells(row, numbers)}</tr>" for row in rows[-MOST_ROWS:])
     return note + _wide(f"<table><tr>{_cells(head, numbers, 'th')}</tr>{body}</table>")
 
 
 def _cells(row: Sequence[object], numbers: Sequence[int], tag: str = "td") -> str:
     return "".join(
-        (f'<{tag} class="number">' if place in numbers else f"<{tag}>")
-        + f"{escape(str(each))}</{tag}>"
-        for place, each in enumerate(row)
+        (f'<{tag} class="number">' if column in numbers else f"<{tag}>")
+        + f"{escape(str(cell))}</{tag}>"
+        for column, cell in enumerate(row)
     )

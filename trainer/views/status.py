@@ -1,4 +1,4 @@
-"""`everstep status`: how a job is doing, from the files of its run or from its store."""
+"""`everstep status`: the state of a job, read from its run directory or from its store."""
 
 from __future__ import annotations
 
@@ -57,29 +57,35 @@ EXIT_CODES = {
 
 
 class StatusReader:
-    """The status of the run in a directory. Raises ValueError if there is none."""
+    """A reader of the status of a run directory. Raises ValueError if the directory has no run."""
 
     def __init__(self, run_dir: Path) -> None:
         open_run(run_dir)
         self._run_dir, self.figures = run_dir, CachedStats(run_dir)
 
     def read(self) -> JobStatus:
-        """The status now; reads what is new. Raises NewerJournal."""
+        """Read the new lines of the run's files and return the current status.
+
+        Raises NewerJournal if a newer version of everstep wrote the journal.
+        """
         figures = self.figures.read(HostClocks("").wall())
         if not figures.last_at:
-            raise ValueError("the run's journal has no entry that can be read")
+            raise ValueError(f"The journal in {self._run_dir} has no entry that can be read.")
         return status_now(figures, self._run_dir)
 
 
 def read_store(config: RunConfig) -> JobStatus:
-    """The status of a job on many hosts. Raises ValueError, or RuntimeError, if there is none."""
+    """Return the status of a multi-node job from its store.
+
+    Raises ValueError or RuntimeError if the job has no store or no status there.
+    """
     from everstep.elastic.launch.stored_status import stored_status
     from everstep.elastic.store.open import open_store
 
     if not config.store.endpoints:
         raise ValueError(
-            f"job {config.job} has no store that others reach (store.endpoints); give the "
-            "directory of its run instead"
+            f"Job {config.job} has no store that can be queried, because store.endpoints is not "
+            "set. Give its run directory instead."
         )
 
     async def read() -> JobStatus:
@@ -90,24 +96,31 @@ def read_store(config: RunConfig) -> JobStatus:
 
 
 def open_run(run_dir: Path) -> RunReader:
-    """A reader of the run in a directory. Raises ValueError if there is none."""
+    """Return a reader for a run directory. Raises ValueError if the directory has no run."""
     journal = run_dir / JOURNAL
     if not journal.exists() or not journal.stat().st_size:
-        there = sorted(each.name for each in run_dir.iterdir()) if run_dir.is_dir() else []
-        instead = f", but {', '.join(there[:10])}" if there else ""
-        raise ValueError(f"{run_dir} has no run: there is no {JOURNAL} with an entry{instead}")
+        names = sorted(path.name for path in run_dir.iterdir()) if run_dir.is_dir() else []
+        contents = f" The directory contains {', '.join(names[:10])}." if names else ""
+        raise ValueError(
+            f"{run_dir} is not a run directory: {JOURNAL} is missing or empty.{contents}"
+        )
     return RunReader(run_dir)
 
 
 def status_now(figures: JobStats, run_dir: Path) -> JobStatus:
-    """The status now; not before the newest entry, as the job's clock is that of its host."""
+    """Return the status at the current time, or at the time of the latest entry if that is later.
+
+    The job's clock is the clock of its host, which may be ahead of this one.
+    """
     steps = read_config(run_dir).get("train", {}).get("steps")
     return job_status(figures, max(HostClocks("").wall(), figures.last_at), steps)
 
 
 def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobStatus]:
-    """Show and yield each status until the job ends: a table on a terminal, and elsewhere a line
-    whenever it differs from the one before."""
+    """Show and yield each new status until the job ends.
+
+    A terminal gets a table. Any other output gets one line per change.
+    """
     output, shown = console(), ""
     with Live(console=output, auto_refresh=False) as live:
         while True:
@@ -128,7 +141,7 @@ def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobSta
 
 
 def render(status: JobStatus) -> Table:
-    """The status for a terminal."""
+    """Return the status as a table."""
     table = Table(show_header=False, box=None, title=f"{status.job}: {status.condition}")
     for name, text in _rows(status, HostClocks("").wall()):
         table.add_row(name, Text(text))
@@ -139,12 +152,12 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
     if status.since is not None:
         yield "since", f"{duration(max(0.0, now - status.since))}: {status.reason}"
     else:
-        yield "why", status.reason
+        yield "reason", status.reason
     is_megatrons = status.loop == "megatron"
     if is_megatrons:
-        yield "loop", "Megatron's own"
+        yield "loop", "Megatron's training loop"
     if status.leader is not None or status.standbys:
-        others = f"; {', '.join(status.standbys)} stand by" if status.standbys else ""
+        others = f" (standby: {', '.join(status.standbys)})" if status.standbys else ""
         yield "leader", f"{status.leader or 'none'}{others}"
     if status.last_commit_at is not None:
         ago = duration(max(0.0, now - status.last_commit_at))
@@ -164,22 +177,23 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "snapshots", snapshots_of(copies, interval, status.why_no_snapshots)
     elif status.degrees:
         shown = "+".join("/".join(map(str, stages)) for stages in status.degrees)
-        ep_groups = f", {'+'.join(map(str, status.ep_groups))} by team" if status.ep_groups else ""
-        yield "active slots", f"{shown} by replica{ep_groups}"
+        yield "TP by replica", shown
+        if status.ep_groups:
+            yield "slots by EP group", "+".join(map(str, status.ep_groups))
     if is_megatrons:
-        guests = {f"replica {each}" for guest in status.guests for each in guest.replicas}
+        guests = {f"replica {replica}" for guest in status.guests for replica in guest.replicas}
         damaged = dict.fromkeys(" ".join(place.split()[:2]) for place in status.vacant)
         if dropped := [replica for replica in damaged if replica not in guests]:
-            yield "left out", ", ".join(few(dropped))
+            yield "dropped", ", ".join(few(dropped))
     elif status.vacant:
         yield "vacant", ", ".join(few(status.vacant))
     if status.spares:
         yield "spare", ", ".join(few(status.spares))
     for trouble in status.pods:
         yield "pod", trouble
-    for each in status.quarantined:
-        left = duration(max(0.0, each.release_at - now))
-        yield "quarantined", f"{each.device} for {left}: {each.reason}"
+    for gpu in status.quarantined:
+        left = duration(max(0.0, gpu.release_at - now))
+        yield "quarantined", f"{gpu.device} for another {left}: {gpu.reason}"
     if status.goodput is not None:
         hour = status.goodput_last_hour
         last = f", {hour:.1%} in the last hour" if hour is not None else ""
@@ -187,11 +201,11 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
     if status.checkpoint is not None and status.checkpoint_age_seconds is not None:
         ago = duration(status.checkpoint_age_seconds)
         name = f" (iter_{status.checkpoint + 1:07})" if is_megatrons else ""
-        yield "checkpoint", f"of step {status.checkpoint}{name}, {ago} ago"
+        yield "checkpoint", f"step {status.checkpoint}{name}, saved {ago} ago"
     if ranked := list(status.slowest_devices.items())[:3]:
-        yield "by device", ", ".join(f"{device} {each:.2f} x" for device, each in ranked)
+        yield "slowest GPUs", ", ".join(f"{device} {ratio:.2f} x" for device, ratio in ranked)
     for straggler in few(status.stragglers):
-        yield "slow", straggler
+        yield "straggler", straggler
     if status.hang is not None:
         yield "last hang", status.hang
     if status.script_error is not None:
@@ -200,7 +214,7 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         what = f"{failure['kind']} of {failure['device'] or 'the program'}"
         if failure["at_step"] is not None:
             what += f" in step {failure['at_step']}"
-        # The store does not know what became of it.
+        # A status from the store has no line, because the store does not record the recovery.
         yield "failure", failure.get("line", f"{what}: {failure['reason']}")
     for failure in status.failures[-1:]:
         yield from (("", f"> {line}") for line in failure.get("log", ()))

@@ -1,6 +1,7 @@
-"""Elements of an SVG drawing as text, and a style that is readable on light and dark grounds.
+"""Helpers that write SVG elements, and a style for light and dark backgrounds.
 
-Colours of text, cards and lines follow the reader's light or dark scheme; those of bars suit both.
+The colors of text, cards and lines follow the reader's color scheme. The colors of bars suit both
+schemes.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ markerUnits="userSpaceOnUse" orient="auto"><path class="head" d="M0 0 L8 4 L0 8 
 
 
 def document(title: str, width: float, height: float, body: Iterable[str]) -> str:
-    """A whole SVG file of `width` x `height` pixels."""
+    """Return a complete SVG file of `width` x `height` pixels."""
     return "\n".join(
         [
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width:g} {height:g}" '
@@ -52,16 +53,16 @@ def document(title: str, width: float, height: float, body: Iterable[str]) -> st
 
 
 def rect(x: float, y: float, width: float, height: float, attributes: str) -> str:
-    """A rectangle; `attributes` as they stand in the file."""
+    """Return a rectangle element. `attributes` is inserted without escaping."""
     return f'<rect x="{x:.1f}" y="{y:.1f}" width="{width:.1f}" height="{height:.1f}" {attributes}/>'
 
 
 def text(x: float, y: float, words: str, classes: str) -> str:
-    """A line of text, whose baseline begins at (x, y)."""
+    """Return a text element whose baseline begins at (x, y)."""
     return f'<text x="{x:.1f}" y="{y:.1f}" class="{classes}">{escape(words)}</text>'
 
 
-def home_colour(slot: int) -> str:
-    """The colour of a slot's home, the same in every drawing; neighbours are far apart."""
+def base_shard_color(slot: int) -> str:
+    """Return the color of a slot's base shard. Adjacent slots get very different hues."""
     red, green, blue = hls_to_rgb((0.58 + 0.381966 * slot) % 1.0, 0.55, 0.52)
     return f"#{round(255 * red):02x}{round(255 * green):02x}{round(255 * blue):02x}"

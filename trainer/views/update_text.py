@@ -1,4 +1,4 @@
-"""The journal's entries about updates as sentences, for `everstep update` and the job's output."""
+"""Log lines about live updates, for `everstep update` and the job's output."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from everstep.elastic.protocol.journal.requests import (
     UpdateRevertedEntry,
     UpdateSkippedEntry,
 )
+from everstep.trainer.views.progress_text import with_period
 
 _SENTENCES: dict[type[JournalEntry], str] = {
-    UpdateRequestedEntry: (
-        "a worker checks update {id} while the job trains, which takes a moment"
-    ),
-    UpdateSkippedEntry: "update {id} changes nothing, as {reason}",
-    UpdateRefusedEntry: "update {id} is refused, and the job trains on: {reason}",
-    UpdateAppliedEntry: "update {id} is applied, from {first} on",
+    UpdateRequestedEntry: "A worker is checking update {id} while training continues",
+    UpdateSkippedEntry: "Update {id} changes nothing: {reason}",
+    UpdateRefusedEntry: "Update {id} is refused, and training continues unchanged: {reason}",
+    UpdateAppliedEntry: "Update {id} is applied, starting with {first}",
     UpdateRevertedEntry: (
-        "update {id} failed, so the job repeats {first} with its old {command}: "
+        "Update {id} failed, so the job repeats {first} with its old {command}: "
         "{reason}\n{traceback}"
     ),
 }
 
 
 def sentence_of(entry: JournalEntry) -> str | None:
-    """What an entry says; None if it is not about an update, or has nothing to say."""
+    """Return the log line for an entry about an update, or None if the entry has no such line."""
     if isinstance(entry, UpdateCheckedEntry) and entry.changes:
         lines = [f"  {change}" for change in entry.changes]
-        return "\n".join([f"update {entry.id} changes:", *lines, entry.diff]).strip()
+        return "\n".join([f"Update {entry.id} changes:", *lines, entry.diff]).strip()
     words = {}
     if isinstance(entry, UpdateAppliedEntry | UpdateRevertedEntry):
         # Megatron counts its iterations from 1.
         words = {"first": f"iteration {entry.step + 1}", "command": "command"}
         if entry.loop == "everstep":
             words = {"first": f"step {entry.step}", "command": "settings"}
-    return _SENTENCES.get(type(entry), "").format(**asdict(entry), **words).strip() or None
+    text = _SENTENCES.get(type(entry), "").format(**asdict(entry), **words).strip()
+    return with_period(text) if text else None
