@@ -260,6 +260,7 @@ def plan_entry(
         digest=plan.digest,
         full_replicas=plan.full_replicas or UNSET,
         holders=plan.holders or UNSET,
+        has_warning=plan.has_warning or UNSET,
     )
     return _with_snapshots(_with_ep_groups(entry, plan), plan)
 

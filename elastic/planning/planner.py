@@ -341,8 +341,9 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
         first_sample=_first_sample(shape, situation, state, sum(batch_split)),
         ep_groups=shape.ep_groups,
     )
-    warning = plan_warning(shape, plan)
-    return replace(plan, reason=f"{plan.reason}; WARNING: {warning}") if warning else plan
+    if warning := plan_warning(shape, plan):
+        return replace(plan, reason=f"{plan.reason}; WARNING: {warning}", has_warning=True)
+    return plan
 
 
 def _choice(

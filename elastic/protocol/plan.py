@@ -204,6 +204,8 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     """On everstep's loop, the training stages after all updates (`elastic.controller.updates`)."""
     trial: Update | None = None
     """On everstep's loop, the training stages that this generation tries instead of `update`."""
+    has_warning: bool = False
+    """Whether `reason` ends with a warning that a worker may run out of memory."""
 
     def __post_init__(self) -> None:
         # A job may have a hundred thousand ranks, so the loops over them run in C.
@@ -274,7 +276,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         The keys are the encoded field names, so a renamed field keeps its old name in the digest.
         """
         encoded = dict(zip(self.__struct_encode_fields__, astuple(self), strict=True))
-        del encoded["draws_by_counters"], encoded["keeps_kernels"]
+        del encoded["draws_by_counters"], encoded["keeps_kernels"], encoded["has_warning"]
         if self.first_sample is None:
             del encoded["first_sample"]
         if self.ep_groups is None:

@@ -72,6 +72,7 @@ class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_on
     keeps_kernels: bool = False
     update: Update | None = None
     trial: Update | None = None
+    has_warning: bool = False
 
 
 def difference(base: Plan, plan: Plan) -> PlanChange | None:
@@ -106,6 +107,7 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
         keeps_kernels=plan.keeps_kernels,
         update=plan.update,
         trial=plan.trial,
+        has_warning=plan.has_warning,
     )
 
 
@@ -140,6 +142,7 @@ def changed(base: Plan, change: PlanChange) -> Plan:
         keeps_kernels=change.keeps_kernels,
         update=change.update,
         trial=change.trial,
+        has_warning=change.has_warning,
     )
     if plan.digest != change.digest:
         raise ValueError(

@@ -202,7 +202,7 @@ def view(
 
     def listen(entry: JournalEntry | StepLine) -> None:
         is_long = isinstance(entry, LONG)
-        is_long |= isinstance(entry, PlanEntry) and "WARNING" in entry.reason
+        is_long |= isinstance(entry, PlanEntry) and bool(entry.has_warning)
         (lines if is_long else panel).listen(entry)
 
     with Live(panel, console=console, refresh_per_second=8, transient=False), lines.writing():

@@ -254,6 +254,7 @@ def test_a_job_starts_if_an_even_share_fits_and_is_told_what_one_loss_needs(repl
         before, plan, _ = plans_after(shape, devices_of(shape), [Coordinate(0, 0, 0)])
         is_told = bool(sharding_problem(shape))
         assert is_told == ("WARNING" in before.reason + plan.reason), (limit, plan.reason)
+        assert is_told == (before.has_warning or plan.has_warning)
 
 
 def test_everstep_plan_warns_of_a_loss_that_would_not_fit():
