@@ -205,7 +205,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     trial: Update | None = None
     """On everstep's loop, the training stages that this generation tries instead of `update`."""
     has_warning: bool = False
-    """Whether `reason` ends with a warning that a worker may run out of memory."""
+    """Whether `reason` contains a warning that a worker may run out of memory."""
 
     def __post_init__(self) -> None:
         # A job may have a hundred thousand ranks, so the loops over them run in C.

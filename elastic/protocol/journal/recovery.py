@@ -121,7 +121,7 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     why_no_guests: str | UnsetType | None = UNSET
     """On Megatron's loop, the reason why replicas that lost a GPU must be dropped, or null."""
     has_warning: bool | UnsetType = UNSET
-    """True if `reason` ends with a warning that a worker may run out of memory."""
+    """True if `reason` contains a warning that a worker may run out of memory."""
 
 
 class GroupsNotKeptEntry(JournalEntry, frozen=True, kw_only=True, tag="groups_not_kept"):

@@ -71,7 +71,7 @@ def test_losses_within_the_tolerance_are_equal_and_beyond_are_not(first: Path) -
     assert comparison.first_loss_step == 4
     assert compare_runs(first, first.parent / "b", 0.6).equal
     assert compare_runs(first, first.parent / "b", 0.1).first_loss_step == 2
-    assert "beyond 0.3 since step 4" in printed(comparison)
+    assert "first above 0.3 at step 4" in printed(comparison)
 
 
 def test_another_sample_decides(first: Path) -> None:
@@ -134,7 +134,7 @@ def test_an_infinite_loss_on_one_side_decides(first: Path) -> None:
         ('{"step": 5', "not JSON (line 1, column "),
         ("[" * 100_000, "not JSON"),
         ("[1]", "holds a list, not an object"),
-        (json.dumps(step_lines()[2] | {"generation": 1}), "step 2 is there twice"),
+        (json.dumps(step_lines()[2] | {"generation": 1}), "Step 2 appears twice"),
         ('{"step": true}', "field step must be int, found True"),
         ('{"step": 5}', "field loss must be int or float, found nothing"),
         (
@@ -152,13 +152,13 @@ def test_a_damaged_line_is_named(first: Path, line: str, message: str) -> None:
 
 
 def test_missing_and_empty_files_are_named(first: Path, tmp_path: Path) -> None:
-    with pytest.raises(DamagedFile, match=r"none.steps\.jsonl: cannot be read"):
+    with pytest.raises(DamagedFile, match=r"none.steps\.jsonl does not exist"):
         compare_runs(first, tmp_path / "none", 0.0)
     (first / "summary.json").write_text("{}")
     with pytest.raises(DamagedFile, match=r"summary\.json: field outcome must be str"):
         compare_runs(first, first, 0.0)
     (first / "steps.jsonl").write_text("")
-    with pytest.raises(DamagedFile, match="holds no committed step"):
+    with pytest.raises(DamagedFile, match="has no committed step"):
         compare_runs(first, first, 0.0)
 
 

@@ -23,7 +23,7 @@ from everstep.trainer.views.status import render
 
 GUESTS = GuestRules(degrees=(1, 2, 3), always=True)
 START = {"event": "start", "at": 0.0, "job": "gpt", "loop": "megatron", "workers": 9}
-DROPPED = "damaged replicas are dropped, because "
+DROPPED = "a replica that loses a GPU is dropped, because "
 
 
 def after_a_loss(**rules):
@@ -61,7 +61,7 @@ def test_a_guest_is_shown_with_its_degree_and_samples():
     rows, panel, metrics = shown(journal_of(stage))
     assert rows["layout"] == "2 replicas of TP3 x PP1, and 1 guest"
     assert rows["guest"] == f"replica 0 at TP2, with {samples} of 24 samples"
-    assert not {"left out", "vacant", "no guests"} & rows.keys()
+    assert not {"dropped", "vacant", "no guests"} & rows.keys()
     assert "TP2 guest" in panel and rows["guest"] in panel
     assert (metrics["everstep_guests"], metrics["everstep_guests_allowed"]) == (1, 1)
     assert metrics["everstep_guest_samples_ratio"] == pytest.approx(samples / 24)
@@ -69,7 +69,7 @@ def test_a_guest_is_shown_with_its_degree_and_samples():
 
 def test_status_names_the_flag_that_forbids_guests():
     rows, _, metrics = shown(journal_of(after_a_loss(why_no_guests="--qk-clip is set")))
-    assert (rows["no guests"], rows["left out"]) == (f"{DROPPED}--qk-clip is set", "replica 0")
+    assert (rows["no guests"], rows["dropped"]) == (f"{DROPPED}--qk-clip is set", "replica 0")
     assert (metrics["everstep_guests"], metrics["everstep_guests_allowed"]) == (0, 0)
 
 
@@ -78,7 +78,7 @@ def test_a_refusal_is_shown_at_once_and_until_the_job_is_started_again():
     stage.report(0, GuestsRefused(1, stage.ranks[0], "it is no GPTModel"))
     rows, panel, _ = shown(journal_of(stage))
     assert rows["no guests"] == f"{DROPPED}it is no GPTModel"
-    assert f"from now on {rows['no guests']}" in panel
+    assert f"From now on, {rows['no guests']}" in panel
     assert "no guests" not in shown([*journal_of(stage), START | {"event": "restart"}])[0]
 
 

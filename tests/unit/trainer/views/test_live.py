@@ -41,17 +41,17 @@ def test_the_panel_counts_the_workers_that_are_ready() -> None:
 
 def test_the_panel_shows_the_newest_checkpoint_and_only_failures_have_lines() -> None:
     panel = _Panel("job", PARALLEL, 60)
-    assert "saved" not in "\n".join(shown(panel, 100))
+    assert "checkpoint" not in "\n".join(shown(panel, 100))
     figures = {"bytes": 7, "seconds": 0.5, "stall_seconds": 0.1}
     saved = {"step": 39, "generation": 1, "tier": "shared", **figures}
     panel.listen(entry_of("checkpoint", saved))
-    assert "saved\N{NO-BREAK SPACE}step 39" in "\n".join(shown(panel, 100))
+    assert "checkpoint\N{NO-BREAK SPACE}step 39" in "\n".join(shown(panel, 100))
     panel.listen(entry_of("checkpoint", {**saved, "step": 41, "tier": "local"}))
     panel.listen(
         entry_of("checkpoint_alarm", {"tier": "shared", "failures": 3, "reason": "disk full"})
     )
     text = "\n".join(shown(panel, 100))
-    assert "saved\N{NO-BREAK SPACE}step 41 (on the nodes' disks)" in text
+    assert "checkpoint\N{NO-BREAK SPACE}step 41 (node-local)" in text
     assert "3 saves in a row failed" in text and describe(entry_of("checkpoint", saved)) is None
 
 
@@ -108,7 +108,7 @@ def test_a_reader_that_does_not_read_holds_nobody_up() -> None:
         last = pipe.readlines()[-1]
     training.join()
     assert in_time
-    assert "lines were left out" in last
+    assert "lines were dropped" in last
 
 
 def test_eighty_columns_have_speed_time_left_validation_failure_and_the_slowest() -> None:
@@ -125,7 +125,16 @@ def test_eighty_columns_have_speed_time_left_validation_failure_and_the_slowest(
     assert "step 9/59   loss 2.0000   tokens/s 2,000   time left 25 s" in text
     assert "validation loss 2.5000 (step 0)" in text
     assert "last failure  x failed: hot (step 3)" in text
-    assert "slowest  replica 1 in 100% of recent steps, 1.50 x as long" in text
+    assert "slowest  replica 1 in 100% of recent steps, taking 1.50 x as long" in text
     for step in range(10, 16):
         panel.listen(entry_of("step", {"step": step, **line, "slowest": (0, 1.5)}))
     assert "slowest" not in "".join(shown(panel, 80)), "replicas that take turns are not named"
+
+
+@pytest.mark.parametrize("has_warning", [False, True])
+def test_a_plan_with_a_warning_is_printed_above_the_panel(has_warning: bool) -> None:
+    output = io.StringIO()
+    console = Console(file=output, force_terminal=True, color_system=None, _environ={})
+    with view(console, "job", PARALLEL, 20) as tell:
+        tell(entry_of("plan", plan(SLOTS) | {"has_warning": has_warning}))
+    assert (f"[job] Generation 1: START, {LONG}." in output.getvalue()) == has_warning

@@ -39,7 +39,7 @@ def test_the_loss_of_a_gpu_and_of_a_node_are_shown_with_their_throughput(plan):
     same = "replicas and the same global batch"
     assert f"if a GPU is lost the job continues with 3 of 4 {same}, at 75% of its" in text
     assert f"if a node is lost the job continues with 2 of 4 {same}, at 50% of its" in text
-    assert "if a node and its buddy are lost it resumes from Megatron's newest checkpoint" in text
+    assert "if a node and its buddy are lost the job resumes from Megatron's latest" in text
 
 
 def test_a_guest_is_shown_beside_the_dropped_replica_with_its_memory(plan):
@@ -50,9 +50,9 @@ def test_a_guest_is_shown_beside_the_dropped_replica_with_its_memory(plan):
     )  # fmt: skip
     assert code == 0, text
     assert (
-        "with 3 of 4 replicas whole, 1 guest at TP1 and the same global batch, at 87% of its "
-        "throughput (70% without guests) a GPU of a whole replica then holds 14.7 MB instead of "
-        "11.0 MB, and one of a guest 284 MB"
+        "with 3 of 4 replicas at full TP, 1 guest at TP1 and the same global batch, at 87% of its "
+        "throughput (70% without guests) a GPU of a full replica then holds 14.7 MB instead of "
+        "11.0 MB, and a GPU of a guest holds 284 MB"
     ) in text
 
 
@@ -65,14 +65,14 @@ def test_a_guest_is_shown_beside_the_dropped_replica_with_its_memory(plan):
     ],
 )
 def test_a_job_without_guests_says_why(plan, megatron, why):
-    assert f"at 75% of its throughput; there is no guest: {why}" in plan(**megatron)[1]
+    assert f"at 75% of its throughput. No guest is used: {why}" in plan(**megatron)[1]
 
 
 def test_a_job_that_cannot_shrink_says_why_and_how_long_it_waits(plan):
     code, text = plan("--fail", "node1/0", why_not_fewer="its data loader is external")
     assert code == 3, text
     assert "the job saves and waits: the job needs 8 GPUs and has 7" in text
-    assert "its data loader is external if no GPU comes back it ends as saved after 10 min" in text
+    assert "loader is external if no GPU returns the job ends as saved after 10 min" in text
 
 
 def test_random_losses_are_counted_by_their_result(plan):

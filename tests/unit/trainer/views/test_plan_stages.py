@@ -39,11 +39,11 @@ def test_each_stage_is_listed_with_its_memory():
 def test_a_stage_that_does_not_fit_is_named_with_settings_that_make_it_fit():
     limit = ("--gpu-memory", "0.1")
     code, text = plan(*limit)
-    assert code == 3 and "stage 0 does not" not in text
-    remedy = re.search(r"stage 1 does not fit at full strength: .*? with (.*?) it needs", text)
+    assert code == 3 and "Stage 0 does not" not in text
+    remedy = re.search(r"Stage 1 does not fit with all GPUs\. .*? With (.*?), it needs", text)
     code, text = plan(*limit, settings=remedy[1].split(" and "))
-    assert code == 0 and "does not fit at full strength" not in text
-    assert "raise parallel.context" in plan(*limit, stages=[LONG | {"seq_length": 10**6}])[1]
+    assert code == 0 and "does not fit with all GPUs" not in text
+    assert "Raise parallel.context" in plan(*limit, stages=[LONG | {"seq_length": 10**6}])[1]
 
 
 def test_a_stage_longer_than_a_table_of_positions_is_refused():

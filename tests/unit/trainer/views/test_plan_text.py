@@ -91,7 +91,7 @@ def test_every_slot_is_drawn_once_and_the_vacant_one_so() -> None:
     assert len({rect.get("fill") for rect in bars}) == 4
     arrows = [path for path in root.iter(f"{SVG}path") if path.get("class") == "arrow"]
     assert len(arrows) == 3
-    assert "demo" in texts(root) and "replica 1 slot 2 lost (1 of 8 devices)" in texts(root)
+    assert "demo" in texts(root) and "replica 1 slot 2 lost (1 of 8 GPUs)" in texts(root)
     assert "sends 4.74 MB" in texts(root)
 
 
@@ -133,7 +133,7 @@ def test_many_kinds_of_replicas_are_not_all_drawn_and_the_drawing_says_so() -> N
 def test_a_dropped_replica_is_drawn_empty() -> None:
     root = drawing(("1.0", "1.1", "1.2", "1.3"))
     assert len(slots(root, "slot vacant")) == 4
-    assert "replica 1: no slot left, dropped" in texts(root)
+    assert "replica 1: dropped" in texts(root)
 
 
 @pytest.mark.parametrize(
@@ -160,10 +160,10 @@ def test_runs_and_ranges_are_short() -> None:
 def test_the_title_names_the_stages_where_others_of_the_slot_go_on() -> None:
     stages = "parallel.pipeline=2", "cluster.devices_per_node=8"
     assert failure_title(ahead(("node0/5",), *stages)[1]) == (
-        "replica 0 stage 1 slot 1 lost (1 of 16 devices)"
+        "replica 0 stage 1 slot 1 lost (1 of 16 GPUs)"
     )
     assert failure_title(ahead(("node0/5", "1.2"), *stages)[1]) == (
-        "replica 0 stage 1 slot 1, replica 1 slot 2 lost (3 of 16 devices)"
+        "replica 0 stage 1 slot 1, replica 1 slot 2 lost (3 of 16 GPUs)"
     )
 
 
@@ -175,7 +175,7 @@ def test_the_command_prints_and_draws(tmp_path: Path) -> None:
     path = tmp_path / "plan.svg"
     result = command("--fail", "1.2", "--fail", "node0/1", "--svg", str(path))
     assert result.exit_code == 0, result.output
-    assert "demo: replica 0 slot 1, replica 1 slot 2 lost (2 of 8 devices)" in result.output
+    assert "demo: replica 0 slot 1, replica 1 slot 2 lost (2 of 8 GPUs)" in result.output
     assert "throughput" in result.output and f"the drawing is in {path}" in result.output
     assert len(slots(ElementTree.parse(path).getroot(), "slot vacant")) == 2
 
@@ -226,7 +226,7 @@ def test_random_losses_and_what_would_keep_more() -> None:
         return result.exit_code, " ".join(result.output.split())
 
     code, words = said("--lose", "2", "--seeds", "30")
-    assert code == 0 and "2 of 8 devices lost at random, 30 draws ideal 75.0%" in words
+    assert code == 0 and "2 of 8 GPUs lost at random, 30 trials ideal 75.0%" in words
     for figure in ("with train.batch_tolerance=0.01", "with a batch of", "state is lost in"):
         assert figure in words
     assert said("--lose", "8") == (

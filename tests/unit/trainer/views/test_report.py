@@ -170,9 +170,9 @@ def test_a_restart_costs_the_start_and_half_of_the_runs_own_interval(tmp_path: P
     text = comparison(
         run.fail().plan(pause=2.0).steps(6, 2.0).fail().plan().steps(9, 2.0), tmp_path
     )
-    assert "recoveries, or restarts 3 s 20 s lost work 0 s 24 s" in text
+    assert "recoveries or restarts 3 s 20 s lost work 0 s 24 s" in text
     assert "about 41 s longer" in text and "2 restarts. A restart takes 10 s" in text
-    assert "every 40 s, as this run did" in text
+    assert "every 40 s, and each save blocks training, as in this run" in text
     found = re.search(r"goodput (\S+)% (\S+)%", text)
     expected = [100 * 150 / (10 + 150 + 3), 100 * 150 / (10 + 150 + 44)]
     assert found and [*map(float, found.groups())] == pytest.approx(expected, rel=0.006)
@@ -182,20 +182,20 @@ def test_a_recovery_between_two_saves_does_not_lengthen_the_interval(tmp_path: P
     run = Run().steps(20, 2.0).entry("checkpoint", step=19, tier="shared")
     run.steps(5, 2.0).fail().plan(0.5, pause=30.0).steps(15, 4.0)
     text = comparison(run.entry("checkpoint", step=39, tier="shared"), tmp_path)
-    assert "every 40 s, as this run did" in text
+    assert "every 40 s, and each save blocks training, as in this run" in text
 
 
 def test_without_an_interval_of_its_own_the_other_job_saves_at_the_best(tmp_path: Path) -> None:
     run = Run().steps(49, 2.0).steps(1, 6.0, save_seconds=4.0).fail().plan().steps(50, 2.0)
     text = comparison(run, tmp_path)
     # The square root of 2 x 4 s x 200 s is 40 s: five more saves, and 20 s of lost work.
-    assert "every 40 s, which is Young's" in text
+    assert "every 40 s. That is Young's" in text
     assert "lost work 0 s 20 s" in text and "saves 4 s 24 s" in text
 
 
 def test_the_page_says_so_if_restarting_would_have_been_faster(tmp_path: Path) -> None:
     text = comparison(Run().steps(15, 2.0).fail().plan(0.5).steps(20, 4.0), tmp_path)
-    assert "about 30 s less than this run" in text and "has measured no save" in text
+    assert "about 30 s less than this run" in text and "measured no save" in text
 
 
 def test_a_run_without_failures_is_not_compared(tmp_path: Path) -> None:
@@ -208,8 +208,8 @@ def test_a_page_says_what_is_left_out(tmp_path: Path) -> None:
     with (tmp_path / "steps.jsonl").open("a") as file:
         file.write('{"step": 3')
     page = report(tmp_path)
-    assert "The last line of steps.jsonl is not whole" in page
-    assert "knows nothing are left out: new (1)" in page
+    assert "The last line of steps.jsonl is incomplete" in page
+    assert "does not know are ignored: new (1)" in page
 
 
 def test_the_command_refuses_what_it_cannot_read_or_write(tmp_path: Path) -> None:
