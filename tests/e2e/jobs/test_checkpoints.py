@@ -81,7 +81,7 @@ def test_a_killed_writer_costs_its_save_and_no_step(
     config.write_text(yaml.safe_dump(SMALL_JOB))
     arguments = ["run", str(config), "--run-dir", str(tmp_path / "run"), "--set", EVERY_5]
     with launch(arguments) as started:
-        started.wait_for_line("generation 1 runs")
+        started.wait_for_line("Generation 1 is running")
         worker = started.worker(node=1, index=2)
         (writer,) = [p for p in started.descendants() if os.getpgid(p) == worker and p != worker]
         # So that it is in the middle of a save when it dies.

@@ -56,7 +56,7 @@ def test_a_drained_node_costs_no_step(tmp_path: Path, calm_run: Callable[[str], 
 @pytest.mark.chaos
 def test_a_drained_node_may_come_back_and_drain_again(tmp_path: Path) -> None:
     with launch(arguments(tmp_path, "train.steps=100000")) as started:
-        started.wait_for_line("generation 1 runs")
+        started.wait_for_line("Generation 1 is running")
         pid, command = agent_of_node_1(started)
         drain(started, pid)
         started.wait_for_line("DROP_REPLICA")
@@ -65,7 +65,7 @@ def test_a_drained_node_may_come_back_and_drain_again(tmp_path: Path) -> None:
             command, stdout=subprocess.PIPE, text=True, env=environment, start_new_session=True
         )
         started.wait_for_line("GROW_TP")
-        started.wait_for_line("generation 3 runs")
+        started.wait_for_line("Generation 3 is running")
         agent.terminate()
         assert HANDED_OVER in agent.communicate()[0]
         assert agent.returncode == 0

@@ -31,7 +31,7 @@ def test_a_killed_fork_server_costs_nobody_a_step(
     with launch([*arguments, "--set", f"store.kind={kind}"]) as started:
         started.wait_for_line("step 10/")
         os.kill(started.writer(log), signal.SIGKILL)
-        started.wait_for_line("node1: its fork server ended (process killed by SIGKILL)")
+        started.wait_for_line("The fork server of node1 exited (process killed by SIGKILL)")
         # Its device has to wait until the next one has done its imports.
         os.kill(started.worker(node=1, index=2), signal.SIGKILL)
         output = started.output.read()

@@ -36,13 +36,13 @@ def run(config: Path, name: str, *overrides: str) -> list[str]:
 @pytest.mark.chaos
 def test_a_killed_job_starts_again_and_ends(config: Path) -> None:
     with launch(run(config, "first", "train.steps=100000")) as first:
-        first.wait_for_line("starting 1 worker")
+        first.wait_for_line("Starting 1 worker")
         others = first.descendants()
         os.kill(first.process.pid, signal.SIGKILL)
         assert wait_until_gone(others, timeout_seconds=30) == []
     with launch(run(config, "second", "train.steps=100000")) as second:
         second.wait_for_line("An earlier run of job chaos was killed")
-        second.wait_for_line("generation 1 runs")
+        second.wait_for_line("Generation 1 is running")
         with launch(run(config, "third")) as third:
             assert "Job chaos is running" in third.output.read()
             assert third.process.wait() == 2

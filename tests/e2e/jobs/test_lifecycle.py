@@ -39,7 +39,7 @@ def config(tmp_path: Path) -> Path:
 def test_ctrl_c_ends_the_run_and_everything_in_it(config: Path, tmp_path: Path) -> None:
     arguments = ["run", str(config), "--set", ENDLESS, "--run-dir", str(tmp_path / "run")]
     with launch(arguments) as started:
-        started.wait_for_line("generation 1 runs")
+        started.wait_for_line("Generation 1 is running")
         workers = started.descendants()
         assert len(workers) >= 8
         os.kill(started.process.pid, signal.SIGINT)
@@ -106,7 +106,7 @@ def test_workers_die_with_a_killed_launcher(config: Path, tmp_path: Path) -> Non
     shared_memory = tmp_path / "shm"
     arguments = ["run", str(config), "--set", ENDLESS, "--run-dir", str(tmp_path / "run")]
     with launch(arguments, (*isolated(shared_memory), str(EVERSTEP))) as started:
-        started.wait_for_line("generation 1 runs")
+        started.wait_for_line("Generation 1 is running")
         workers = started.descendants()
         assert len(workers) >= 8
         os.kill(started.process.pid, signal.SIGKILL)

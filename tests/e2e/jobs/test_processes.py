@@ -74,7 +74,7 @@ def test_an_etcd_that_is_gone_for_good_is_named(tmp_path: Path) -> None:
     for override in [*job, "parallel.tensor=1", "parallel.replicas=1"]:
         arguments += ["--set", override]
     with launch(arguments) as started:
-        started.wait_for_line("generation 1 runs")
+        started.wait_for_line("Generation 1 is running")
         etcd = started.writer("etcd.log")
         options = Path(f"/proc/{etcd}/cmdline").read_text().split("\0")
         (url,) = [each for each in options if each.startswith("--listen-client-urls=")]

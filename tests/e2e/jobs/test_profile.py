@@ -34,7 +34,7 @@ def recording(job, rank=0):
 
 def test_a_job_is_profiled_loses_a_device_meanwhile_and_gets_it_back(tmp_path):
     job = Job(tmp_path).write(health=HEALTH)
-    assert "has no run" in call(job, "profile", 2)
+    assert "is not a run directory" in call(job, "profile", 2)
     with launch(["run", *job.words], PACED) as started:
         job.trains_on(0, 1)
         assert "ranks 0 to 1" in call(job, "profile --rank 2", 2)

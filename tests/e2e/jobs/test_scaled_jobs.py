@@ -47,10 +47,10 @@ def test_a_job_goes_from_2_to_4_to_3_replicas(tmp_path):
     job = Job(tmp_path).write(parallel={"replicas": 2, "max_replicas": 4})
     with launch(["run", *job.words], PACED) as started:
         job.trains_on(0, 1)
-        assert "the job trains with 4 replicas" in scale(job.run_dir, 4)
+        assert "The job trains with 4 replicas" in scale(job.run_dir, 4)
         job.trains_on(0, 1, 2, 3)
         said = scale(job.run_dir, 3, "--reason", "inference needs a node")
-        assert "3 replicas; node 3 is free" in said and "has stopped the free nodes" in said
+        assert "3 replicas. Node 3 is free" in said and "has stopped the free nodes" in said
         refused = call("scale", job.run_dir, "--replicas", 5)
         assert refused.exit_code == 2 and "at most 4 replicas" in refused.output
         job.trains_on(0, 1, 2)
@@ -80,7 +80,7 @@ def test_a_job_without_a_range_shrinks_is_repaired_and_grows_back(tmp_path):
 
     with launch(["run", *job.words], PACED) as started:
         job.trains_on(0, 1, 2)
-        assert "node 2 is free" in scale(job.run_dir, 2)
+        assert "Node 2 is free" in scale(job.run_dir, 2)
         assert call("scale", job.run_dir, "--replicas", 4).exit_code == 2
         inject("--component", "controller")
         until(lambda: job.entries("took_over"), job.logs)
@@ -113,9 +113,9 @@ def test_on_many_hosts_the_job_takes_an_agent_that_joins_and_lets_it_go(tmp_path
         agents.append(start("agent", "--node", "3", "--host", "127.0.0.1"))
         job.trains_on(0, 1, 3)
         assert "everstep agent --node N" in scale(job.config, 4, "--no-wait")
-        assert "4 are requested" in call("status", job.config).output
+        assert "4 requested" in call("status", job.config).output
         assert call("scale", job.config, "--replicas", 4, "--timeout", 0).exit_code == 6
-        assert "node 3 is free" in scale(job.config, 2)
+        assert "Node 3 is free" in scale(job.config, 2)
         agents[2].process.terminate()
         assert agents[2].process.wait() == 0
         job.trains_on(0, 1)

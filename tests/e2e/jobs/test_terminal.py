@@ -29,7 +29,7 @@ def outcome(tmp_path: Path) -> str:
 @pytest.mark.parametrize("store", ["memory", pytest.param("etcd", marks=pytest.mark.chaos)])
 def test_a_reader_that_leaves_ends_nothing(tmp_path: Path, store: str) -> None:
     with launch(command(tmp_path, f"store.kind={store}")) as started:
-        started.wait_for_line("starting 1 worker")
+        started.wait_for_line("Starting 1 worker")
         started.output.close()
         assert started.process.wait() == 0
         assert started.left_over() == ()
@@ -56,7 +56,7 @@ def test_an_ignored_signal_stays_ignored(tmp_path: Path) -> None:
     with subprocess.Popen([*shell, *arguments], start_new_session=True, **quiet) as process:
         assert process.stdout is not None
         lines = iter(process.stdout)
-        assert any("generation 1 runs" in line for line in lines)
+        assert any("Generation 1 is running" in line for line in lines)
         for number in (signal.SIGHUP, signal.SIGINT):
             os.killpg(process.pid, number)
         assert any("step 100/" in line for line in lines)

@@ -43,14 +43,14 @@ def test_files_are_whole_when_there_is_room_again(
 ) -> None:
     target, moved = tmp_path / "run", tmp_path / "moved"
     with launch([*arguments, "--set", f"store.kind={store}"]) as started:
-        started.wait_for_line("generation 1 runs")
+        started.wait_for_line("Generation 1 is running")
         limit_files(started, 2000)
         started.wait_for_line("cannot be written")
         if store == "memory":
             # On etcd, steps are shown as the files have them.
             started.wait_for_line("step ")
         limit_files(started, resource.RLIM_INFINITY)
-        started.wait_for_line("are written again")
+        started.wait_for_line("can be written again")
         target.rename(moved)
         wait_for_file(target / "steps.jsonl")
         os.kill(started.process.pid, signal.SIGINT)

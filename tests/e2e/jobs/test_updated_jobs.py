@@ -65,7 +65,7 @@ def test_updates_outlast_a_kill_and_a_resume_and_equal_stages_in_the_job_file(tm
     saved = list_checkpoints(str(job.run_dir / "checkpoints"))
     assert saved and all(str(new) in str(each.manifest.settings) for each in saved)
     one, two = (entry["step"] for entry in job.entries("update_applied"))
-    assert f"from step {one} on" in first.output
+    assert f"starting with step {one}." in first.output
     lower = {"schedule_from_step": 0, "learning_rate": 1e-4}
     stages = [
         {"from_step": one, "path": str(new), "seq_length": 12} | lower,

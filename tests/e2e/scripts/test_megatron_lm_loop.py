@@ -47,7 +47,7 @@ def test_flags_that_need_gpus_and_kernels_become_a_job(tmp_path):
         f"--tensorboard-dir {tmp_path}/curves",
     )
     assert "# the job runs on Megatron's loop, as that is the default on GPUs" in output
-    assert "# if a GPU is lost, spares take the lost ranks" in output
+    assert "# If a GPU is lost, spares take the lost ranks" in output
     assert "# --enable-ft-package: Switched off" in output
     assert job["script"]["loop"] == "megatron" and job["script"]["world_size"] == 32
     assert job["parallel"] == {"tensor": 2, "pipeline": 2, "replicas": 8}
@@ -73,7 +73,7 @@ def test_a_dry_run_says_what_a_lost_gpu_costs_and_what_forbids_a_guest(tmp_path)
     assert job["script"]["fallback"] and "1 guest at TP3" in output
     assert "# on this machine, --transformer-impl transformer_engine needs" in output
     _, output = dry_run(tmp_path, options, *flags, "--bf16 --fp8-format hybrid")
-    assert "there is no guest: --fp8-recipe delayed" in output
+    assert "No guest is used: --fp8-recipe delayed" in output
 
 
 def test_a_setting_of_eversteps_loop_gets_that_loop(tmp_path):

@@ -28,4 +28,4 @@ def test_a_recovery_loads_the_reference_model_as_the_first_start_did(stock, tmp_
     job = run_job(tmp_path, flags, gpus=1, faults=faults, script=script, transformer_engine=True)
     check_same_bits(job, stock(flags, script=script, **of_stock))
     assert job.entries("plan")[-1]["resume_step"] == 4
-    assert "no snapshots are taken, as --perform-rl-step" in job.run.output
+    assert "No snapshots are taken, because --perform-rl-step" in job.run.output

@@ -73,7 +73,7 @@ def test_a_scaled_job_has_the_samples_and_losses_of_stock(stock, tmp_path, flags
     job, said, status = run_scaled(tmp_path, sizes[1:], flags, gpus=gpus, nodes=2)
     assert status.exit_code == 0 and "3 replicas, as requested" in status.output, status.output
     assert job.run.summary["outcome"] == "completed", job.run.output
-    assert f"node {min(sizes[1:])} is free" in said
+    assert f"Node {min(sizes[1:])} is free" in said
     plans = job.entries("plan")
     assert [len(plan["degrees"]) for plan in plans] == sizes
     assert not any(plan["lost_steps"] or plan["redone"] for plan in plans)

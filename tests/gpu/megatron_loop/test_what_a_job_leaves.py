@@ -88,13 +88,17 @@ def test_the_output_has_megatrons_log_to_its_last_line_and_its_arguments_once(jo
 def test_status_report_and_summary_fit_the_loop(job):
     run = job.folder / "run"
     status = everstep("status", run).output
-    for words in ("Megatron's own", "2 replicas of TP1 x PP1", "of every step, on two nodes"):
+    for words in (
+        "Megatron's training loop",
+        "2 replicas of TP1 x PP1",
+        "after every step, on two nodes",
+    ):
         assert words in status
-    assert "iter_0000006" in status and "active slots" not in status and "slowest" not in status
+    assert "iter_0000006" in status and "TP by replica" not in status and "slowest" not in status
     assert everstep("report", run, "--output", run / "report.html").exit_code == 0
     page = (run / "report.html").read_text().partition("<h2>Configuration")[0]
     assert "loading the snapshot" in page
-    assert not re.search("moving shards|active slots|knows nothing|A clock was set", page)
+    assert not re.search("moving shards|TP by replica|does not know|clock was changed", page)
     summary = job.run.summary
     assert (summary["loop"], summary["first_step"], summary["lost_steps"]) == ("megatron", 0, 0)
     assert [line["step"] for line in job.run.steps if "save_seconds" in line] == [2, 4]

@@ -26,7 +26,9 @@ def test_the_ranks_find_that_a_snapshot_cannot_hold_their_state(stock, tmp_path)
     check_same_bits(job, stock(*flags, **options))
     last = job.entries("plan")[-1]
     assert (last["state_source"], last["resume_step"]) == ("checkpoint", 6)
-    assert job.run.output.count("no snapshots are taken, as the optimizer's state 'counts'") == 1
+    assert (
+        job.run.output.count("No snapshots are taken, because the optimizer's state 'counts'") == 1
+    )
     assert not job.entries("script_error")
     assert "none, as the optimizer's state" in everstep("status", job.run.directory).output
 
@@ -37,7 +39,7 @@ def test_a_stop_saves_a_checkpoint_from_which_the_job_resumes(stock, tmp_path):
     run = partial(run_job, tmp_path, *flags, **TURNED_OFF)
     first = run(patches=[partial(signal_the_job, 2, signal.SIGTERM)])
     assert (first.run.summary["outcome"], len(first.run.steps)) == ("saved", 4), first.run.output
-    assert "no snapshots are taken, as megatron.snapshots is false" in first.run.output
+    assert "No snapshots are taken, because megatron.snapshots is false" in first.run.output
     check_same_bits(run(), stock(*flags, ranks=2, transformer_engine=True))
 
 
@@ -65,4 +67,4 @@ def test_the_job_shrinks_from_a_checkpoint_and_saves_one_before_it_grows(stock, 
 def test_the_dry_run_says_that_moments_in_fp8_get_no_snapshots(tmp_path):
     flags = SMALL, TUNED, RARE_SAVES, "--use-precision-aware-optimizer --exp-avg-dtype fp8"
     job = run_job(tmp_path, *flags, options="--loop megatron --dry-run", transformer_engine=True)
-    assert "# no snapshots are taken, as --exp-avg-dtype fp8" in job.run.output
+    assert "# No snapshots are taken, because --exp-avg-dtype fp8" in job.run.output

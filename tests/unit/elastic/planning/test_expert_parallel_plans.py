@@ -256,8 +256,8 @@ def test_the_forecast_shows_ep_groups_placements_and_too_little_memory(tmp_path)
     parallel, memory = {"replicas": 4, "expert": 2, "context": 2}, "cluster.device_memory_bytes"
     code, output = command(tmp_path, "plan", EXPERTS, parallel, "--fail", "0.0")
     assert code == 0, output
-    assert "1 slot, each with 32 of 32 expert blocks, positions 3" in output
-    assert "cluster.placement=packed a stage of a team is on 1 node" in output
+    assert "1 slot, each with 32 of 32 expert blocks, tokens per CP rank 3" in output
+    assert "cluster.placement=packed each stage of an EP group spans 1 node" in output
     _, output = command(tmp_path, "plan", EXPERTS, parallel, "--set", f"{memory}=380000")
     assert "WARNING After the loss of one GPU, the 1 ranks of EP group 0 need" in output
     code, output = command(tmp_path, "run", EXPERTS, parallel, "--set", f"{memory}=300000")
@@ -270,5 +270,5 @@ def test_each_placement_is_forecast_with_its_own_ring(tmp_path, placement):
     settings = f"placement={placement}", "nodes=2", "devices_per_node=8"
     more = [word for each in settings for word in ("--set", f"cluster.{each}")]
     _, output = command(tmp_path, "plan", EXPERTS, parallel, *more)
-    assert re.search(r"is on 2 nodes; without node0 \d", output), output
-    assert "is on 1 node, 16 mirrors on the owner's node; without node0 the job needs" in output
+    assert re.search(r"spans 2 nodes; without node0, throughput is \d", output), output
+    assert "spans 1 node, 16 mirrors on the owner's node; without node0, the job needs" in output

@@ -89,8 +89,8 @@ def test_only_the_gpus_of_one_module_are_compared_for_speed():
 
 def test_the_dry_run_says_what_a_loss_in_each_module_leads_to():
     cluster = Cluster(job(), per_node=8)
-    images, language = after_a_loss(cluster.shape, cluster.devices).split("; ")
-    assert images.startswith("if a GPU of the images module is lost, the job continues with 1 of 2")
+    images, language = after_a_loss(cluster.shape, cluster.devices).split(". ")
+    assert images.startswith("If a GPU of the images module is lost, the job continues with 1 of 2")
     assert "1 of 2 language replicas (TP2) and the same global batch, at 50%" in language
 
 

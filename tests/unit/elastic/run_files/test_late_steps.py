@@ -131,16 +131,16 @@ def test_such_steps_get_their_lines_though_their_plan_is_unknown() -> None:
 
 def test_status_says_where_snapshots_are_and_what_is_left_out() -> None:
     text = shown(*RECOVERED)
-    for words in ("50007", "1 replica of TP1 x PP1", "of every step, on two nodes", "left out"):
+    for words in ("50007", "1 replica of TP1 x PP1", "after every step, on two nodes", "dropped"):
         assert words in text
     assert "slot" not in text
     alone = shown(BEGUN[0], plan(1010.0, 1, 2, copies=1))
-    assert "only in the agent's memory on this host: if the host or its agent is lost" in alone
+    assert "only in the agent's memory on this host. If the host or its agent is lost" in alone
 
 
 def test_rare_snapshots_are_in_status_and_metrics_until_the_next_plan() -> None:
     rare = {"event": "snapshot_interval", "at": 1070.0, "step": FIRST + 3, "steps": 4.0}
-    assert "only every 4 steps, as the network cannot keep up" in shown(*BEGUN, rare)
+    assert "only every 4 steps (because the network cannot keep up)" in shown(*BEGUN, rare)
     assert job_status(figures_of(*BEGUN), 1300.0).condition is Condition.SILENT
     assert job_status(figures_of(*BEGUN, rare), 1300.0).condition is Condition.STEPPING
     metrics, intervals = JobMetrics("1"), []
@@ -180,11 +180,11 @@ def test_what_is_loaded_is_named_by_megatrons_iterations() -> None:
     refused = describe(
         entry_of("checkpoint_refused", {"step": 9, "tier": "local", "reason": "x"}), "megatron"
     )
-    assert refused == "the snapshot on disk of iteration 10 cannot be loaded: x"
+    assert refused == "The snapshot on disk of iteration 10 cannot be loaded: x."
     restored = describe(
         entry_of("restored", {"step": 10, "checkpoint": "iter_0000010"}), "megatron"
     )
-    assert restored == "training resumes after iteration 10, from iter_0000010"
+    assert restored == "Training resumes after iteration 10, from iter_0000010."
 
 
 def test_the_loss_chart_begins_where_the_run_did() -> None:

@@ -169,7 +169,7 @@ def test_a_directory_without_a_run_is_refused(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").touch()
     found = CliRunner().invoke(app, ["status", str(tmp_path)])
     assert found.exit_code == 2
-    assert "there is no journal.jsonl with an entry, but notes.txt" in found.output
+    assert "journal.jsonl is missing or empty. The directory contains notes.txt" in found.output
 
 
 def test_status_and_report_have_the_same_figures(tmp_path: Path) -> None:

@@ -81,5 +81,5 @@ def test_run_without_a_failure_is_refused():
 
 
 def test_folder_without_a_run_is_refused(tmp_path):
-    with pytest.raises(ValueError, match="has no run"):
+    with pytest.raises(ValueError, match="is not a run directory"):
         calibrate(tmp_path)

@@ -46,7 +46,7 @@ def test_table_and_plot_show_sizes_at_which_everstep_does_not_win(tmp_path):
     result = simulate("--up-to", 32768, "--days", 10, "--plot", plot := tmp_path / "sizes.svg")
     assert result.exit_code == 0, result.output
     assert 'everstep\'s loop gains nothing over "restart" below' in result.stdout
-    assert "Drop and restart shrink the global batch" in result.stdout
+    assert "The drop and restart policies shrink the global batch" in result.stdout
     assert "simulating 32,768 GPUs" in result.stderr
     assert all(words in plot.read_text() for words in ("(simulated)", "32,768", "drop the replica"))
 

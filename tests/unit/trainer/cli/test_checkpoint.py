@@ -84,7 +84,7 @@ def test_what_other_nodes_have_of_a_checkpoint_is_said(
         share.unlink()
     total = len(saved[0].manifest.shares())
     left = len(finalize_part(str(folder), saved[0].manifest).present_shares)
-    said = f"{total - left} of {total} shares are on other nodes"
+    said = f"{total - left} of {total} shards are on other nodes"
     assert 0 < left < total
     assert said in invoke("ls", tmp_path).stdout
     ended = invoke("verify", tmp_path)
@@ -116,7 +116,7 @@ def test_a_run_shows_and_removes_what_this_machines_disk_has_too(
 def test_rm_removes_what_is_named_or_nothing(saved: list[Checkpoint], tmp_path: Path) -> None:
     ended = invoke("rm", tmp_path, "step-000000009-g2", "step-000000010-g2")
     assert ended.exit_code == 2
-    assert "has no checkpoint step-000000010-g2; there are step-000000012-g2, " in ended.stderr
+    assert "has no checkpoint step-000000010-g2. It has step-000000012-g2, " in ended.stderr
     assert Path(saved[0].folder).exists()
     ended = invoke("rm", tmp_path, "step-000000009-g2", "step-000000012-g2")
     assert (ended.exit_code, len(ended.stdout.splitlines())) == (0, 2)
@@ -128,7 +128,7 @@ def test_a_place_that_is_not_there_is_refused(command: str, tmp_path: Path) -> N
     names = ["step-000000009-g2"] if command == "rm" else []
     ended = invoke(command, tmp_path / "absent", *names)
     assert ended.exit_code == 2
-    assert f"refused: {tmp_path}/absent is no directory" in ended.stderr
+    assert f"refused: {tmp_path}/absent is not a directory" in ended.stderr
 
 
 def test_no_command_loads_torch(saved: list[Checkpoint], tmp_path: Path) -> None:
