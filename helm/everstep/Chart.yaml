@@ -1,9 +1,10 @@
 apiVersion: v2
 name: everstep
-description: Pretraining that keeps stepping through failures, on many nodes
+description: Fault-tolerant multi-node Megatron pretraining
 type: application
 version: 0.4.0
 appVersion: "0.4.0"
-# Supported from 1.28 on. Older servers lack Indexed Jobs with limits per index, and are only tested.
+# Kubernetes 1.28 and later are supported. Older versions lack Indexed Jobs with per-index limits,
+# and are allowed only for the tests.
 kubeVersion: ">=1.20.0-0"
 keywords: [pretraining, fault-tolerance, megatron]
