@@ -81,7 +81,7 @@ def damage_shares(node, rank):
     def fencing(server, generation):
         held = fence(server, generation)
         for each in held if server._node == node else ():
-            if share := server._shares.find(each.snapshot, rank):
+            if share := server._shards.find(each.snapshot, rank):
                 share.memory.view[2] ^= 64
         return held
 

@@ -211,7 +211,7 @@ def test_values_that_a_module_gives_are_kept(cluster):
 
 
 def pickled_rank(_rank):
-    model, steps = check._in_one_piece(request_of(job(FAMILIES["llama_3_1"])))
+    model, steps = check._train_unsharded(request_of(job(FAMILIES["llama_3_1"])))
     return len(pickle.dumps(steps[0].gradients)) / (8 * model.parameters)
 
 
