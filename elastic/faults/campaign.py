@@ -1,7 +1,8 @@
-"""A campaign of faults: which a job can be given, which comes next, and what became of each.
+"""The logic of `everstep chaos`: which faults a job supports, their order, and their outcomes.
 
-Pure: random numbers and the journal's entries come in. One fault strikes at a time, in a job that
-is whole, so each entry until it is whole again is about that fault, or a false alarm.
+The module does no I/O: random numbers and journal entries are passed in. Faults are injected one at
+a time into a fully recovered job, so every entry until the next full recovery is either about that
+fault or a false alarm.
 """
 
 from __future__ import annotations
@@ -26,15 +27,17 @@ from everstep.elastic.protocol.journal.training import AnomalyEntry
 
 
 class Kind(NamedTuple):
-    """`target` is a slot, a node, or a component. The entry `event` shows that it was found, in a
-    job that has what it `needs`. It heals after so many seconds and steps; None: nothing is lost.
-    """
+    """A kind of fault that a chaos test can inject."""
 
     kind: str
     target: str = "slot"
+    """The type of target: a slot, a node or the name of a component."""
     event: type[JournalEntry] = FailureEntry
+    """The journal entry that shows that the job detected the fault."""
     needs: tuple[str, ...] = ("replicas",)
+    """The features that the job must have, as keys of `LACKS`."""
     heals: tuple[float, int] | None = (0.0, 0)
+    """The seconds and steps after which the fault is healed, or None if no GPU is lost."""
     args: Mapping[str, float] | None = None
 
 
@@ -70,44 +73,47 @@ KINDS = (
     }
 )
 LEFT_OUT = {
-    "job": "not survived by design: the same command goes on from the newest checkpoint",
-    "torn_file": "not found by design until that checkpoint is read",
-    "disk_slow": "by design no failure",
-    "spike": "by design applied while the loss has too short a past; try it with everstep inject",
+    "job": "kills every process, so the job can only resume from its latest checkpoint",
+    "torn_file": "cannot be detected until the checkpoint is read",
+    "disk_slow": "does not count as a failure",
+    "spike": "goes undetected while the loss history is short, so try it with everstep inject",
 }
 NOT_ON_MEGATRON_LOOP = {
-    "skip_collective": "everstep cannot skip a collective of Megatron's loop",
-    "disk_full": "Megatron's loop saves nothing on the disks of nodes",
-    "bitflip": "on Megatron's loop it blames no device by design; try it with everstep inject",
+    "skip_collective": "everstep cannot skip a collective on Megatron's loop",
+    "disk_full": "Megatron's loop saves no node-local checkpoints",
+    "bitflip": "blames no GPU on Megatron's loop, so try it with everstep inject",
 }
 PRESETS = {"processes": [*PROCESSES], "devices": [*DEVICES], "nodes": [*NODES]}
 PRESETS["everything"] = [*KINDS, *LEFT_OUT]
-LOSES_STATE = "not survived by design without a checkpoint: "
+LOSES_STATE = "would force a restore from a checkpoint, because "
+RECKLESS_WAIVES = frozenset({"replicas", "nodes", "majority"})
+"""The needs that only protect the last copy of the state, and that `--reckless` ignores."""
 LACKS = {
     "replicas": f"{LOSES_STATE}there is no second copy of the state",
-    "nodes": f"{LOSES_STATE}each node has something that no other has",
-    "majority": f"{LOSES_STATE}it takes three copies and sdc.every_steps",
+    "nodes": f"{LOSES_STATE}every node holds state that no other node has",
+    "majority": f"{LOSES_STATE}a repair needs three copies of the state and sdc.every_steps",
     "tensor": "needs parallel.tensor above 1",
-    "reruns": "needs rerun.mode: validate_results; on Megatron's loop, replicas of one GPU",
+    "reruns": "needs rerun.mode: validate_results, or one-GPU replicas on Megatron's loop",
     "scratch": "needs checkpoint.local.directory",
     "processes": "needs everstep run with store.kind: etcd",
-    "store": "needs everstep run with an etcd of its own",
-    "network": "needs everstep run with an etcd of its own, and faults.partitions",
+    "store": "needs everstep run with a private etcd",
+    "network": "needs everstep run with a private etcd and faults.partitions",
 }
-"""Why a job without it is not given a kind."""
+"""For each need, the reason why a kind is skipped in a job that does not meet it."""
 
 
 def shuffled(names: Sequence[str], rng: Random) -> Iterator[str]:
-    """Without end, and each once before any comes again."""
+    """Yield the names endlessly in random order, each once before any is repeated."""
     while True:
         yield from rng.sample(names, len(names))
 
 
 @dataclass(slots=True)
 class InjectedFault:
-    """One fault, as the `entry` of a faults file, and what the journal has said since.
+    """One fault of a chaos test, and what the journal has reported since it was injected.
 
-    It is meant for the `devices`. Times are those of the job's clock.
+    `entry` describes the fault as in a faults file, and `devices` are the GPUs that it targets.
+    Times are on the job's clock.
     """
 
     name: str
@@ -122,7 +128,7 @@ class InjectedFault:
     redone_steps: int = 0
 
     def add(self, entry: object) -> None:
-        """Take an entry of the journal into account. Lines of steps are ignored."""
+        """Update the fault's outcome with a journal entry. Step lines are ignored."""
         if not isinstance(entry, JournalEntry):
             return
         event = type(entry)
@@ -137,7 +143,7 @@ class InjectedFault:
             case ResumedEntry() if self.found_at is not None and self.recovered_at is None:
                 self.recovered_at = entry.at
             case TookOverEntry() if self.name == "store":
-                # The outage has outlasted the lease of the leader, who would have told of it.
+                # The outage outlasted the lease of the leader, which would have reported it.
                 event = StoreOutageEntry
         named = _blamed(entry)
         is_awaited = event is KINDS[self.name].event and self.found_at is None
@@ -152,7 +158,7 @@ _NAMING = (FailureEntry, HangEntry, StragglerEntry, AnomalyEntry)
 def _blamed(entry: JournalEntry) -> set[str]:
     match entry:
         case FailureEntry(kind="host") | StragglerEntry(slowness=1.0):
-            # A full disk, or a device that is well again, blames nobody.
+            # Neither a full disk nor a GPU that has recovered blames a GPU.
             return set()
         case FailureEntry() | StragglerEntry() | AnomalyEntry() if entry.device:
             return {entry.device}
@@ -161,22 +167,22 @@ def _blamed(entry: JournalEntry) -> set[str]:
     return set()
 
 
-def tally(strikes: Sequence[InjectedFault]) -> dict[str, Any]:
-    """The figures of some strikes; seconds are the median and the worst."""
+def tally(faults: Sequence[InjectedFault]) -> dict[str, Any]:
+    """Return the statistics of some injected faults. Durations are the median and the maximum."""
 
     def seconds(ends: Iterator[tuple[float | None, float | None]]) -> list[float] | None:
         took = [end - fired for fired, end in ends if fired and end]
         return [round(median(took), 3), round(max(took), 3)] if took else None
 
-    found = sum(each.found_at is not None for each in strikes)
+    found = sum(fault.found_at is not None for fault in faults)
     return {
-        "faults": len(strikes),
+        "faults": len(faults),
         "found": found,
-        "missed": len(strikes) - found,
-        "wrongly_blamed": sum(len(each.wrongly_blamed) for each in strikes),
-        "false_alarms": sum(len(each.false_alarms) for each in strikes),
-        "detect_seconds": seconds((each.fired_at, each.found_at) for each in strikes),
-        "recover_seconds": seconds((each.fired_at, each.recovered_at) for each in strikes),
-        "lost_steps": sum(each.lost_steps for each in strikes),
-        "redone_steps": sum(each.redone_steps for each in strikes),
+        "missed": len(faults) - found,
+        "wrongly_blamed": sum(len(fault.wrongly_blamed) for fault in faults),
+        "false_alarms": sum(len(fault.false_alarms) for fault in faults),
+        "detect_seconds": seconds((fault.fired_at, fault.found_at) for fault in faults),
+        "recover_seconds": seconds((fault.fired_at, fault.recovered_at) for fault in faults),
+        "lost_steps": sum(fault.lost_steps for fault in faults),
+        "redone_steps": sum(fault.redone_steps for fault in faults),
     }

@@ -1,7 +1,7 @@
-"""Whether the faults of a file can happen in a run: its shape, its length, its store, its machine.
+"""Checks that injected faults can happen in a run, given its shape, length, store and host.
 
-A fault that silently does not happen would make a run look more robust than it is. Every problem is
-reported at once, each with the entry, the field and what is allowed.
+A fault that silently does not fire would make a run look more robust than it is. All problems are
+reported at once, each with the entry, the field and the allowed values.
 """
 
 from __future__ import annotations
@@ -41,11 +41,9 @@ def check_faults(
     *,
     on_megatron_loop: bool = False,
 ) -> None:
-    """Check that every fault can happen in a run of this shape, of this many steps, each with so
-    many samples.
+    """Check that every fault can fire in a run of `steps` steps with `samples` samples each.
 
-    Raises:
-        FaultsError: a target or a step lies outside the run; one line per problem.
+    Raises FaultsError with one line per problem, such as a target or a step outside the run.
     """
     problems = [
         f"fault {fault.id}: {problem}"
@@ -66,32 +64,30 @@ def check_faults(
 
 
 def check_allowed(faults: Collection[Fault], allowing: FaultsConfig, store: StoreConfig) -> None:
-    """Check that the job takes faults.
+    """Raise FaultsError if the job uses an external etcd and has not opted in to faults.
 
-    Raises:
-        FaultsError: it may be anybody's, as it is on an etcd that others reach.
+    Such a job may be a production job.
     """
     if faults and store.endpoints and not allowing.allowed:
         raise FaultsError(
-            f"--faults: {len(faults)} given, and the job is on the etcd at "
-            f"{', '.join(store.endpoints)}, as real ones are; leave store.endpoints out to try "
-            "faults on this machine, or set faults.allowed: true in the configuration"
+            f"--faults: The job uses the etcd at {', '.join(store.endpoints)}, so it may be a "
+            f"production job, and its {len(faults)} fault(s) are rejected. Remove store.endpoints "
+            "to try faults on this machine, or set faults.allowed: true in the job file."
         )
 
 
 def check_launcher(faults: Collection[Fault], store: StoreConfig) -> None:
-    """Check that whoever starts the run, all on this machine, can carry its own part out.
+    """Check that the launcher of a single-machine run can inject the faults that are its job.
 
-    Raises:
-        FaultsError: the store to strike or to separate nodes from is not the run's own.
-        NetworkRefused: networks cannot be made here.
+    Raises FaultsError if a fault needs a private store and the run has none, and NetworkRefused if
+    a partition needs network namespaces that cannot be created.
     """
     for fault in faults:
         cuts = fault.kind is FaultInjection.PARTITION
         if store.endpoints and (cuts or fault.target == ComponentTarget(Component.STORE)):
             raise FaultsError(
-                f"fault {fault.id}: the store at {', '.join(store.endpoints)} is not this run's "
-                "own; leave store.endpoints out, and a private one is started"
+                f"fault {fault.id}: The store at {', '.join(store.endpoints)} does not belong to "
+                "this run. Remove store.endpoints, so that the run starts a private etcd."
             )
     if any(fault.kind is FaultInjection.PARTITION for fault in faults):
         check_network()
@@ -103,63 +99,73 @@ def _without_process(fault: Fault, store: StoreConfig) -> Iterable[str]:
     anywhere = (ComponentTarget(Component.WRITER), ComponentTarget(Component.JOB))
     if isinstance(fault.target, ComponentTarget) and fault.target not in anywhere:
         yield (
-            f"target.component: {fault.target} is no process of its own in a run with the "
-            "memory store; set store.kind: etcd"
+            f"target.component: The {fault.target} is not a separate process in a run with the "
+            "memory store. Set store.kind: etcd."
         )
     if fault.kind is FaultInjection.PARTITION:
         yield (
-            "kind: with the memory store all nodes are one process, which nothing separates; set "
-            "store.kind: etcd"
+            "kind: With the memory store, all agents run in one process, so a node cannot be "
+            "partitioned. Set store.kind: etcd."
         )
 
 
 def _not_on_megatron_loop(fault: Fault, checkpoint: CheckpointConfig) -> Iterable[str]:
     if fault.strikes_writer or fault.fills_scratch:
         yield (
-            "target: on Megatron's loop the ranks write the checkpoints; strike one of them, with "
-            "phase: checkpoint and args: {during: writing}"
+            "target: On Megatron's loop, the ranks write the checkpoints. Target a rank with "
+            "phase: checkpoint and args: {during: writing}."
         )
     elif fault.phase is FaultPhase.CHECKPOINT and not checkpoint.is_on:
-        yield "phase: a fault in a save never strikes a job without --save; give it to the script"
+        yield (
+            "phase: The job saves no checkpoints, so the fault cannot fire. Pass --save to "
+            "the script."
+        )
     if fault.phase in (FaultPhase.GATHER, FaultPhase.DISPATCH, FaultPhase.KEYS):
-        yield f"phase: Megatron's loop has no phase {fault.phase}; write forward"
+        yield f"phase: Megatron's loop has no phase {fault.phase}. Use forward."
     if fault.kind is FaultInjection.SKIP_COLLECTIVE:
-        yield "kind: everstep cannot skip a collective of Megatron's loop; for a hang, write stuck"
+        yield (
+            "kind: everstep cannot skip a collective on Megatron's loop. To cause a hang, "
+            "use stuck."
+        )
     if isinstance(fault.target, SampleTarget):
         yield (
-            "target: on Megatron's loop everstep does not see the samples; write {replica, slot}, "
-            "or give --error-injection-rate and --error-injection-type correct_result to the script"
+            "target: On Megatron's loop, everstep does not see the samples. Use {replica, slot}, "
+            "or pass --error-injection-rate and --error-injection-type correct_result to "
+            "the script."
         )
     if fault.text("state") not in (None, StateKind.MASTER, PRODUCT):
-        yield f"args.state: on Megatron's loop no bit of {fault.text('state')} flips; write master"
+        yield (
+            f"args.state: On Megatron's loop, a bit of {fault.text('state')} cannot be flipped. "
+            "Use master."
+        )
 
 
 def _not_on_own_loop(
     fault: Fault, parallel: ParallelConfig, checkpoint: CheckpointConfig
 ) -> Iterable[str]:
     if fault.phase is FaultPhase.EVALUATION:
-        yield "phase: only Megatron's loop has the phase evaluation; write forward"
+        yield "phase: Only Megatron's loop has the phase evaluation. Use forward."
     if fault.text("during") == SaveMoment.FINALIZED:
-        yield "args.during: only Megatron's loop has sealed; write staging, writing or sealing"
+        yield "args.during: Only Megatron's loop has sealed. Use staging, writing or sealing."
     yield from _without_saves(fault, checkpoint)
     yield from _without_ep_group(fault, parallel)
 
 
 def _without_saves(fault: Fault, checkpoint: CheckpointConfig) -> Iterable[str]:
     if fault.fills_scratch and checkpoint.local.directory is None:
-        yield "target: nothing is saved on the disks of nodes; set checkpoint.local.directory"
+        yield "target: The job saves no node-local checkpoints. Set checkpoint.local.directory."
     if fault.phase is FaultPhase.CHECKPOINT and not checkpoint.is_on:
         yield (
-            "phase: a fault in a save never strikes a run that saves no checkpoints; set "
-            "checkpoint.every_steps"
+            "phase: The job saves no checkpoints, so the fault cannot fire. Set "
+            "checkpoint.every_steps."
         )
 
 
 def _without_ep_group(fault: Fault, parallel: ParallelConfig) -> Iterable[str]:
     if fault.phase is FaultPhase.DISPATCH and not parallel.shares_experts:
-        yield "phase: no token is dispatched unless parallel.expert is above parallel.tensor"
+        yield "phase: Tokens are dispatched only if parallel.expert is above parallel.tensor."
     if fault.phase is FaultPhase.KEYS and parallel.context == 1:
-        yield "phase: no keys are gathered unless parallel.context is 2 or more"
+        yield "phase: Keys are gathered only if parallel.context is 2 or more."
 
 
 def _outside_shape(
@@ -179,19 +185,20 @@ def _outside_shape(
             bounds = (("samples", max(target.samples), samples),)
     for name, value, size in bounds:
         if value >= size:
-            yield f"target.{name}: {value} does not exist; the run has 0..{size - 1}"
+            yield f"target.{name}: The run has no index {value}. Use one from 0 to {size - 1}."
 
 
 def _outside_run(fault: Fault, steps: int) -> Iterable[str]:
     start, heal = fault.at_step, fault.heal_at_step
     if start is not None and start >= steps:
-        yield f"at_step: {start} never comes; the run has steps 0..{steps - 1}"
+        yield f"at_step: The run never reaches step {start}. Use a step from 0 to {steps - 1}."
         return
     if not heal or (start or 0) < heal < steps:
         return
     later = (start or 0) + 1
-    choices = [f"write a step in {later}..{steps - 1}"] if later < steps else []
+    choices = [f"use a step from {later} to {steps - 1}"] if later < steps else []
     if fault.kind is not FaultInjection.PARTITION:
-        choices.append("write 0 (at once)")
-    why = f"is not after at_step ({start})" if heal < steps else "never comes"
-    yield f"heal_at_step: {heal} {why}; {', or '.join([*choices, 'leave it out (never)'])}"
+        choices.append("use 0 to heal immediately")
+    why = f"is not after at_step ({start})" if heal < steps else "is never reached"
+    remedy = ", or ".join([*choices, "omit the field to never heal"]).capitalize()
+    yield f"heal_at_step: Step {heal} {why}. {remedy}."

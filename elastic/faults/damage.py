@@ -1,4 +1,4 @@
-"""Stored bytes of a checkpoint that are damaged on purpose, as a failing disk would damage them."""
+"""Deliberate corruption of a checkpoint's files, as a failing disk would cause it."""
 
 from __future__ import annotations
 
@@ -14,25 +14,27 @@ from everstep.elastic.faults.schema import Fault, FaultInjection
 
 
 def find(folder: str, fault: Fault) -> tuple[str, int] | None:
-    """The file of a complete checkpoint that `fault` damages, and at which byte; None: the
-    checkpoint does not have what it names. Raises OSError."""
+    """Return the checkpoint file that `fault` corrupts, and the byte offset in it.
+
+    Returns None if the checkpoint lacks the file or tensor that the fault names. Raises OSError.
+    """
     manifest = read_manifest(folder)
     tensor = fault.text("tensor") or StateKind.MASTER.of(manifest.tensors[0].name)
     name = fault.text("file")
     if name is not None:
         names = {MANIFEST, *(file.name for file in manifest.files)}
         return (name, len(read_file(join(folder, name))) // 2) if name in names else None
-    for share in manifest.shares():
-        for chunk in decode(read_file(join(folder, index_file(share))), ShardIndex).chunks:
+    for shard in manifest.shares():
+        for chunk in decode(read_file(join(folder, index_file(shard))), ShardIndex).chunks:
             if chunk.tensor == tensor:
-                return share, chunk.begin + chunk.length // 2
+                return shard, chunk.begin + chunk.length // 2
     return None
 
 
 def damage(folder: str, fault: Fault) -> None:
-    """Cut the file that `find` finds, or change a bit of it. Raises OSError."""
+    """Truncate the checkpoint file that `fault` names, or flip one bit of it. Raises OSError."""
     found = find(folder, fault)
-    assert found is not None, "only what was found is damaged"
+    assert found is not None, "The checkpoint must have the file or tensor that the fault names."
     name, at = found
     content = bytearray(read_file(join(folder, name)))
     if fault.kind is FaultInjection.TORN_FILE:

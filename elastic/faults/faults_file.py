@@ -1,4 +1,8 @@
-"""Reading and writing a faults file, which is a YAML list of faults."""
+"""Reading and writing a faults file, which is a YAML list of faults.
+
+Faults are numbered from 1 by their position in the file, so a message about fault 3 is about the
+third entry. All invalid entries are reported at once, each with the field and the allowed values.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +21,18 @@ from everstep.elastic.faults.schema import Fault, FaultsError
 def load_faults(path: Path) -> tuple[Fault, ...]:
     """Read a faults file.
 
-    Raises:
-        FaultsError: the file holds no faults, or an entry cannot be used; one line per entry with
-            a problem.
+    Raises FaultsError if the file has no faults or has invalid entries, with one line per entry.
     """
     try:
         entries = read_yaml(path)
     except YamlRefused as error:
         raise FaultsError(str(error)) from None
     if entries in (None, []):
-        raise FaultsError(f"{path} holds no faults; write some, or leave --faults out")
+        raise FaultsError(f"{path} contains no faults. Add some, or omit --faults.")
     if not isinstance(entries, list):
         raise FaultsError(
-            f"{path} holds {shown(entries)}; write a list, one '- at_step: ...' a fault"
+            f"{path} contains {shown(entries)}, but must contain a list. Start each fault with "
+            "'- at_step: ...'."
         )
     faults: list[Fault] = []
     problems: list[str] = []
@@ -41,12 +44,12 @@ def load_faults(path: Path) -> tuple[Fault, ...]:
             if len(problems) > MOST_PROBLEMS:
                 break
     if problems:
-        raise FaultsError("\n".join([f"{path} cannot be used:", *first_problems(problems)]))
+        raise FaultsError("\n".join([f"{path} is invalid:", *first_problems(problems)]))
     return tuple(faults)
 
 
 def dump_faults(faults: Iterable[Fault]) -> str:
-    """A file that `load_faults` reads as these faults, for the other processes of a run."""
+    """Return the text of a faults file with these faults, for the other processes of a run."""
     entries = []
     for fault in faults:
         entry = msgspec.to_builtins(fault) | {"id": None, "args": dict(fault.args) or None}

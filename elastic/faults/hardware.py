@@ -1,7 +1,6 @@
-"""What the probes of a node say of an injected fault of its hardware.
+"""The signals that a node's probes report for an injected hardware fault.
 
-From there on all goes its ordinary way: the signs are judged by the rules, and what follows is what
-would follow from real ones.
+The health rules judge these signals exactly like real ones.
 """
 
 from __future__ import annotations
@@ -20,8 +19,10 @@ READINGS = {
 
 
 def signs_of(fault: Fault, device: DeviceId) -> tuple[HardwareSignal, ...]:
-    """What is read of `device` once the fault strikes it. An XID of a whole node is one of its
-    NVSwitches."""
+    """Return the signals that the probes read from `device` once the fault has fired.
+
+    An XID that targets a whole node is reported by one of its NVSwitches.
+    """
     if fault.kind is not FaultInjection.XID:
         name, value = READINGS[fault.kind]
         return (Reading(name, device, value),)

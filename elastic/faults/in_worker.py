@@ -1,13 +1,13 @@
-"""Injected faults in a worker: they strike in the step, phase and place that the file names.
+"""Fault injection inside a worker, at the step, phase and rank that the faults file names.
 
-The worker reports a fault before it carries it out, so that the journal has the time at which the
-failure began. A fault strikes once: the replacement of the process that it struck is started
-without it, and another worker that takes the target's place learns that it struck.
+The worker announces a fault before injecting it, so that the journal has the time at which the
+failure began. A fault fires once: the replacement process starts without it, and any other worker
+that takes the target's position learns that it has fired.
 
-A fault in the rebuild or the reshard strikes in the first change of generation in which its target
-takes part and whose first step is the fault's or a later one: it cannot be known beforehand at
-which step a device will have returned, or a second failure will have been noticed. In the same way,
-one in a save strikes in the first save of its step or of a later one.
+A fault in the phase rebuild or reshard fires in the first recovery that includes its target and
+resumes at or after the fault's step. The exact step cannot be required, because nobody knows in
+advance when a GPU will return or a second failure will be detected. Likewise, a fault in a save
+fires in the first save at or after its step.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from everstep.elastic.faults.schema import (
 from everstep.ntp.layout.groups import Coordinate
 
 WAITING_PHASES: Final = (FaultPhase.CHECKPOINT, FaultPhase.EVALUATION, *RECOVERY_PHASES)
-"""Phases that not every step has."""
+"""Phases that not every step has, so their faults wait for the next occurrence."""
 ENDINGS: Final = (
     FaultInjection.SIGKILL,
     FaultInjection.SIGSTOP,
@@ -48,17 +48,17 @@ ENDINGS: Final = (
     FaultInjection.SEGFAULT,
     FaultInjection.ABORT,
 )
-"""Kinds that any thread can carry out, and that end or stop the process at once."""
+"""Kinds that end or stop the process immediately, and that any thread can inject."""
 
 
 class InjectedFault(RuntimeError):
-    """What a fault of kind ``raise`` raises."""
+    """The exception that a fault of the kind ``raise`` raises."""
 
 
 class FaultHook:
-    """Faults that concern one worker, and the writer beside it. Any thread may call the methods.
+    """The pending faults of one worker and its checkpoint writer. All methods are thread-safe.
 
-    `announce` is called with the fault, the step and the phase before anything is done.
+    `announce` is called with the fault, the step and the phase before the fault is injected.
     """
 
     def __init__(
@@ -73,22 +73,22 @@ class FaultHook:
         self._started_at = started_at
         self._announce = announce
         self._changing = threading.Lock()
-        # The faults of samples that this worker had.
+        # The ids of the sample faults that this worker has announced.
         self._met: set[int] = set()
         self._slowed: Fault | None = None
 
     def add(self, fault: Fault) -> None:
-        """One more fault."""
+        """Add a pending fault."""
         with self._changing:
             self._faults = [*self._faults, fault]
 
     def heal(self, fault: int) -> None:
-        """This fault slows the worker no longer."""
+        """End the slowdown that the fault with this id causes, if any."""
         if self._slowed is not None and self._slowed.id == fault:
             self._slowed = None
 
     def slowness(self, step: int) -> float:
-        """How many times as long this worker is to take for its work in `step`."""
+        """Return the factor by which this worker's work in `step` must be slowed down."""
         fault = self._slowed
         if fault is None or step >= (fault.heal_at_step or step + 1):
             return 1.0
@@ -96,11 +96,11 @@ class FaultHook:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no fault is left to carry out."""
+        """Whether no fault is pending."""
         return not self._faults
 
     def forget(self, struck: Collection[int]) -> None:
-        """These faults of the file struck, here or elsewhere."""
+        """Drop the faults with these ids, which have fired in this worker or in another."""
         with self._changing:
             self._faults = without_struck(self._faults, struck)
 
@@ -113,10 +113,10 @@ class FaultHook:
         moment: SaveMoment = SaveMoment.STAGING,
         run: int = 1,
     ) -> Fault | None:
-        """The fault that strikes the process at `coordinate` in this step and phase, if any.
+        """Return the fault that is due in the process at `coordinate` in this step and phase.
 
-        In a recovery `step` is the first one of the generation, and in a save that which is saved.
-        `run` counts those of the step, of which there are several if its numbers are wrong.
+        In a recovery, `step` is the generation's first step. In a save, it is the saved step. `run`
+        counts the runs of the step, which is rerun after a numerical fault.
         """
         waits = phase in WAITING_PHASES
         for fault in self._faults:
@@ -125,12 +125,12 @@ class FaultHook:
             in_run = (fault.argument("run") or 1) == run
             in_moment = in_run and (phase is not FaultPhase.CHECKPOINT or fault.moment is moment)
             is_then = in_step and in_phase and in_moment and self._is_time(fault, now)
-            strikes_process = fault.kind not in (
+            affects_process = fault.kind not in (
                 *NUMERICAL_FAULTS,
                 FaultInjection.BITFLIP,
                 FaultInjection.DISK_FULL,
             )
-            if is_then and strikes_process and self._is_target(fault, coordinate):
+            if is_then and affects_process and self._is_target(fault, coordinate):
                 return fault
         return None
 
@@ -143,7 +143,7 @@ class FaultHook:
         moment: SaveMoment = SaveMoment.STAGING,
         run: int = 1,
     ) -> Fault | None:
-        """Carry out the fault that is due, if any, and return it. Raises as `carry_out`."""
+        """Inject the fault that is due, if any, and return it. Raises as `carry_out` does."""
         with self._changing:
             fault = self.due(coordinate, step, phase, now, moment, run)
             if fault is None:
@@ -156,19 +156,21 @@ class FaultHook:
         return fault
 
     def follow_node(self, struck: int, step: int) -> None:
-        """The fault `struck` has struck a worker. If it ends all workers of this node, it ends this
-        one now: its own phase may never come, as it may wait for the one that is gone."""
+        """Inject a fault that has fired in another worker, if it ends all workers of this node.
+
+        This worker may never reach the fault's phase, because it may be waiting for the other one.
+        """
         here = NodeTarget(self._node)
         for fault in self._faults:
             if fault.id == struck and fault.target == here and fault.kind in ENDINGS:
                 with self._changing:
-                    self._faults = [each for each in self._faults if each is not fault]
+                    self._faults = [other for other in self._faults if other is not fault]
                     due = max(step, fault.at_step or 0)
                     self._announce(fault, due, fault.phase or FaultPhase.FORWARD)
                     carry_out(fault)
 
     def take_for_scratch(self, step: int, now: float) -> Fault | None:
-        """As `take_for_writer`, for a save of `step` to the disk of this node."""
+        """Announce and return the fault that is due in a save of `step` to this node's disk."""
         here = NodeTarget(self._node)
         return self._take(
             step,
@@ -180,8 +182,7 @@ class FaultHook:
     def take(
         self, kinds: Collection[FaultInjection], coordinate: Coordinate, step: int, now: float
     ) -> Fault | None:
-        """The fault of one of these `kinds` that is due at `coordinate`, if any. It is announced,
-        and whoever asks carries it out."""
+        """Announce and return a due fault of one of these `kinds`, which the caller injects."""
         return self._take(
             step,
             FaultPhase.FORWARD,
@@ -194,9 +195,9 @@ class FaultHook:
         )
 
     def factors(self, step: int, samples: Collection[int]) -> dict[int, float]:
-        """By what the losses of the bad ones among these `samples` of a data step are multiplied.
+        """Return the loss multiplier of each bad sample among these `samples` of a data step.
 
-        They stay bad, whoever computes them; this worker announces once that it did.
+        A bad sample stays bad on any worker. This worker announces each such fault once.
         """
         factors: dict[int, float] = {}
         for fault in self._faults:
@@ -215,8 +216,10 @@ class FaultHook:
         now: float,
         fits: Callable[[Fault], bool] = lambda _: True,
     ) -> Fault | None:
-        """The fault that is due in the writer at this moment of a save of `step`, if any. It is
-        announced, and whoever asks carries it out."""
+        """Announce and return the writer's fault that is due at this moment of a save, if any.
+
+        The caller injects the fault.
+        """
         return self._take(
             step,
             FaultPhase.CHECKPOINT,
@@ -233,7 +236,11 @@ class FaultHook:
         self, step: int, phase: FaultPhase, now: float, is_due: Callable[[Fault], bool]
     ) -> Fault | None:
         with self._changing:
-            due = (each for each in self._faults if self._is_time(each, now) and is_due(each))
+            due = (
+                pending
+                for pending in self._faults
+                if self._is_time(pending, now) and is_due(pending)
+            )
             fault = next(due, None)
             if fault is None:
                 return None
@@ -249,10 +256,10 @@ class FaultHook:
             case SlotTarget(replica, slot, stage):
                 return coordinate == Coordinate(replica, stage, slot)
             case NodeTarget(node):
-                # Workers cannot cut themselves off: that is the launcher's business.
+                # The launcher injects partitions, because a worker cannot cut itself off.
                 return node == self._node and fault.kind is not FaultInjection.PARTITION
             case ComponentTarget() | SampleTarget():
-                # The launcher's business, the writer's, or that of whoever computes the samples.
+                # The launcher, the writer or the worker that has the samples injects these.
                 return False
 
 
@@ -261,9 +268,9 @@ def _has_come(fault: Fault, step: int) -> bool:
 
 
 def carry_out(fault: Fault, file: str = "") -> None:
-    """Do to this process what `fault` says. A writer gives the `file` that it writes.
+    """Inject `fault` into this process. A checkpoint writer passes the `file` that it writes.
 
-    Raises InjectedFault for kind ``raise``, and OSError for a full disk.
+    Raises InjectedFault for the kind ``raise``, and OSError for a full disk.
     """
     match fault.kind:
         case FaultInjection.DISK_FULL:
@@ -273,7 +280,7 @@ def carry_out(fault: Fault, file: str = "") -> None:
         case FaultInjection.STUCK:
             time.sleep(1e9)
         case FaultInjection.LOCK_GIL:
-            # A lock that it takes twice, in a library that keeps Python's.
+            # Lock a mutex twice through PyDLL, which does not release the GIL.
             mutex = ctypes.create_string_buffer(128)
             for _ in range(2):
                 ctypes.PyDLL(None).pthread_mutex_lock(mutex)
@@ -288,7 +295,7 @@ def carry_out(fault: Fault, file: str = "") -> None:
         case FaultInjection.NOFILE:
             resource.setrlimit(resource.RLIMIT_NOFILE, (os.dup(1),) * 2)
         case FaultInjection.SKIP_COLLECTIVE:
-            # The step does it.
+            # The training step skips the collective.
             return
         case FaultInjection.SIGSTOP:
             os.kill(os.getpid(), signal.SIGSTOP)
@@ -299,7 +306,7 @@ def carry_out(fault: Fault, file: str = "") -> None:
             raise InjectedFault(f"fault {fault.id} of the faults file")
         case _:
             if fault.is_of_hardware:
-                # The agent does it: this process notices nothing.
+                # The agent injects hardware faults, and this process notices nothing.
                 return
-            assert fault.kind is FaultInjection.SIGKILL, f"{fault.kind} is refused when read"
+            assert fault.kind is FaultInjection.SIGKILL, f"A worker cannot inject {fault.kind}."
             os.kill(os.getpid(), signal.SIGKILL)

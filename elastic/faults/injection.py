@@ -1,7 +1,7 @@
-"""Faults for a job that runs. They wait in its directory, until the leader takes them.
+"""Faults for a running job, which wait in its run directory until the leader takes them.
 
-Each is a faults file of one entry, named by its number. That of one which was taken stays under
-another name, so no number is used twice.
+Each fault is a faults file with one entry, named by the fault's number. After the leader has taken
+it, the file stays under another name, so no number is used twice.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ FOLDER, WAITS = "injected", ".waits"
 
 
 def hand_in(run_dir: Path, fault: Fault) -> Path:
-    """Give the job a fault; returns a file that is there until it is taken. Raises OSError."""
+    """Submit a fault, and return a file that exists until the job takes it. Raises OSError."""
     (folder := run_dir / FOLDER).mkdir(exist_ok=True)
     (partial := folder / f"{uuid4().hex}.partial").write_text(dump_faults([fault]))
     for number in count(FIRST_INJECTED + len(list(folder.glob("*.yaml")))):
@@ -34,7 +34,7 @@ def hand_in(run_dir: Path, fault: Fault) -> Path:
 
 
 def take(run_dir: Path) -> Iterator[NewFault]:
-    """The faults that wait, each once. What is none is left there."""
+    """Yield each waiting fault once. Files that hold no valid fault stay where they are."""
     with suppress(OSError):
         for path in sorted((run_dir / FOLDER).glob(f"*{WAITS}")):
             with suppress(OSError, ValueError):
@@ -44,7 +44,7 @@ def take(run_dir: Path) -> Iterator[NewFault]:
 
 
 def injected(order: NewFault) -> Fault | None:
-    """The fault of an order; None if it has none that this version knows."""
+    """Parse the fault in a `NewFault` message, or return None if this version cannot."""
     with suppress(FaultsError, YamlRefused, LookupError, TypeError):
         return fault_of(order.fault, parse_yaml(order.entry)[0])
     return None

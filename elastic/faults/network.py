@@ -1,18 +1,16 @@
-"""A network of its own for a run on one machine, in which nodes can be cut off from the others.
+"""A private network for a single-machine run, in which nodes can be partitioned.
 
-Theory of operation. Linux gives a process a network namespace: interfaces, addresses and routes of
-its own. The launcher moves into a new one, whose bridge is the switch between the nodes; what it
-starts there (etcd, controllers) is plugged in at the switch itself. Each node has another one,
-wired to the switch by a pair of virtual interfaces, and its agent is started inside. A node is cut
-off by taking its port of the switch down: nothing answers any more, as after a cable was pulled,
-and no connection is closed.
+The launcher moves into a new Linux network namespace, whose bridge is the switch between the nodes.
+The processes that it starts there (etcd and the controllers) connect to the switch directly. Each
+node's agent starts in its own namespace, which a veth pair connects to the switch. A node is cut
+off by taking its switch port down. As with a pulled cable, nothing answers and no connection is
+closed.
 
-Namespaces have no names here. The launcher's open descriptors and the processes inside are all that
-holds them, so the kernel removes them, with every interface, when these are gone, however that came
-about.
+The namespaces have no names. Only the launcher's open descriptors and the processes inside keep
+them alive, so the kernel removes them and their interfaces however the run ends.
 
-It needs the right to administrate networks (root has it), and three common programs: `ip` of
-iproute2, `nsenter` and `unshare` of util-linux.
+The launcher needs the right to administer networks, which root has. It also needs `ip` from
+iproute2, and `nsenter` and `unshare` from util-linux.
 """
 
 from __future__ import annotations
@@ -30,37 +28,38 @@ from everstep.elastic.linux.system_calls import call
 CLONE_NEWNET: Final = 0x40000000
 THIS_NAMESPACE: Final = Path("/proc/thread-self/ns/net")
 SWITCH: Final = IPv4Interface("10.0.0.1/16")
-"""The launcher's own address; any would do, as the network has no other hosts."""
+"""The launcher's address. Any address would do, because the network has no other hosts."""
 FIRST_NODE: Final = IPv4Interface("10.0.1.1/16")
 PROGRAMS: Final = {"ip": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
 PROBE: Final = "ip link add switch type bridge && ip link add port type veth peer name wire"
 
 
 class NetworkRefused(ValueError):
-    """Networks cannot be made here; the message says what is missing and what to do."""
+    """Network namespaces cannot be created. The message says what is missing and what to do."""
 
 
 class Loopback:
-    """No network at all: every node is this machine."""
+    """The default network, in which every node uses this machine's loopback address."""
 
     host = "127.0.0.1"
 
     def address(self, node: int) -> str:
-        """Under which others reach `node`."""
+        """Return the address at which other nodes reach `node`."""
         return self.host
 
     def inside(self, node: int) -> tuple[str, ...]:
-        """What goes before a command that is to run on `node`."""
+        """Return the prefix that makes a command run on `node`."""
         return ()
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing, because the loopback network holds no resources."""
 
 
 class PrivateNetwork:
-    """The switch, with this thread and all that it starts from now on, and `nodes` around it.
+    """A virtual switch with a network namespace for each node.
 
-    Call `check_network` first, and make it before other threads that need it.
+    The calling thread, and everything that it starts later, joins the switch's namespace. Call
+    `check_network` first, and create the network before any other thread that needs it.
     """
 
     host = str(SWITCH.ip)
@@ -77,15 +76,15 @@ class PrivateNetwork:
             self._wire(node)
 
     def address(self, node: int) -> str:
-        """Under which others reach `node`."""
+        """Return the address at which other nodes reach `node`."""
         return str(_interface(node).ip)
 
     def inside(self, node: int) -> tuple[str, ...]:
-        """What goes before a command that is to run on `node`."""
+        """Return the prefix that makes a command run on `node`."""
         return ("nsenter", f"--net={self._path(node)}")
 
     def cut(self, node: int) -> None:
-        """Separate `node` from all others, until it is joined again."""
+        """Disconnect `node` from all others until `join` is called."""
         _ip(f"link set node{node} down")
 
     def join(self, node: int) -> None:
@@ -93,7 +92,7 @@ class PrivateNetwork:
         _ip(f"link set node{node} up")
 
     def close(self) -> None:
-        """Leave the network; it ends with the last process inside."""
+        """Leave the network, which disappears when its last process ends."""
         _enter(self._outside)
         for descriptor in (self._outside, self._switch, *self._nodes.values()):
             os.close(descriptor)
@@ -118,21 +117,21 @@ Network = Loopback | PrivateNetwork
 
 
 def check_network() -> None:
-    """Raise NetworkRefused if this process may not make networks, or lacks a program for it."""
+    """Raise NetworkRefused if this process lacks the right or a program to create networks."""
     for program, package in PROGRAMS.items():
         if shutil.which(program) is None:
             raise NetworkRefused(
-                f"a partition needs network namespaces, and the program {program} for them; "
-                f"install {package}"
+                f"A partition needs network namespaces, but the program {program} is missing. "
+                f"Install {package}."
             )
     tried = subprocess.run(
         ["unshare", "--net", "sh", "-c", PROBE], capture_output=True, text=True, check=False
     )
     if tried.returncode:
         raise NetworkRefused(
-            "a partition needs network namespaces with a bridge and virtual interfaces, and this "
-            f"process may not make them ({tried.stderr.strip()}); run it as root, or as: "
-            "unshare --map-root-user everstep run ..."
+            "A partition needs network namespaces with a bridge and virtual interfaces, but this "
+            f"process may not create them ({tried.stderr.strip()}). Run as root, or use "
+            "`unshare --map-root-user everstep run ...`."
         )
 
 
@@ -141,7 +140,7 @@ def _interface(node: int) -> IPv4Interface:
 
 
 def _new_namespace() -> int:
-    """A descriptor of a new network namespace, which this thread is in from now on."""
+    """Move this thread into a new network namespace, and return its file descriptor."""
     call("unshare", CLONE_NEWNET)
     return os.open(THIS_NAMESPACE, os.O_RDONLY)
 

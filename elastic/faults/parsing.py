@@ -1,4 +1,8 @@
-"""Parsing and validation of one entry of a faults file."""
+"""Parsing and validation of one entry of a faults file.
+
+Pydantic checks each field by its annotation, and plain functions check that the fields fit
+together. `KINDS` has a row for each fault kind, with its check and its arguments.
+"""
 
 from __future__ import annotations
 
@@ -40,69 +44,73 @@ from everstep.elastic.faults.schema import (
 Value = TypeVar("Value")
 FAULT: Final = TypeAdapter(Fault)
 IN_MEMORY: Final = (*StateKind, "gradient", PRODUCT)
-CODES: Final = "must be a whole number in 1..255"
+CODES: Final = "must be a whole number from 1 to 255"
 UNKNOWN: Final = ("unexpected_keyword_argument", "invalid_key")
 ENTRY_FIELDS: Final = tuple(field.name for field in fields(Fault) if field.name != "id")
 
 
-def _text(pattern: str, remedy: str) -> TypeAdapter[str]:
-    return TypeAdapter(Annotated[str, Field(pattern=f"^({pattern})$"), or_explain(remedy)])
+def _text(pattern: str, requirement: str) -> TypeAdapter[str]:
+    return TypeAdapter(Annotated[str, Field(pattern=f"^({pattern})$"), or_explain(requirement)])
 
 
 ARGUMENTS: Final[Mapping[str, TypeAdapter[Any]]] = {
     "seconds": TypeAdapter(Annotated[Number, Field(gt=0), or_explain(f"{SECONDS} above 0")]),
     "run": TypeAdapter(
-        Annotated[int, Strict(), Field(ge=1, le=9), or_explain("must be a run in 1..9")]
+        Annotated[
+            int, Strict(), Field(ge=1, le=9), or_explain("must be a whole number from 1 to 9")
+        ]
     ),
-    # Status 0 says that nothing is wrong, and the system keeps a byte.
+    # Exit status 0 means success, and the system keeps only one byte of the status.
     "code": TypeAdapter(Annotated[int, Strict(), Field(ge=1, le=255), or_explain(CODES)]),
     "xid.code": TypeAdapter(
         Annotated[
             int,
             Strict(),
             Field(ge=1, le=999_999),
-            or_explain("must be a whole number in 1..999,999"),
+            or_explain("must be a whole number from 1 to 999,999"),
         ]
     ),
-    "during": _text("|".join(SaveMoment), f"allowed: {', '.join(SaveMoment)}"),
+    "during": _text("|".join(SaveMoment), f"must be one of {', '.join(SaveMoment)}"),
     "factor": TypeAdapter(Annotated[Number, Field(gt=0), or_explain("must be a number above 0")]),
     "slow.factor": TypeAdapter(
         Annotated[Number, Field(gt=1), or_explain("must be a number above 1")]
     ),
     "persistent": TypeAdapter(Annotated[bool, or_explain("must be true or false")]),
-    "state": _text("|".join(IN_MEMORY), f"allowed: {', '.join(IN_MEMORY)}"),
+    "state": _text("|".join(IN_MEMORY), f"must be one of {', '.join(IN_MEMORY)}"),
     "bit": TypeAdapter(
-        Annotated[int, Strict(), Field(ge=0, le=31), or_explain("must be a bit in 0..31")]
+        Annotated[int, Strict(), Field(ge=0, le=31), or_explain("must be a bit index from 0 to 31")]
     ),
     "file": _text(
         r"manifest\.json|\.metadata|s\d+-r\d+-t\d+\.(distcp|json)",
-        "must be a file of a checkpoint, as manifest.json, .metadata, s0-r0-t0.distcp, "
+        "must be a checkpoint file, such as manifest.json, .metadata, s0-r0-t0.distcp or "
         "s0-r0-t0.json",
     ),
     "tensor": _text(
         rf"({'|'.join(StateKind)})\..+",
-        f"must be a tensor of a checkpoint: {', '.join(StateKind)}, a dot, and a parameter's name",
+        f"must be a checkpoint tensor: one of {', '.join(StateKind)}, followed by a dot and a "
+        "parameter name",
     ),
 }
 
 
 def fault_of(number: int, entry: object) -> Fault:
-    """The fault of one entry of a file. Raises FaultsError."""
+    """Parse one entry of a faults file into the fault with this `number`. Raises FaultsError."""
     if not isinstance(entry, dict):
         raise FaultsError(
-            f"entry: {shown(entry)} given; must have the fields {', '.join(ENTRY_FIELDS)}"
+            f"The entry is {shown(entry)}, but it must be a mapping with the fields "
+            f"{', '.join(ENTRY_FIELDS)}."
         )
     for name in entry:
         if name not in ENTRY_FIELDS:
             raise FaultsError(_unknown(name, "entry", ENTRY_FIELDS))
     given = {name: None if entry.get(name) == "None" else entry.get(name) for name in ENTRY_FIELDS}
     if given["kind"] is None:
-        raise FaultsError(f"kind: required; one of {NAMES}")
+        raise FaultsError(f"kind: This field is required. Use one of {NAMES}.")
     fault = _validated(FAULT, given | {"id": number, "args": ()})
     fault = replace(fault, args=_arguments(given["args"], fault))
     if (fault.at_step is None) == (fault.at_seconds is None):
-        found = "neither" if fault.at_step is None else "both"
-        raise FaultsError(f"at_step, at_seconds: exactly one must be given, not {found}")
+        found = "Neither field is" if fault.at_step is None else "Both fields are"
+        raise FaultsError(f"at_step, at_seconds: {found} given. Give exactly one of them.")
     row = KINDS[fault.kind]
     check = _check_writer_fault if fault.strikes_writer else row.check
     check(fault)
@@ -112,38 +120,43 @@ def fault_of(number: int, entry: object) -> Fault:
 
 
 def _validated(adapter: TypeAdapter[Value], value: object, where: str = "") -> Value:
-    """Raise FaultsError with the first problem; `where` is what pydantic has no name for."""
+    """Validate a value, and raise FaultsError for its first problem.
+
+    `where` names the field if pydantic has no name for it.
+    """
     try:
         return adapter.validate_python(value)
     except ValidationError as error:
-        # A field that is unknown explains why another one is missing.
-        found = min(error.errors(), key=lambda each: each["type"] not in UNKNOWN)
-    place = found["loc"]
+        # An unknown field is reported first, because it may explain why another one is missing.
+        found = min(error.errors(), key=lambda problem: problem["type"] not in UNKNOWN)
+    location = found["loc"]
     # After `target`, pydantic names the kind of target.
-    where = where or ".".join(map(str, place[:1] + place[2:]))
+    where = where or ".".join(map(str, location[:1] + location[2:]))
     match found["type"]:
         case "value_error":
             raise FaultsError(f"{where}: {found['ctx']['error']}")
         case "missing":
-            raise FaultsError(f"{where}: required; a whole number from 0")
+            raise FaultsError(f"{where}: This field is required. Give a whole number from 0.")
         case "no_target":
-            raise FaultsError(f"{where}: {shown(found['input'])} given; {found['msg']}")
+            raise FaultsError(
+                f"{where}: The value is {shown(found['input'])}, but it {found['msg']}."
+            )
         case _:
-            names = [field.name for field in fields(TARGETS[str(place[1])])]
-            raise FaultsError(_unknown(place[-1], "target", names))
+            names = [field.name for field in fields(TARGETS[str(location[1])])]
+            raise FaultsError(_unknown(location[-1], "target", names))
 
 
 def _unknown(name: object, where: str, allowed: Sequence[str]) -> str:
     nearest = closest(str(name), allowed)
-    hint = f" did you mean {nearest}?" if nearest is not None else ""
-    return f"{shown(name)}: no such field of the {where};{hint} allowed: {', '.join(allowed)}"
+    hint = f" Did you mean {nearest}?" if nearest is not None else ""
+    return f"The {where} has no field {shown(name)}.{hint} Its fields are {', '.join(allowed)}."
 
 
 def _check_process(fault: Fault) -> None:
     if isinstance(fault.target, SampleTarget):
         raise FaultsError(
-            f"target: samples cannot be struck by {fault.kind}; "
-            f"allowed: {', '.join(NUMERICAL_FAULTS)}"
+            f"target: The kind {fault.kind} cannot target samples. Use "
+            f"{' or '.join(NUMERICAL_FAULTS)}."
         )
     if isinstance(fault.target, ComponentTarget):
         _check_component_fault(fault, fault.target)
@@ -153,29 +166,36 @@ def _check_training(fault: Fault) -> None:
     _check_process(fault)
     if fault.moment is not SaveMoment.STAGING:
         raise FaultsError(
-            f"args.during: {fault.kind} is for the thread that trains, which does not write; write "
-            "staging, or leave it out"
+            f"args.during: The kind {fault.kind} fires in the training thread, which does not "
+            "write checkpoints. Use staging, or omit the argument."
         )
 
 
 def _check_slow(fault: Fault) -> None:
     _check_training(fault)
     if (fault.argument("seconds") is None) == (fault.argument("factor") is None):
-        raise FaultsError(f"args: slow {HOW_LONG}, or else {{factor: 1.3}} until it heals")
+        raise FaultsError(
+            "args: The kind slow needs either seconds or factor. Use {seconds: 2} for one pause, "
+            "or {factor: 1.3} for a slowdown until the fault is healed."
+        )
     if fault.argument("factor") and fault.heal_at_step == 0:
-        raise FaultsError("heal_at_step: 0 would end it at once; write a later step, or none")
+        raise FaultsError(
+            "heal_at_step: The value 0 would end the slowdown immediately. Use a later step, or "
+            "omit the field."
+        )
 
 
 def _check_partition(fault: Fault) -> None:
     _check_process(fault)
     if not isinstance(fault.target, NodeTarget):
-        raise FaultsError("target: a partition cuts off a node; write {node: 1}")
+        raise FaultsError("target: A partition cuts off a node. Use a target such as {node: 1}.")
     if fault.phase is not None:
-        raise FaultsError("phase: a node is cut off between steps; leave it out")
+        raise FaultsError("phase: A partition starts between two steps. Omit the phase.")
     if fault.heal_at_step == 0 or (fault.args and fault.heal_at_step is not None):
         raise FaultsError(
-            "heal_at_step: a partition lasts until the others have committed this step, which "
-            "is after at_step, or for args.seconds, or without both for the rest of the run"
+            "heal_at_step: A partition cannot heal at step 0, or have both heal_at_step and "
+            "args.seconds. Give a step after at_step, give args.seconds, or omit both to keep the "
+            "partition for the rest of the run."
         )
 
 
@@ -184,39 +204,41 @@ def _check_bytes(fault: Fault) -> None:
         return
     if fault.kind is not FaultInjection.BITFLIP or not isinstance(fault.target, SlotTarget):
         raise FaultsError(
-            f"target: {fault.kind} is for what is written of checkpoints; write "
-            "{component: writer}"
+            f"target: The kind {fault.kind} affects checkpoint files. Use {{component: writer}}."
         )
     if fault.phase is not None or fault.heal_at_step is not None:
-        raise FaultsError("phase, heal_at_step: a bit flips between two steps; leave them out")
+        raise FaultsError("phase, heal_at_step: A bit flips between two steps. Omit both fields.")
 
 
 def _check_writer_fault(fault: Fault) -> None:
     allowed = (*COMPONENT_KINDS, *(kind for kind in KINDS if KINDS[kind].check is _check_bytes))
     if fault.kind not in allowed:
         raise FaultsError(
-            f"kind: {fault.kind} cannot strike the writer; allowed: {', '.join(allowed)}"
+            f"kind: The kind {fault.kind} cannot target the writer. Use one of "
+            f"{', '.join(allowed)}."
         )
     if fault.phase not in (None, FaultPhase.CHECKPOINT):
-        raise FaultsError("phase: the writer has no part in a step; leave it out")
+        raise FaultsError("phase: The writer does not take part in a step. Omit the phase.")
     if fault.heal_at_step is not None:
-        raise FaultsError("heal_at_step: a writer is replaced at once; leave it out")
+        raise FaultsError("heal_at_step: A failed writer is replaced immediately. Omit the field.")
     if fault.moment is SaveMoment.STAGING:
-        raise FaultsError("args.during: the writer does not copy state; write writing or sealing")
+        raise FaultsError("args.during: The writer does not stage state. Use writing or sealing.")
 
 
 def _check_numerical_faults(fault: Fault) -> None:
     if not isinstance(fault.target, SlotTarget | SampleTarget):
         raise FaultsError(
-            f"target: {fault.kind} strikes a device or samples; write {{replica, slot}} or "
-            "{samples: [3]}"
+            f"target: The kind {fault.kind} targets a GPU or samples. Use {{replica, slot}} or "
+            "{samples: [3]}."
         )
     if fault.phase not in (None, FaultPhase.FORWARD):
-        raise FaultsError(f"phase: {fault.kind} strikes in the forward pass; leave it out")
+        raise FaultsError(
+            f"phase: The kind {fault.kind} fires in the forward pass. Omit the phase."
+        )
     if fault.heal_at_step is not None and not fault.fails_worker:
         raise FaultsError(
-            "heal_at_step: nothing is lost by this fault; leave it out, or write args: "
-            "{persistent: true} for a device"
+            "heal_at_step: This fault removes no GPU, so there is nothing to heal. Omit the field, "
+            "or target a GPU with args: {persistent: true}."
         )
 
 
@@ -225,40 +247,42 @@ def _check_hardware(fault: Fault) -> None:
     if not (of_node or isinstance(fault.target, SlotTarget)):
         allowed = " or {node}" if fault.kind is FaultInjection.XID else ""
         raise FaultsError(
-            f"target: {fault.kind} strikes a device; write {{replica, slot}}{allowed}"
+            f"target: The kind {fault.kind} targets a GPU. Use {{replica, slot}}{allowed}."
         )
     if fault.phase in (FaultPhase.CHECKPOINT, *RECOVERY_PHASES):
-        raise FaultsError("phase: hardware fails at any time, here within a step; leave it out")
+        raise FaultsError(
+            "phase: Hardware faults can be injected only within a step. Omit the phase."
+        )
 
 
 def _check_component_fault(fault: Fault, target: ComponentTarget) -> None:
     if (target.component is Component.AGENT) != (target.node is not None):
         raise FaultsError(
-            "target: an agent is named with its node, {component: agent, node: 1}; all others "
-            "without"
+            "target: An agent needs a node, as in {component: agent, node: 1}. Omit the node for "
+            "all other components."
         )
     is_job = target.component is Component.JOB
     kinds = (FaultInjection.SIGKILL,) if is_job else COMPONENT_KINDS
     if fault.kind not in kinds:
         raise FaultsError(
-            f"kind: {fault.kind} cannot strike the {target}; allowed: {', '.join(kinds)}"
+            f"kind: The kind {fault.kind} cannot target the {target}. Use {' or '.join(kinds)}."
         )
     if fault.phase is not None:
-        raise FaultsError(f"phase: the {target} has no part in a step; leave it out")
+        raise FaultsError(f"phase: The {target} does not take part in a step. Omit the phase.")
 
 
 def _arguments(value: object, fault: Fault) -> tuple[tuple[str, int | float | str], ...]:
     if value is None:
         return ()
     if not isinstance(value, dict):
-        raise FaultsError(f"args: {shown(value)} given; write name: value pairs")
+        raise FaultsError(f"args: The value is {shown(value)}, but it must be name: value pairs.")
     allowed = _arguments_of(fault)
     kind, target = fault.kind, fault.target
     for name in value:
         if name not in allowed:
-            what = f"{kind} of the {target}" if isinstance(target, ComponentTarget) else kind
-            remedy = f"allowed: {', '.join(allowed)}" if allowed else "leave args out"
-            raise FaultsError(f"args.{name}: {what} has no such argument; {remedy}")
+            scope = f" for the {target}" if isinstance(target, ComponentTarget) else ""
+            remedy = f"It accepts {', '.join(allowed)}." if allowed else "Omit args."
+            raise FaultsError(f"args.{name}: The kind {kind} has no such argument{scope}. {remedy}")
     return tuple(
         (
             name,
@@ -271,7 +295,7 @@ def _arguments(value: object, fault: Fault) -> tuple[tuple[str, int | float | st
 
 
 def _arguments_of(fault: Fault) -> tuple[str, ...]:
-    """The names of the arguments that such a fault may have."""
+    """Return the names of the arguments that the fault's kind, target and phase allow."""
     row = KINDS[fault.kind]
     match fault.kind, fault.target:
         case FaultInjection.BITFLIP, SlotTarget():
@@ -295,23 +319,19 @@ def _arguments_of(fault: Fault) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """What a file may say about a kind of fault.
-
-    Attributes:
-        check: raises FaultsError if target, phase and healing do not fit the kind. Faults of the
-            writer have one check for all kinds.
-        arguments: their names; `_arguments_of` has the targets that take other ones.
-        if_missing: the message if the first argument is left out; empty if it may be.
-        is_timed: a further argument may name the run of a step, or the part of a save.
-    """
+    """The validation rules of one fault kind."""
 
     check: Callable[[Fault], None]
+    """A function that raises FaultsError if the target, phase or `heal_at_step` does not fit the
+    kind. Faults of the writer have one check for all kinds instead."""
     arguments: tuple[str, ...] = ()
+    """The names of the kind's arguments. `_arguments_of` lists the targets that take others."""
     if_missing: str = ""
+    """The error message if the first argument is missing. It is empty if that is allowed."""
     is_timed: bool = False
+    """Whether the kind also accepts `run` (which run of a step) or `during` (when in a save)."""
 
 
-HOW_LONG: Final = "needs to know for how long; write args: {seconds: 2}"
 KINDS: Final[Mapping[FaultInjection, Kind]] = {
     FaultInjection.SIGKILL: Kind(_check_process, is_timed=True),
     FaultInjection.SIGSTOP: Kind(_check_process, is_timed=True),
@@ -320,17 +340,19 @@ KINDS: Final[Mapping[FaultInjection, Kind]] = {
     FaultInjection.SLOW: Kind(_check_slow, ("seconds", "factor"), is_timed=True),
     FaultInjection.PARTITION: Kind(_check_partition, ("seconds",), is_timed=True),
     FaultInjection.DISK_FULL: Kind(_check_bytes),
-    FaultInjection.DISK_SLOW: Kind(_check_bytes, ("seconds",), f"disk_slow {HOW_LONG}"),
+    FaultInjection.DISK_SLOW: Kind(
+        _check_bytes, ("seconds",), "The kind disk_slow needs a duration. Add args: {seconds: 2}."
+    ),
     FaultInjection.TORN_FILE: Kind(_check_bytes, ("file", "tensor")),
     FaultInjection.BITFLIP: Kind(_check_bytes, ("file", "tensor")),
     FaultInjection.NAN_LOSS: Kind(_check_numerical_faults, ("persistent",)),
     FaultInjection.SPIKE: Kind(
         _check_numerical_faults,
         ("factor", "persistent"),
-        "spike multiplies loss and gradient; write args: {factor: 100}",
+        "The kind spike needs a factor for the loss and the gradients. Add args: {factor: 100}.",
     ),
     FaultInjection.XID: Kind(
-        _check_hardware, ("code",), "an XID has a number; write args: {code: 79}"
+        _check_hardware, ("code",), "The kind xid needs an XID number. Add args: {code: 79}."
     ),
     FaultInjection.ECC: Kind(_check_hardware),
     FaultInjection.NVLINK: Kind(_check_hardware),

@@ -1,13 +1,11 @@
-"""The faults file: which device or node is made to fail, when, how, and when it returns.
+"""The description of an injected fault: which GPU or node fails, when, how, and when it returns.
 
-Theory of operation. A faults file is a YAML list; `load_faults` turns each entry into a frozen
-`Fault`, numbered from 1 by its place in the file, so a message about fault 3 is about the third
-entry. A fault only describes; the launcher decides who carries it out. Pydantic checks the fields
-of an entry by their annotations, and plain functions how they fit together; `elastic.faults.checks`
-makes the checks that need the run. All wrong entries are reported at once, each with the field and
-what is allowed.
+A `Fault` only describes a failure, and the launcher decides which process injects it. The
+annotations of its fields validate single values. `elastic.faults.parsing` checks that the fields of
+an entry fit together, and `elastic.faults.checks` checks that the fault can happen in a given run.
 
-`KINDS` has a row for each kind: how its target and time are checked, and which arguments it takes.
+The docstrings of the members of `FaultInjection` and `FaultPhase` are published in
+docs/fault-kinds.md.
 """
 
 from __future__ import annotations
@@ -33,80 +31,162 @@ from everstep.elastic.config.yaml_file import as_number, shown
 
 
 class FaultsError(ValueError):
-    """A faults file cannot be used; the message has one line per problem."""
+    """A faults file is invalid. The message has one line per problem."""
 
 
 class FaultPhase(StrEnum):
-    """The part of a step, or of a recovery, in which a fault strikes."""
+    """The part of a step or of a recovery in which a fault fires."""
 
     FORWARD = "forward"
+    """The fault fires in the forward pass. On Megatron's loop, it fires before the first
+    microbatch."""
     BACKWARD = "backward"
+    """The fault fires in the backward pass. On Megatron's loop, it fires halfway through the last
+    backward pass, while gradient buckets are being reduced."""
     GRAD_SYNC = "grad_sync"
+    """The fault fires in the gradient all-reduce. On Megatron's loop, it fires before the optimizer
+    step. In a guest, it fires before the guest sends its gradients."""
     VOTE = "vote"
+    """The fault fires in the vote that commits a step. On Megatron's loop, it fires between two
+    steps, while the snapshot is being copied. In a guest, it fires when the guest starts to wait
+    for the next step."""
     OPTIMIZER = "optimizer"
+    """The fault fires in the optimizer step. On Megatron's loop, it fires after the optimizer step.
+    In a guest, it fires after the guest has sent its gradients."""
     GATHER = "gather"
-    """The begin of a step, when parameters come from the owners of the optimizer's state."""
+    """The fault fires at the start of a step, in the parameter all-gather of the distributed
+    optimizer. Megatron's loop rejects this phase."""
     CHECKPOINT = "checkpoint"
+    """The fault fires in the first save at or after `at_step`. The argument `during` chooses the
+    moment: `staging` (the default) when the worker starts to copy its state, `writing` while its
+    shard is being written, or `sealing` when the shard is written but the manifest is not. On
+    Megatron's loop, `staging` is before the save, `writing` is before the tracker file is written,
+    and `sealed` is after that. In a guest, the fault waits until the replica is full again."""
     REBUILD = "rebuild"
+    """The fault fires in the first recovery at or after `at_step`, while process groups are
+    rebuilt. On Megatron's loop, it fires before the model is built, and `at_step: 0` includes the
+    job's first start."""
     RESHARD = "reshard"
+    """The fault fires in the first recovery at or after `at_step`, while the training state is
+    resharded. On Megatron's loop, it fires before the snapshot is loaded, and `at_step: 0` includes
+    the job's first start. In a guest, it fires before the guest connects to the full replicas."""
     DISPATCH = "dispatch"
-    """While tokens are on their way to the experts of a team."""
+    """The fault fires in the all-to-all that sends tokens to the experts of an expert-parallel
+    group. Megatron's loop rejects this phase."""
     KEYS = "keys"
-    """While the keys of a shared sequence are gathered."""
+    """The fault fires while context parallelism gathers the keys and values of a sequence.
+    Megatron's loop rejects this phase."""
     EVALUATION = "evaluation"
-    """In an evaluation of Megatron's loop."""
+    """The fault fires in the first evaluation at or after `at_step`. Only Megatron's loop has this
+    phase. In a guest, the fault waits until the replica is full again."""
 
 
 class SaveMoment(StrEnum):
-    """The part of a save in which a fault of the phase `CHECKPOINT` strikes.
-
-    STAGING: the worker begins to copy its state. WRITING: its share is being written. SEALING: its
-    share is written, and there is no manifest yet. SEALED: the checkpoint is complete.
-    """
+    """The part of a save in which a fault of the phase `checkpoint` fires."""
 
     STAGING = "staging"
+    """The worker starts to copy its state."""
     WRITING = "writing"
+    """The worker's checkpoint shard is being written."""
     FINALIZING = "sealing"
+    """The worker's checkpoint shard is written, but the manifest is not."""
     FINALIZED = "sealed"
+    """The checkpoint is complete."""
 
 
 class FaultInjection(StrEnum):
-    """What is done to the target."""
+    """The kind of an injected fault, which says what happens to the target."""
 
     SIGKILL = "sigkill"
+    """The target process is killed with SIGKILL. A killed store restarts after 2 s, or after the
+    argument `seconds`. If the target is the checkpoint writer, the argument `during` is `writing`
+    (the default) or `sealing`."""
     SIGSTOP = "sigstop"
+    """The target process is stopped with SIGSTOP. A stopped controller, agent or store continues
+    after 2 s, or after the argument `seconds`. A checkpoint writer stays stopped until
+    `checkpoint.timeout_seconds` have passed, and takes `during` as for `sigkill`."""
     EXIT = "exit"
+    """The worker process exits with the status in the argument `code`, which is 1 by default."""
     RAISE = "raise"
+    """The worker's training thread raises an exception."""
     SLOW = "slow"
+    """The worker becomes a straggler. With `seconds: 1`, it pauses once. With `factor: 1.3`, all
+    its work takes that many times as long until the fault is healed. On Megatron's loop, `factor`
+    slows only the forward passes."""
     PARTITION = "partition"
+    """The target node is cut off from the other nodes and the store. The partition lasts until
+    `heal_at_step`, for the argument `seconds`, or otherwise for the rest of the run."""
     DISK_FULL = "disk_full"
+    """The disk fills up while the checkpoint writer is halfway through a shard. If the target is a
+    node, the fault fires in the next save to that node's local disk. Megatron's loop rejects this
+    kind."""
     DISK_SLOW = "disk_slow"
+    """The checkpoint writer pauses halfway through a shard, for the required argument `seconds`.
+    Megatron's loop rejects this kind."""
     TORN_FILE = "torn_file"
+    """A file of a complete checkpoint is truncated. The target is the checkpoint writer. Choose the
+    file with `file: manifest.json` or with `tensor: master.embedding.word_embeddings.weight`.
+    `everstep checkpoint ls` and `everstep checkpoint verify` show these names. Megatron's loop
+    rejects this kind."""
     BITFLIP = "bitflip"
+    """One bit of a worker's state flips between two steps, which simulates silent data corruption.
+    The argument `bit` is from 0 to 31, and `state` is `master` (the default), `first_moment`,
+    `second_moment` or `gradient`. On Megatron's loop, only a master weight can flip, and a guest
+    has none.
+
+    With `state: product`, the GPU fails its burn-in test regardless of `at_step`, and `heal` does
+    not return it. CPU workers run that test only with `health.burn_in=quick`.
+
+    If the target is the checkpoint writer, one bit of a checkpoint flips, in a `file` or `tensor`
+    that you choose as for `torn_file`."""
     NAN_LOSS = "nan_loss"
+    """One forward pass of the target GPU returns NaN. With `persistent: true`, every forward pass
+    does so until the GPU is removed. If the target is `samples`, those samples cause a NaN on any
+    GPU. On Megatron's loop, the NaN is injected before the script's loss function."""
     SPIKE = "spike"
+    """The gradients and the reported loss of the target GPU or samples are multiplied by the
+    required argument `factor`, such as 100. With `persistent: true`, this repeats until the GPU is
+    removed. On Megatron's loop, the output of the forward pass is multiplied before the script's
+    loss function."""
     XID = "xid"
+    """The GPU reports the XID error in the required argument `code`, such as 79. If the target is a
+    node, an NVSwitch reports a fatal error, which removes the node."""
     ECC = "ecc"
+    """The GPU reports a memory error that could not be remapped."""
     NVLINK = "nvlink"
+    """The GPU reports that an NVLink is down. After 2 s the GPU counts as degraded, which changes
+    nothing unless the job has a spare."""
     THERMAL = "thermal"
+    """The GPU reports that it is too hot. After 15 s the GPU counts as degraded, which changes
+    nothing unless the job has a spare."""
     NIC_DOWN = "nic_down"
+    """The GPU's network adapter is reported as down, which counts as a failure after 3 s."""
     SEGFAULT = "segfault"
+    """The worker process crashes with a segmentation fault."""
     ABORT = "abort"
+    """The worker process aborts with SIGABRT."""
     OOM = "oom"
+    """The worker requests more memory than its host has."""
     LOCK_GIL = "lock_gil"
+    """The worker hangs in native code while it holds Python's global interpreter lock."""
     EXCEPTION_IN_THREAD = "exception_in_thread"
+    """A background thread of the worker raises an exception."""
     NOFILE = "nofile"
+    """The worker reaches its limit of open files, and cannot open any more."""
     STUCK = "stuck"
+    """The worker's training thread hangs, but does not hold Python's global interpreter lock."""
     SKIP_COLLECTIVE = "skip_collective"
+    """The worker skips its next all-reduce within its replica, which causes a hang. Megatron's loop
+    rejects this kind."""
 
 
 RECOVERY_PHASES: Final = (FaultPhase.REBUILD, FaultPhase.RESHARD)
-"""Phases of a change of generation; some other fault has to cause one."""
+"""Phases of a recovery. Another fault has to cause that recovery."""
 COMPONENT_KINDS: Final = (FaultInjection.SIGKILL, FaultInjection.SIGSTOP)
 DAMAGES: Final = (FaultInjection.TORN_FILE, FaultInjection.BITFLIP)
-"""What is done to the stored bytes of a checkpoint."""
+"""Kinds that corrupt the stored bytes of a checkpoint."""
 NUMERICAL_FAULTS: Final = (FaultInjection.NAN_LOSS, FaultInjection.SPIKE)
-"""What a device, or bad samples, make of a loss and its gradient."""
+"""Kinds that corrupt the loss and the gradients of a GPU or of some samples."""
 HARDWARE_FAULTS: Final = (
     FaultInjection.XID,
     FaultInjection.ECC,
@@ -120,22 +200,23 @@ PHASES, NAMES = ", ".join(FaultPhase), ", ".join(FaultInjection)
 NO_OTHERS: Final = ConfigDict(extra="forbid")
 
 
-def or_explain(remedy: str) -> WrapValidator:
-    """The message about a value that is refused: what was given, and `remedy`.
+def or_explain(requirement: str) -> WrapValidator:
+    """Return a validator whose error names the rejected value and the `requirement`.
 
-    A number is one in quotes too, as in a job.
+    The requirement is a clause that starts with "must". A quoted number counts as a number, as in
+    a job file.
     """
 
     def check(value: object, handler: Callable[[object], object]) -> object:
         try:
             return handler(as_number(value) if isinstance(value, str) else value)
         except ValidationError:
-            raise ValueError(f"{shown(value)} given; {remedy}") from None
+            raise ValueError(f"The value is {shown(value)}, but it {requirement}.") from None
 
     return WrapValidator(check)
 
 
-# Strict, as YAML's true is an int to Python, but not to whoever wrote it.
+# Strict, because Python would accept YAML's true as an int.
 Whole = Annotated[
     int,
     Strict(),
@@ -148,7 +229,7 @@ SECONDS: Final = "must be a number of seconds"
 
 @validated(frozen=True, slots=True, config=NO_OTHERS)
 class SlotTarget:
-    """The worker in one slot of one replica's stage."""
+    """A target that is one worker, given by its replica, slot (TP rank) and pipeline stage."""
 
     replica: Whole
     slot: Whole
@@ -157,26 +238,27 @@ class SlotTarget:
 
 @validated(frozen=True, slots=True, config=NO_OTHERS)
 class NodeTarget:
-    """Every worker of one node."""
+    """A target that is all workers of one node."""
 
     node: Whole
 
 
 @validated(frozen=True, slots=True, config=NO_OTHERS)
 class SampleTarget:
-    """These samples of the global batch, whoever computes them: bad data."""
+    """A target that is some samples of the global batch. They act as bad data on any GPU."""
 
     samples: Annotated[
-        tuple[Whole, ...], Field(min_length=1), or_explain("must be a list of samples, as [3]")
+        tuple[Whole, ...],
+        Field(min_length=1),
+        or_explain("must be a list of sample indexes, such as [3]"),
     ]
 
 
 class Component(StrEnum):
-    """Processes of the runtime itself.
+    """A process of the runtime that a fault can target.
 
-    CONTROLLER, AGENT and STORE exist as such in a run with etcd. WRITER is the process that writes
-    checkpoints beside the first worker of the plan, and writes their manifests too. JOB: all
-    processes at once.
+    CONTROLLER, AGENT and STORE are separate processes only in a run with etcd. WRITER is the first
+    worker's checkpoint writer, which also writes the manifests. JOB means all processes at once.
     """
 
     CONTROLLER = "controller"
@@ -188,9 +270,9 @@ class Component(StrEnum):
 
 @validated(frozen=True, slots=True, config=NO_OTHERS)
 class ComponentTarget:
-    """The component; of several agents that of `node`."""
+    """A target that is a process of the runtime. For an agent, `node` says which one."""
 
-    component: Annotated[Component, or_explain(f"allowed: {', '.join(Component)}")]
+    component: Annotated[Component, or_explain(f"must be one of {', '.join(Component)}")]
     node: Whole | None = None
 
     def __str__(self) -> str:
@@ -203,11 +285,11 @@ TARGETS: Final = {
     "component": ComponentTarget,
     "samples": SampleTarget,
 }
-"""The field that tells a target from the others, most telling last."""
+"""The target classes by the field that identifies each. If several match, the last one wins."""
 
 
 def _target_kind(value: object) -> str | None:
-    """Which of TARGETS a mapping describes; None for anything else."""
+    """Return the key in TARGETS that a mapping describes, or None if the value is no mapping."""
     if not isinstance(value, dict):
         return None
     return next((name for name in reversed(TARGETS) if name in value), "slot")
@@ -222,7 +304,7 @@ Target: TypeAlias = Annotated[
         _target_kind,
         custom_error_type="no_target",
         custom_error_message=(
-            "write {replica, slot}, {replica, stage, slot}, {node}, {component} or {samples}"
+            "must be {replica, slot}, {replica, stage, slot}, {node}, {component} or {samples}"
         ),
     ),
 ]
@@ -230,81 +312,74 @@ Target: TypeAlias = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One failure to inject.
-
-    Attributes:
-        id: number of the entry in its file, from 1.
-        at_step: step in which it strikes, from 0; in a phase of a recovery, the least step
-            that the generation may begin with; in a save, the least step that is saved; None when
-            `at_seconds` is given.
-        at_seconds: seconds after the launcher started; None when `at_step` is given.
-        phase: part of a step or of a recovery in which it strikes; None: any of a step, as early
-            as possible.
-        target: whom it strikes.
-        kind: what is done.
-        heal_at_step: step from which the device may be used again; 0: at once, as only its process
-            failed; None: never in this run.
-        args: arguments of the kind, sorted by name.
-    """
+    """One failure to inject."""
 
     id: int
+    """The number of the entry in its file, starting at 1."""
     at_step: Whole | None
+    """The step in which the fault fires, starting at 0, or None if `at_seconds` is given. A fault
+    in a recovery or a save fires in the first one at or after this step."""
     at_seconds: (
         Annotated[Number, Field(ge=0), or_explain(f"{SECONDS} from 0 to {LONGEST_SECONDS:,.0f}")]
         | None
     )
-    phase: Annotated[FaultPhase, or_explain(f"allowed: {PHASES}")] | None
+    """The seconds from the launcher's start until the fault fires, or None with `at_step`."""
+    phase: Annotated[FaultPhase, or_explain(f"must be one of {PHASES}")] | None
+    """The phase in which the fault fires. None means as early in the step as possible."""
     target: Target
-    kind: Annotated[FaultInjection, or_explain(f"allowed: {NAMES}")]
+    kind: Annotated[FaultInjection, or_explain(f"must be one of {NAMES}")]
     heal_at_step: Whole | None
+    """The step from which the GPU may be used again. 0 means immediately, because only its process
+    failed, and None means never in this run."""
     args: tuple[tuple[str, int | float | str], ...] = ()
+    """The arguments of the kind, sorted by name."""
 
     def argument(self, name: str) -> int | float | None:
-        """The number of this name; None if the file gives none."""
+        """Return the numeric argument `name`, or None if the fault has none."""
         found = dict(self.args).get(name)
         return None if isinstance(found, str) else found
 
     def text(self, name: str) -> str | None:
-        """The text of this name; None if the file gives none."""
+        """Return the string argument `name`, or None if the fault has none."""
         found = dict(self.args).get(name)
         return found if isinstance(found, str) else None
 
     @property
     def strikes_writer(self) -> bool:
-        """Whether it is for a writer of checkpoints, and fails no worker."""
+        """Whether the fault targets the checkpoint writer, so that no worker fails."""
         return self.target == ComponentTarget(Component.WRITER)
 
     @property
     def fills_scratch(self) -> bool:
-        """Whether it is for the next save to the disk of a node."""
+        """Whether the fault fills a node's local disk in the next save to it."""
         return self.kind is FaultInjection.DISK_FULL and isinstance(self.target, NodeTarget)
 
     @property
     def spoils_products(self) -> bool:
-        """Whether it makes a device fail the checks before its worker takes part."""
+        """Whether the fault makes a GPU fail its burn-in test, before its worker joins."""
         return self.kind is FaultInjection.BITFLIP and self.text("state") == PRODUCT
 
     @property
     def is_persistent(self) -> bool:
-        """Whether a device computes wrongly until it is taken out, and not only once."""
+        """Whether the GPU keeps computing wrong results until it is removed."""
         return bool(self.argument("persistent"))
 
     @property
     def lasts(self) -> bool:
-        """Whether the device stays slow or wrong once it was struck."""
+        """Whether the GPU stays slow or faulty after the fault has fired."""
         is_slow = self.kind is FaultInjection.SLOW and self.argument("factor") is not None
         return is_slow or self.is_persistent
 
     @property
     def fails_worker(self) -> bool:
-        """Whether the worker that it strikes fails of it."""
+        """Whether the fault makes the targeted worker fail."""
         harmless = self.kind in HARMLESS or isinstance(self.target, SampleTarget)
         once = self.kind in (*NUMERICAL_FAULTS, FaultInjection.BITFLIP) and not self.is_persistent
         return not (harmless or once or self.strikes_writer or self.is_of_hardware)
 
     @property
     def may_hold_device(self) -> bool:
-        """Whether a device that it has struck may stay out or slow, until the fault is healed."""
+        """Whether the fault may keep a GPU slow or out of the job until it is healed."""
         if self.heal_at_step == 0:
             return False
         if isinstance(self.target, ComponentTarget):
@@ -316,12 +391,12 @@ class Fault:
 
     @property
     def is_of_hardware(self) -> bool:
-        """Whether the probes of the node report it; what follows is up to the rules for that."""
+        """Whether the node's hardware probes report the fault, so the health rules handle it."""
         return self.kind in HARDWARE_FAULTS
 
     @property
     def moment(self) -> SaveMoment:
-        """When in a save it strikes, if it does in one."""
+        """The part of a save in which the fault fires, if it fires in a save."""
         if self.kind in DAMAGES:
             return SaveMoment.FINALIZED
         by_default = SaveMoment.WRITING if self.strikes_writer else SaveMoment.STAGING
@@ -329,10 +404,10 @@ class Fault:
 
 
 def strikes_one(fault: Fault) -> bool:
-    """Whether nobody else is struck once one was; a fault of a node strikes all its workers."""
+    """Return whether the fault fires in only one process, unlike a fault of a whole node."""
     return isinstance(fault.target, SlotTarget) or fault.strikes_writer
 
 
 def without_struck(faults: Iterable[Fault], struck: Collection[int]) -> list[Fault]:
-    """The faults that may still strike."""
+    """Return the faults that may still fire, given the ids of those that have fired."""
     return [fault for fault in faults if fault.id not in struck or not strikes_one(fault)]

@@ -1,7 +1,7 @@
-"""The series of agents: their state, their devices, and how they reach the store.
+"""The Prometheus metrics of agents: their state, their GPUs, and their connection to the store.
 
-Temperatures, clocks and errors of the hardware are left to the exporters of its makers, such as
-DCGM's, which know the host by its name.
+Temperatures, clocks and hardware errors are left to vendor exporters such as DCGM's, which identify
+the host by its name.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from everstep.elastic.store.port import Store
 from everstep.health.events import FaultKind
 
 ASK_SECONDS = 15.0
-"""Time between two questions to the store."""
+"""The time between two probe requests to the store."""
 UNREGISTERED = "unregistered"
 """The state of an agent that has no record in the store."""
 WORKING = (DeviceState.READY, DeviceState.DEGRADED)
 
 
 class StoreProbe:
-    """Measures how long the store takes to answer."""
+    """A probe that measures how long the store takes to answer."""
 
     def __init__(self, store: Store, job: str) -> None:
         self._store = store
@@ -38,7 +38,7 @@ class StoreProbe:
         self._took = 0.0
 
     async def run(self) -> None:
-        """Ask again and again, until cancelled."""
+        """Probe the store periodically until canceled."""
         while True:
             self._asked_at = time.monotonic()
             await self._store.get(self._key)
@@ -47,43 +47,55 @@ class StoreProbe:
 
     @property
     def waits(self) -> float:
-        """Seconds since the question that is open; 0 if none is."""
+        """The seconds that the pending request has waited, or 0 if none is pending."""
         asked_at = self._asked_at
         return time.monotonic() - asked_at if asked_at is not None else 0.0
 
     def collect(self) -> Metric:
-        """Its series; any thread may ask."""
-        text = "Seconds that the store took for its last answer, or has taken for the next one."
+        """Return the store's round-trip metric. Any thread may call this method."""
+        text = (
+            "Seconds that the store took to answer the latest probe request, or that the pending "
+            "request has waited, if that is longer."
+        )
         return gauge("store_round_trip_seconds", text, max(self._took, self.waits))
 
 
 def agent_families(agents: Sequence[AgentStats]) -> Iterator[Metric]:
-    """The series of the agents of a process, which mostly has one."""
-    state = GaugeMetricFamily(
-        f"{PREFIX}agent_state", "What the agent does: 1.", labels=("node", "state")
+    """Yield the metrics of the agents in one process, which usually has a single agent."""
+    states = GaugeMetricFamily(
+        f"{PREFIX}agent_state",
+        "State of the node's agent. The value is 1 for the current state and 0 for all others.",
+        labels=("node", "state"),
     )
-    workers = GaugeMetricFamily(f"{PREFIX}workers", "Workers that are ready.", labels=("node",))
+    workers = GaugeMetricFamily(
+        f"{PREFIX}workers",
+        "Number of worker processes on the node that are ready.",
+        labels=("node",),
+    )
     lease = GaugeMetricFamily(
         f"{PREFIX}lease_remaining_seconds",
-        "Seconds for which the agent surely stays registered, if it reached the store no more.",
+        "Seconds for which the node's agent would stay registered if it lost contact with the "
+        "store now.",
         labels=("node",),
     )
     devices = GaugeMetricFamily(
-        f"{PREFIX}device_state", "What the device does: 1.", labels=("device", "state")
+        f"{PREFIX}device_state",
+        "State of the GPU. The value is 1 for the current state and 0 for all others.",
+        labels=("device", "state"),
     )
     for agent in agents:
-        present = agent.state or UNREGISTERED
-        for each in (*State, UNREGISTERED):
-            state.add_metric((str(agent.node), each), float(each == present))
-        ready = sum(each in WORKING for each in agent.devices.values())
+        current = agent.state or UNREGISTERED
+        for state in (*State, UNREGISTERED):
+            states.add_metric((str(agent.node), state), float(state == current))
+        ready = sum(found in WORKING for found in agent.devices.values())
         workers.add_metric((str(agent.node),), ready)
         lease.add_metric((str(agent.node),), max(0.0, agent.lease_seconds))
-        for (device, found), each in product(agent.devices.items(), DeviceState):
-            devices.add_metric((str(device), each), float(each == found))
-    yield from (state, workers, lease, devices)
+        for (device, found), possible in product(agent.devices.items(), DeviceState):
+            devices.add_metric((str(device), possible), float(possible == found))
+    yield from (states, workers, lease, devices)
     yield counters(
         "device_failures",
-        "Failures of the device.",
+        "Number of failures of the GPU, by kind.",
         ("device", "kind"),
         (
             ((str(device), kind), agent.failures.get((device, kind), 0))
@@ -93,7 +105,7 @@ def agent_families(agents: Sequence[AgentStats]) -> Iterator[Metric]:
     )
     yield counters(
         "refused_messages",
-        "Clients refused at the node's ports: of another job, or no part of one.",
+        "Number of clients that the node's ports rejected because they do not belong to this job.",
         ("node",),
         (((str(agent.node),), agent.refused) for agent in agents),
     )

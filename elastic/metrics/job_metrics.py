@@ -1,11 +1,14 @@
-"""The series of a job: progress, time by state, failures, recoveries, devices.
+"""The Prometheus metrics of a job: progress, time by state, failures, recoveries and GPUs.
 
-All figures follow from the files of the run, which a successor of the leader reads too. So its
-counters go on where those of its predecessor ended, and Prometheus sees one job. A counter never
-falls: what a later entry takes from a state is made up for by what that state gets next.
+All values are computed from the run's files, which the next leader reads too. Its counters
+therefore continue where the previous leader's ended, and Prometheus sees one job. A counter never
+decreases: if a later entry takes time away from a state, that counter pauses until the state has
+caught up.
 
-Every label has few values, and each series is there from the beginning, at 0: `rate` sees the first
-failure. What identifies a failure is in exemplars.
+Every label has few values. Each series exists from the start with the value 0, so that `rate` sees
+the first failure. The ids of failures are in exemplars.
+
+The help texts are published in docs/metrics.md.
 """
 
 from __future__ import annotations
@@ -56,19 +59,19 @@ from everstep.health.events import RANK, FaultKind, Severity
 STEP_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 1000)
 RECOVERY_BOUNDS = (0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 600)
 RETURN = "return"
-"""Stands for the kind of failure where a recovery answered none: a device came back."""
+"""The `kind` label of a recovery without a failure, such as when a GPU returns."""
 SHARED = str(Tier.SHARED)
 NO_COPY, ROLLBACK = "no_copy", "rollback"
-"""Why committed steps are taken again."""
+"""The reasons why committed steps are repeated."""
 
 
 class JobMetrics:
-    """The series of one job. One thread may add entries while others read."""
+    """The Prometheus metrics of one job. One thread may add entries while others read."""
 
     def __init__(self, version: str) -> None:
         self._version = version
         self._lock = threading.Lock()
-        self._figures = JobStats()
+        self._stats = JobStats()
         self._state_seconds = dict.fromkeys(State, 0.0)
         self._failures = dict.fromkeys(product(FaultKind, Severity), 0)
         self._newest: dict[tuple[str, ...], Exemplar] = {}
@@ -88,14 +91,14 @@ class JobMetrics:
         self._degrees: set[int] = set()
 
     def add(self, entry: JournalEntry | StepLine) -> None:
-        """Take an entry of the run's files into account. Raises NewerJournal."""
+        """Update the metrics with a journal entry or a step line. Raises NewerJournal."""
         with self._lock:
-            self._figures.add(entry)
+            self._stats.add(entry)
             if isinstance(entry, JournalEntry):
                 self._count(entry)
             else:
                 self._count_step(entry)
-            time_breakdown = self._figures.time_breakdown
+            time_breakdown = self._stats.time_breakdown
             for state, seconds in time_breakdown.seconds().items():
                 self._state_seconds[state] = max(self._state_seconds[state], seconds)
             for recovery in time_breakdown.recoveries[self._recovered :]:
@@ -103,18 +106,18 @@ class JobMetrics:
             self._recovered = len(time_breakdown.recoveries)
 
     def note(self, entry: JournalEntry | StepLine) -> None:
-        """Take note of what the files cannot take: a listener of the leader's recorder."""
+        """Count the leader's notices that the run's files cannot be written."""
         if isinstance(entry, FilesWaitNotice):
             self._minutes_waiting += 1
 
     def collect(self, now: float) -> list[Metric]:
-        """All series at `now`."""
+        """Return all metrics of the job at the time `now`."""
         with self._lock:
             return [
                 InfoMetricFamily(
                     "everstep",
-                    "The job, and the version of everstep.",
-                    value={"version": self._version, "name": self._figures.job},
+                    "Name of the job and version of everstep, as labels.",
+                    value={"version": self._version, "name": self._stats.job},
                 ),
                 *self._progress(now),
                 *self._time(),
@@ -126,7 +129,7 @@ class JobMetrics:
             ]
 
     def _count_step(self, line: StepLine) -> None:
-        # Steps that are taken again are counted once: a successor may not find their lines.
+        # A repeated step counts once, because the next leader may not find its earlier line.
         if line["step"] > self._highest:
             self._highest = line["step"]
             self._steps.add(line["seconds"])
@@ -137,7 +140,7 @@ class JobMetrics:
         counted = self._counted
         match entry:
             case RestartEntry():
-                # The names of failures may begin again.
+                # Failure ids may be reused after a restart.
                 self._known.clear()
             case FailureEntry():
                 # Several entries may be about one failure.
@@ -171,8 +174,10 @@ class JobMetrics:
                 counted[entry.event] += 1
 
     def _lose(self, generation: int, steps: int) -> None:
-        """The plan of a generation, and then its first entry of what is taken back, say how many
-        committed steps are taken again."""
+        """Record how many committed steps a generation repeats.
+
+        The generation's plan reports this number first, and its `taken_back` entry may raise it.
+        """
         known = (key for key in self._lost if key[0] == generation)
         key = next(known, (generation, ROLLBACK if self._rolls_back else NO_COPY))
         self._lost[key] = max(steps, self._lost.get(key, 0))
@@ -180,7 +185,7 @@ class JobMetrics:
     def _add_recovery(self, recovery: Recovery) -> None:
         kind, exemplar = RETURN, None
         if recovery.failures:
-            worst = max(recovery.failures, key=lambda each: RANK[Severity(each.severity)])
+            worst = max(recovery.failures, key=lambda failure: RANK[Severity(failure.severity)])
             kind = worst.kind
             exemplar = Exemplar({"failure": worst.id}, recovery.total, recovery.ended_at)
         self._recoveries[kind].add(recovery.total, exemplar)
@@ -189,170 +194,226 @@ class JobMetrics:
                 self._phases[state].add(recovery.seconds[state])
 
     def _progress(self, now: float) -> Iterator[Metric]:
-        line = self._figures.line
+        line = self._stats.line
         step = line["step"] if line is not None else -1
-        yield gauge("step", "The newest committed step, from 0; -1: none.", step)
-        yield counter("tokens", "Tokens of committed steps.", self._counted["tokens"])
-        yield self._steps.family(
-            "step_seconds", "Seconds from commit to commit, recoveries between them included."
+        text = "Latest committed step, counted from 0. The value is -1 before the first step."
+        yield gauge("step", text, step)
+        yield counter("tokens", "Number of tokens in committed steps.", self._counted["tokens"])
+        text = "Seconds from one committed step to the next, including any recovery between them."
+        yield self._steps.family("step_seconds", text)
+        text = "Median seconds per step with all GPUs. The value is 0 until it has been measured."
+        yield gauge("usual_step_seconds", text, self._stats.time_breakdown.usual_seconds)
+        at = max(self._stats.started_at, line["at"] if line is not None else 0.0)
+        text = (
+            "Unix time of the latest committed step, or of the job's last start if that is later."
         )
-        text = "Median seconds of a step with all devices; 0: not known yet."
-        yield gauge("usual_step_seconds", text, self._figures.time_breakdown.usual_seconds)
-        at = max(self._figures.started_at, line["at"] if line is not None else 0.0)
-        text = "When the newest step was committed, or the job was started, if that was later."
         yield gauge("last_commit_timestamp_seconds", text, at)
         if line is not None:
-            yield gauge("loss", "Mean loss of the newest step.", _number(line["loss"]))
-            text = "Norm of the newest step's gradient, before clipping."
+            yield gauge("loss", "Mean training loss of the latest step.", _number(line["loss"]))
+            text = "Gradient norm of the latest step, before clipping."
             yield gauge("gradient_norm", text, _number(line["grad_norm"]))
             yield from _speed(line)
-        # Where saves have only failed so far, the job's start stands for the last one.
-        saved = dict.fromkeys(self._unsaved, self._figures.started_at)
-        saved |= {tier: entry.at for tier, entry in self._figures.saved.items()}
+        # If every save of a tier has failed so far, its age counts from the job's start.
+        saved = dict.fromkeys(self._unsaved, self._stats.started_at)
+        saved |= {tier: entry.at for tier, entry in self._stats.saved.items()}
         ages = {tier: max(0.0, now - at) for tier, at in saved.items()}
-        text = "Seconds since the newest checkpoint at the common location, or on the nodes' disks."
+        text = (
+            "Seconds since the latest checkpoint in checkpoint.location (tier shared), or on the "
+            "nodes' own disks (tier local)."
+        )
         yield gauges("checkpoint_age_seconds", text, "tier", ages)
 
     def _time(self) -> Iterator[Metric]:
-        phase = self._figures.phase
-        yield one_of("phase", "What the job does, or how it ended: 1.", "phase", PHASES, phase)
+        phase = self._stats.phase
+        text = (
+            "Phase of the job, or its outcome once it has ended. The value is 1 for the current "
+            "phase and 0 for all others."
+        )
+        yield one_of("phase", text, "phase", PHASES, phase)
         yield counters(
             "state_seconds",
-            "Seconds of the run by what they were spent on; together they are all.",
+            "Seconds of the run by what they were spent on. The states add up to the wall time, "
+            "and only the state productive counts as goodput.",
             ("state",),
             (((state,), seconds) for state, seconds in self._state_seconds.items()),
         )
-        text = "Seconds for which training stood still for checkpoints."
+        text = "Seconds for which checkpoint saves blocked training."
         yield counter("checkpoint_stall_seconds", text, self._stall_seconds)
 
     def _trouble(self) -> Iterator[Metric]:
         counted = self._counted
-        text = "Failures, by kind and by how bad they are."
+        text = "Number of failures, by kind and severity."
         yield counters("failures", text, ("kind", "severity"), self._failures.items(), self._newest)
-        text = "Plans, one for each generation, by what they do."
+        text = (
+            "Number of plans, by action. The controller makes a plan at every start and recovery."
+        )
         plans = (((action,), number) for action, number in self._plans.items())
         yield counters("plans", text, ("action",), plans)
-        text = "Seconds without work, by the worst failure behind them; return: a device came back."
+        text = (
+            "Seconds for which a recovery paused training, by the kind of its worst failure. The "
+            "kind is return if nothing failed, such as when a GPU rejoined."
+        )
         yield durations("recovery_seconds", text, "kind", self._recoveries.items())
-        text = "Seconds without work, by phase of the recovery."
+        text = "Seconds that a recovery spent in each of its phases."
         yield durations("recovery_phase_seconds", text, "phase", self._phases.items())
         for name, value, text in (
-            ("steps_redone", counted["steps redone"], "Steps that were interrupted."),
+            (
+                "steps_redone",
+                counted["steps redone"],
+                "Number of steps that a failure interrupted, and that were redone.",
+            ),
             (
                 "samples_redone",
                 counted["samples redone"],
-                "Samples of interrupted steps that no replica kept.",
+                "Number of samples of interrupted steps that had to be computed again.",
             ),
             (
                 "updates_skipped",
                 counted["non_finite"],
-                "Steps without an update, as loss or gradients were not finite.",
+                "Number of optimizer steps skipped because the loss or the gradients "
+                "were not finite.",
             ),
             (
                 "replicas_unequal",
                 counted["replicas_differ"],
-                "Steps after which replicas had different weights.",
+                "Number of steps after which data-parallel replicas had different weights.",
             ),
-            ("leader_changes", counted["took_over"], "Times that a controller took over."),
+            (
+                "leader_changes",
+                counted["took_over"],
+                "Number of times that another controller took over as the job's leader.",
+            ),
             (
                 "journal_write_errors",
                 counted["files_written_late"] + self._minutes_waiting,
-                "Minutes, each begun, in which the run's files could not be written.",
+                "Minutes, rounded up, during which the run's files could not be written.",
             ),
         ):
             yield counter(name, text, value)
         lost = {(reason,): 0 for reason in (NO_COPY, ROLLBACK)}
         for (_, reason), steps in self._lost.items():
             lost[reason,] += steps
-        text = "Committed steps that were taken again, as nobody had their state, or on purpose."
+        text = (
+            "Number of committed steps that were repeated, because no copy of their state survived "
+            "(reason no_copy) or because the job rolled back on purpose (reason rollback)."
+        )
         yield counters("steps_lost", text, ("reason",), lost.items())
-        text = "By how much the wall clock of a host was set, at most."
-        yield gauge("clock_skew_seconds", text, self._figures.clock_skew)
+        text = "Largest observed jump of a host's wall clock, in seconds."
+        yield gauge("clock_skew_seconds", text, self._stats.clock_skew)
 
     def _names(self) -> Iterator[Metric]:
-        """The few series whose labels change, for the texts of alerts."""
-        figures = self._figures
-        text = "How many times as long as their peers the eight slowest devices take."
-        yield gauges("device_slowness_ratio", text, "device", figures.slowest)
-        slow = {device: each.slowness for device, each in list(figures.slow.items())[:8]}
-        yield gauges(
-            "straggler_slowness_ratio", "The same where that counts as slow.", "device", slow
+        """Yield the few metrics whose label values change, which alerts use in their texts."""
+        stats = self._stats
+        text = "Compute time of each of the eight slowest GPUs, as a multiple of that of its peers."
+        yield gauges("device_slowness_ratio", text, "device", stats.slowest)
+        slow = {device: entry.slowness for device, entry in list(stats.slow.items())[:8]}
+        text = (
+            "Compute time of a GPU that counts as a straggler, as a multiple of that of its peers. "
+            "At most eight GPUs are listed."
         )
-        hang = {figures.hang.reason: figures.hang.at} if figures.hang else {}
-        yield gauges(
-            "last_hang_timestamp_seconds", "When the job hung last, and why.", "line", hang
-        )
-        at = max((each.at for each in figures.told if isinstance(each, FailureEntry)), default=0.0)
-        first = [each for each in summarize_failures(tuple(figures.told)) if not each["after"]]
-        last = {each["line"]: at for each in first[-1:]}
-        yield gauges(
-            "last_failure_timestamp_seconds", "When something failed last, and what.", "line", last
-        )
+        yield gauges("straggler_slowness_ratio", text, "device", slow)
+        hang = {stats.hang.reason: stats.hang.at} if stats.hang else {}
+        text = "Unix time of the job's latest hang. The label describes the hang."
+        yield gauges("last_hang_timestamp_seconds", text, "line", hang)
+        at = max((entry.at for entry in stats.told if isinstance(entry, FailureEntry)), default=0.0)
+        failures = summarize_failures(tuple(stats.told))
+        causes = [failure for failure in failures if not failure["after"]]
+        last = {failure["line"]: at for failure in causes[-1:]}
+        text = "Unix time of the job's latest failure. The label describes the failure."
+        yield gauges("last_failure_timestamp_seconds", text, "line", last)
 
     def _snapshots(self) -> Iterator[Metric]:
-        figures = self._figures
-        if copies := figures.plan and figures.plan.snapshot_copies:
-            text = "Megatron's loop: nodes that have each snapshot; 1: a single node; 0: none."
-            yield gauge("snapshot_copies", text, 0 if figures.why_no_snapshots else copies)
-            text = "Megatron's loop: steps from one snapshot to the next; above 1, copies lag."
-            yield gauge("snapshot_interval_steps", text, figures.snapshot_interval)
+        stats = self._stats
+        if copies := stats.plan and stats.plan.snapshot_copies:
+            text = (
+                "Number of nodes that hold each in-memory snapshot on Megatron's loop. The value "
+                "is 0 if the job takes no snapshots."
+            )
+            yield gauge("snapshot_copies", text, 0 if stats.why_no_snapshots else copies)
+            text = (
+                "Steps between two in-memory snapshots on Megatron's loop. A value above 1 means "
+                "that copying them cannot keep up with training."
+            )
+            yield gauge("snapshot_interval_steps", text, stats.snapshot_interval)
 
     def _guests(self) -> Iterator[Metric]:
-        figures = self._figures
-        if figures.plan is not None and (guests := figures.plan.guests) is not UNSET:
-            text = "Megatron's loop: damaged replicas, or groups of them, that run as guests."
+        stats = self._stats
+        if stats.plan is not None and (guests := stats.plan.guests) is not UNSET:
+            text = (
+                "Number of guests on Megatron's loop. A guest is a replica, or a group of "
+                "replicas, that lost GPUs and continues at a reduced TP degree."
+            )
             yield gauge("guests", text, len(guests))
-            text = "Megatron's loop: the share of a step's samples that guests compute."
-            share = sum(each.samples / each.batch for each in guests)
+            text = (
+                "Fraction of each step's samples that reduced-TP replicas (guests) compute "
+                "on Megatron's loop."
+            )
+            share = sum(guest.samples / guest.batch for guest in guests)
             yield gauge("guest_samples_ratio", text, share)
-            text = "Megatron's loop: 0 if damaged replicas must be dropped; status says why."
-            yield gauge("guests_allowed", text, int(not figures.why_no_guests))
+            text = (
+                "Whether a replica that loses a GPU on Megatron's loop may continue at a reduced "
+                "TP degree (1) or is dropped (0). `everstep status` shows the reason for a 0."
+            )
+            yield gauge("guests_allowed", text, int(not stats.why_no_guests))
 
     def _devices(self) -> Iterator[Metric]:
-        figures, plan = self._figures, self._figures.plan
-        ready = sum(map(len, figures.ready.values()))
-        # Without spare devices, a worker has no slot only until the next plan.
+        stats, plan = self._stats, self._stats.plan
+        ready = sum(map(len, stats.ready.values()))
+        # In a job without spares, a worker lacks a slot only until the next plan.
         slots = {
-            "active": figures.active,
-            "vacant": len(figures.members) - figures.active,
-            "spare": max(0, ready - figures.active) if figures.has_spares else 0,
-            "quarantined": len(figures.quarantined),
+            "active": stats.active,
+            "vacant": len(stats.members) - stats.active,
+            "spare": max(0, ready - stats.active) if stats.has_spares else 0,
+            "quarantined": len(stats.quarantined),
         }
-        text = "Slots with and without a worker, workers without a slot, devices in quarantine."
+        text = (
+            "Number of ranks with a worker (state active) and without one (vacant), and number of "
+            "spare GPUs (spare) and quarantined GPUs (quarantined)."
+        )
         yield gauges("slots", text, "state", slots)
         if plan is not None:
-            yield gauge("generation", "Number of the newest plan.", plan.generation)
-            text = "Throughput of the newest plan over that with all devices."
+            text = "Number of the latest plan. It increases with every recovery or reconfiguration."
+            yield gauge("generation", text, plan.generation)
+            text = "Estimated throughput of the current plan, relative to that with all GPUs."
             yield gauge("throughput_ratio", text, plan.throughput)
             degrees = Counter(min(stages) for stages in plan.degrees)
             counts = {str(degree): degrees[degree] for degree in sorted(self._degrees)}
-            yield gauges("replicas", "Replicas by tensor-parallel degree.", "degree", counts)
+            text = "Number of data-parallel replicas, by tensor-parallel degree."
+            yield gauges("replicas", text, "degree", counts)
             active = plan.ep_groups or ()
             whole, out = active.count(plan.ep_group_slots), active.count(0)
             ep_groups = {"whole": whole, "reduced": len(active) - whole - out, "left_out": out}
-            yield gauges(
-                "teams", "Teams by their state; 0 in a job without any.", "state", ep_groups
+            text = (
+                "Number of expert-parallel groups that have all their GPUs (state whole), run with "
+                "fewer (reduced) or are excluded (left_out). All are 0 in a job without "
+                "such groups."
             )
+            yield gauges("teams", text, "state", ep_groups)
 
 
 def _speed(line: StepLine) -> Iterator[Metric]:
-    """The gauges of the newest step, as far as their values are known."""
+    """Yield the throughput and memory gauges of the latest step whose values are known."""
     speed = speed_of([line])
     for name, text, value in (
         (
             "tokens_per_second_per_gpu",
-            "Tokens per second of the newest step, over all GPUs of the job, lost ones too.",
+            "Tokens per second per GPU in the latest step. Lost GPUs count, and spares do not.",
             speed.tokens_per_second_per_gpu,
         ),
         (
             "flops_per_second_per_gpu",
-            "Model FLOP/s of the newest step, over the same GPUs.",
+            "Model FLOP/s per GPU in the latest step. Lost GPUs count, and spares do not.",
             speed.tflops_per_gpu and speed.tflops_per_gpu * TERA,
         ),
-        ("model_flops_utilization_ratio", "MFU: those FLOP/s over the GPU's peak.", speed.mfu),
+        (
+            "model_flops_utilization_ratio",
+            "Model FLOPs utilization (MFU) of the latest step: model FLOP/s per GPU "
+            "divided by the GPU's peak FLOP/s.",
+            speed.mfu,
+        ),
         (
             "peak_memory_bytes",
-            "The most GPU memory that the fullest rank has had allocated.",
+            "Highest GPU memory that any rank has allocated, in bytes.",
             line.get("peak_memory_bytes"),
         ),
     ):
@@ -361,5 +422,5 @@ def _speed(line: StepLine) -> Iterator[Metric]:
 
 
 def _number(value: float | None) -> float:
-    """Lines of steps have null for what is not finite."""
+    """Return the value, or NaN for the null that step lines use for non-finite numbers."""
     return math.nan if value is None else value

@@ -1,8 +1,8 @@
-"""What a process of a job shows: a controller, an agent, or both and more in a run on one machine.
+"""The metrics and readiness of one process: a controller, an agent, or a single-machine run.
 
-The figures of the job come from the files of its run, which a thread reads as they grow. A
-controller that stands by reads them too, so that its counters are there as soon as it leads. Only
-the leader shows them: there is one job, however many controllers it has.
+The job's metrics come from the run's files, which a thread reads as they grow. A standby controller
+reads them too, so that its counters are ready as soon as it leads. Only the leader serves them, so
+Prometheus sees one job however many controllers it has.
 """
 
 from __future__ import annotations
@@ -21,20 +21,21 @@ from everstep.elastic.metrics.series import gauge
 from everstep.elastic.run_files.run_reader import RunReader
 
 READ_SECONDS = 1.0
-"""Time between two looks at the run's files."""
+"""The time between two reads of the run's files."""
 END_SECONDS = 10.0
-"""How long the last look may take: a file system may not answer."""
+"""The time limit of the last read, because a file system may hang."""
 STORE_SECONDS = 10.0
-"""A store that takes longer to answer is out of reach."""
+"""The time without an answer after which the store counts as unreachable."""
 
 _log = logging.getLogger(__name__)
 
 
 class JobFeed(threading.Thread):
-    """Gives what the files of a run have to its metrics, until `finish`.
+    """A thread that feeds the run's files into the job's metrics until `finish` is called.
 
-    `has_read`: all that was there at the beginning has been read. Until then counters are too low,
-    and Prometheus would take their rise for news. `problem`: why nothing is read any more.
+    `has_read` becomes true once the existing content has been read. Until then the counters are too
+    low, and Prometheus would mistake their rise for new events. `problem` says why reading has
+    stopped, if it has.
     """
 
     def __init__(self, run_dir: Path, metrics: JobMetrics) -> None:
@@ -46,7 +47,7 @@ class JobFeed(threading.Thread):
         self._is_over = threading.Event()
 
     def run(self) -> None:
-        """Read what is new, once a second."""
+        """Read the new lines once a second."""
         try:
             while True:
                 is_last = self._is_over.is_set()
@@ -57,18 +58,21 @@ class JobFeed(threading.Thread):
                     return
                 self._is_over.wait(READ_SECONDS)
         except Exception as error:
-            self.problem = f"the run's files cannot be read: {type(error).__name__}: {error}"
-            _log.exception("the metrics of the job stand still")
+            self.problem = f"The run's files cannot be read: {type(error).__name__}: {error}"
+            _log.exception("The run's files cannot be read, so the job's metrics are not updated.")
 
     def finish(self) -> None:
-        """Read the rest, and end."""
+        """Read the remaining lines, and stop the thread."""
         self._is_over.set()
         self.join(END_SECONDS)
 
 
 class ProcessPage:
-    """The page of a process. `now` is the job's clock, and `is_over` says whether the job has
-    ended. `leads` says whether this process leads the job whose files `feed` reads."""
+    """The metrics and the readiness that one process serves.
+
+    `now` is the job's clock, and `is_over` says whether the job has ended. `leads` says whether
+    this process leads the job whose files `feed` reads.
+    """
 
     def __init__(
         self,
@@ -87,11 +91,12 @@ class ProcessPage:
         self._store = store
 
     def collect(self) -> Iterator[Metric]:
-        """All series."""
+        """Yield all metrics of the process."""
         feed = self._feed
         if feed is not None:
             leads = self._leads()
-            yield gauge("leader", "1: this controller leads the job; 0: it stands by.", leads)
+            text = "Whether this controller leads the job (1) or is on standby (0)."
+            yield gauge("leader", text, leads)
             if leads and feed.has_read and feed.problem is None:
                 yield from feed.metrics.collect(self._now())
         if self._agents:
@@ -100,12 +105,12 @@ class ProcessPage:
             yield self._store.collect()
 
     def unready(self) -> str | None:
-        """Why the process does not do its work; None: it does."""
+        """Return why the process is not ready, or None if it is."""
         if self._is_over():
-            return "the job is over"
+            return "The job has ended."
         if self._feed is not None and self._feed.problem is not None:
             return self._feed.problem
         if self._store is not None and self._store.waits > STORE_SECONDS:
-            return f"the store has not answered for {self._store.waits:.0f} s"
-        missing = [each.node for each in map(Agent.figures, self._agents) if each.state is None]
-        return f"the agent of node {missing[0]} is not registered" if missing else None
+            return f"The store has not answered for {self._store.waits:.0f} s."
+        missing = [stats.node for stats in map(Agent.figures, self._agents) if stats.state is None]
+        return f"The agent of node {missing[0]} is not registered." if missing else None

@@ -1,8 +1,8 @@
-"""Logs the scalars of a run to TensorBoard or Weights & Biases, in a folder of its directory.
+"""Logging of a run's scalars to TensorBoard or Weights & Biases, inside the run directory.
 
-A thread reads the run's files, as the pages for Prometheus do (`elastic.metrics.page`), so neither
-the leader nor a worker ever waits for it. Only the process that leads writes. It begins a new file
-whenever it takes the lead, as TensorBoard may follow only the newest one.
+A thread reads the run's files, as for Prometheus (`elastic.metrics.page`), so neither the leader
+nor a worker ever waits for logging. Only the leading process writes. It starts a new file whenever
+it becomes the leader, because TensorBoard may follow only the newest file.
 
 When a write fails, the thread stops reading and retries with backoff. The run's files are the
 queue, so an outage of any length loses no step, and only one batch of lines waits in memory.
@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 
 
 class ScalarLog(threading.Thread):
-    """Writes the curves of the run in `run_dir` for `tool` while it `leads`, until `finish`."""
+    """A thread that logs a run's scalars to `tool` whenever this process `leads` the job."""
 
     def __init__(self, tool: str, run_dir: Path, leads: Callable[[], bool]) -> None:
         super().__init__(name=tool, daemon=True)
@@ -49,30 +49,30 @@ class ScalarLog(threading.Thread):
         self._unwritten: deque[Point] = deque()
         # Both are 0 while logging works.
         self._backoff_seconds = self._retry_at = 0.0
-        # An earlier process has logged what is in the files already.
+        # An earlier process has already logged the existing lines.
         self._skip_to_end()
 
     def run(self) -> None:
-        """Write what is new, every few seconds."""
+        """Log the new lines every few seconds."""
         while not self._is_over.wait(READ_SECONDS):
             self.poll(time.monotonic())
         # The last attempt does not wait for its backoff.
         self.poll(max(time.monotonic(), self._retry_at))
         if self._unwritten:
             _log.warning(
-                "train.%s: the steps from %d on were not logged; steps.jsonl has them",
+                "train.%s: The steps from %d on were not logged. They are in steps.jsonl.",
                 self.name,
                 self._unwritten[0].step,
             )
         self._close_writer()
 
     def finish(self) -> None:
-        """Write the rest, and end."""
+        """Log the remaining lines, and stop the thread."""
         self._is_over.set()
         self.join(END_SECONDS)
 
     def poll(self, now: float) -> None:
-        """Write what is new, unless a failure is too recent. It raises nothing."""
+        """Log the new lines, unless the backoff after a failure is still running. Never raises."""
         try:
             if not self._leads():
                 self._close_writer()
@@ -90,13 +90,13 @@ class ScalarLog(threading.Thread):
                 self._writer = self._writer or WRITERS[self.name](self._run_dir, self._job)
                 self._writer.write(self._unwritten)
         if self._backoff_seconds:
-            _log.warning("train.%s: logging works again, and has caught up", self.name)
+            _log.warning("train.%s: Logging works again, and has caught up.", self.name)
             self._backoff_seconds = self._retry_at = 0.0
 
     def _back_off(self, now: float, error: Exception) -> None:
         if not self._backoff_seconds:
             _log.warning(
-                "train.%s: logging failed (%s); training continues, and logging is retried",
+                "train.%s: Logging failed (%s). Training continues, and logging will be retried.",
                 self.name,
                 _one_line(error),
             )
@@ -111,21 +111,21 @@ class ScalarLog(threading.Thread):
             if writer is not None:
                 writer.close()
         except Exception as error:
-            _log.warning("train.%s: closing the log failed (%s)", self.name, _one_line(error))
+            _log.warning("train.%s: Closing the log failed (%s).", self.name, _one_line(error))
 
     def _skip_to_end(self) -> None:
         while self._next_batch() is not None:
             pass
 
     def _next_batch(self) -> JournalEntry | list[StepLine] | None:
-        # A new iterator looks at the journal again, which may have got a rollback meanwhile.
+        # A new iterator reads the journal again, which may have recorded a rollback meanwhile.
         batch = next(self._reader.batches(), None)
         if isinstance(batch, StartEntry):
             self._job = batch.job or self._job
         return batch
 
     def _read_batch(self) -> bool:
-        """Add the points of the next lines to the unwritten ones; False at the end of the files."""
+        """Queue the points of the next batch of lines. Return False at the end of the files."""
         if (batch := self._next_batch()) is None:
             return False
         match batch:
@@ -143,7 +143,7 @@ class ScalarLog(threading.Thread):
         return True
 
     def _add_point(self, event: str, step: int, at: float, values: Mapping[str, object]) -> None:
-        # Some are null. Any other that is no number would fail in every retry.
+        # Some values are null, and any other non-numeric value would fail in every retry.
         numbers = {name: value for name, value in values.items() if isinstance(value, int | float)}
         if numbers:
             self._unwritten.append(Point(event, step, at, numbers))

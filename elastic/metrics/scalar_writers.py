@@ -22,8 +22,11 @@ EVENT_FILE: Final = re.compile(r"events\.out\.tfevents\.(\d+)")
 
 
 class Point(NamedTuple):
-    """The scalars of an `event`: a ``step``, a ``checkpoint``, or ``taken_back``, which has no
-    scalars and says that the job was rolled back and repeats the steps from `step` on."""
+    """The scalars of one `event`, which is ``step``, ``checkpoint`` or ``taken_back``.
+
+    A ``taken_back`` point has no scalars. It says that the job rolled back and repeats the steps
+    from `step` on.
+    """
 
     event: str
     step: int
@@ -32,7 +35,7 @@ class Point(NamedTuple):
 
 
 class ScalarWriter(Protocol):
-    """Writes for one tool, as long as one process leads the job."""
+    """A writer for one logging tool, which is used as long as its process leads the job."""
 
     def write(self, points: deque[Point]) -> None:
         """Write the points, and remove from `points` those that are written."""
@@ -42,10 +45,10 @@ class ScalarWriter(Protocol):
 
 
 class TensorBoardWriter:
-    """Writes one event file in the folder tensorboard of the run.
+    """A writer of one event file in the run's tensorboard directory.
 
     TensorBoard's own EventFileWriter writes in a thread that ends at the first error, and does not
-    tell which events were lost.
+    report which events were lost.
     """
 
     def __init__(self, run_dir: Path, _job: str) -> None:
@@ -73,12 +76,12 @@ class TensorBoardWriter:
         points.clear()
 
     def close(self) -> None:
-        """Nothing is buffered, and no file stays open."""
+        """Do nothing, because nothing is buffered and no file stays open."""
 
     def _next_path(self, at: float) -> Path:
         self._folder.mkdir(exist_ok=True)
         # TensorBoard reads files in the order of their names, and the clocks of hosts differ.
-        earlier = filter(None, (EVENT_FILE.match(each.name) for each in self._folder.iterdir()))
+        earlier = filter(None, (EVENT_FILE.match(path.name) for path in self._folder.iterdir()))
         stamp = max([int(at), *(int(found[1]) + 1 for found in earlier)])
         writer = f"{socket.gethostname()}.{os.getpid()}"
         return self._folder / f"events.out.tfevents.{stamp:010}.{writer}"
@@ -103,7 +106,7 @@ class TensorBoardWriter:
 
 
 class WandbWriter:
-    """Logs to one W&B run; after an error, to a new one in the same group."""
+    """A writer that logs to one W&B run, and after an error to a new run in the same group."""
 
     def __init__(self, run_dir: Path, job: str) -> None:
         self._run_dir = run_dir
@@ -139,7 +142,7 @@ class WandbWriter:
     def _start(self) -> None:
         import wandb
 
-        # The output and the machine of the leader say nothing about training.
+        # The leader's output and system metrics say nothing about training.
         settings = wandb.Settings(
             console="off",
             silent=True,
@@ -148,12 +151,12 @@ class WandbWriter:
             x_disable_machine_info=True,
         )
         self._run = wandb.init(dir=self._run_dir, group=self._group, settings=settings)
-        # W&B's own step cannot decrease, as that of a job does in a rollback.
+        # W&B's own step cannot decrease, but the job's step does in a rollback.
         self._run.define_metric("*", step_metric="step")
 
 
 def default_group(run_dir: Path, job: str) -> str:
-    """The W&B group of a run: the name of its directory, where that tells it from other runs."""
+    """Return the W&B group of a run, which is its directory's name if that is distinctive."""
     path = run_dir.resolve()
     if path.name != "run":
         return path.name
@@ -165,4 +168,4 @@ WRITERS: Final[Mapping[str, Callable[[Path, str], ScalarWriter]]] = {
     "tensorboard": TensorBoardWriter,
     "wandb": WandbWriter,
 }
-"""By the name of the package, which is also that of the setting in the section ``train``."""
+"""The writers by package name, which is also the name of their setting in ``train``."""

@@ -1,7 +1,7 @@
-"""Series as Prometheus reads them: gauges, counters, and durations in buckets.
+"""Helpers that build Prometheus gauges, counters and histograms of durations.
 
-Every name begins with ``everstep_``. A counter, or a bucket, may have an exemplar: what the newest
-thing in it was, such as a failure. It costs no series.
+Every name begins with ``everstep_``. A counter or a bucket may have an exemplar, which identifies
+its latest event, such as a failure, without adding a series.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ PREFIX = "everstep_"
 
 
 def gauge(name: str, text: str, value: float) -> Metric:
-    """One number."""
+    """Return a gauge without labels."""
     return GaugeMetricFamily(PREFIX + name, text, value=value)
 
 
 def gauges(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
-    """A number for each value of a label."""
+    """Return a gauge with one series for each value of a label."""
     found = GaugeMetricFamily(PREFIX + name, text, labels=[label])
-    for each, value in values.items():
-        found.add_metric([each], value)
+    for label_value, value in values.items():
+        found.add_metric([label_value], value)
     return found
 
 
 def one_of(name: str, text: str, label: str, values: Iterable[str], present: str) -> Metric:
-    """A series for each value of a label: 1 for the `present` one, 0 for the others."""
-    return gauges(name, text, label, {each: float(each == present) for each in values})
+    """Return a gauge that is 1 for the `present` value of a label, and 0 for the other values."""
+    return gauges(name, text, label, {value: float(value == present) for value in values})
 
 
 def counter(name: str, text: str, value: float) -> Metric:
-    """A number that never falls; its name gets ``_total``."""
+    """Return a counter without labels. Its name gets the suffix ``_total``."""
     return CounterMetricFamily(PREFIX + name, text, value=value)
 
 
@@ -52,15 +52,15 @@ def counters(
     values: Iterable[tuple[tuple[str, ...], float]],
     newest: Mapping[tuple[str, ...], Exemplar] | None = None,
 ) -> Metric:
-    """A number that never falls for each combination of labels, with exemplars for some."""
+    """Return a counter with one series for each combination of labels, and optional exemplars."""
     found = CounterMetricFamily(PREFIX + name, text, labels=labels)
-    for each, value in values:
-        found.add_metric(each, value, exemplar=newest.get(each) if newest else None)
+    for key, value in values:
+        found.add_metric(key, value, exemplar=newest.get(key) if newest else None)
     return found
 
 
 class Durations:
-    """Durations in seconds, counted in buckets; `bounds` are the upper ones of all but the last."""
+    """A histogram of durations in seconds. `bounds` are the upper bounds of the finite buckets."""
 
     def __init__(self, bounds: Sequence[float]) -> None:
         self._bounds = bounds
@@ -70,29 +70,29 @@ class Durations:
 
     def add(self, seconds: float, exemplar: Exemplar | None = None) -> None:
         """Count a duration."""
-        place = bisect_left(self._bounds, seconds)
-        self._counts[place] += 1
+        bucket = bisect_left(self._bounds, seconds)
+        self._counts[bucket] += 1
         self._sum += seconds
         if exemplar is not None:
-            self._exemplars[place] = exemplar
+            self._exemplars[bucket] = exemplar
 
     def family(self, name: str, text: str) -> Metric:
-        """The series of these durations."""
+        """Return the histogram as a metric without labels."""
         return HistogramMetricFamily(PREFIX + name, text, list(self._buckets()), self._sum)
 
     def add_to(self, family: HistogramMetricFamily, value: str) -> None:
-        """Add their series to a family with a label, as those of this `value`."""
+        """Add the histogram to a labeled metric, under the label value `value`."""
         family.add_metric([value], list(self._buckets()), self._sum)
 
     def _buckets(self) -> Iterator[tuple[Any, ...]]:
         names = (*(f"{bound:g}" for bound in self._bounds), "+Inf")
-        for place, (name, count) in enumerate(zip(names, accumulate(self._counts), strict=True)):
-            yield name, count, self._exemplars.get(place)
+        for bucket, (name, count) in enumerate(zip(names, accumulate(self._counts), strict=True)):
+            yield name, count, self._exemplars.get(bucket)
 
 
 def durations(name: str, text: str, label: str, of: Iterable[tuple[str, Durations]]) -> Metric:
-    """Durations for each value of a label."""
+    """Return a histogram metric with one histogram for each value of a label."""
     found = HistogramMetricFamily(PREFIX + name, text, labels=[label])
-    for value, each in of:
-        each.add_to(found, value)
+    for value, histogram in of:
+        histogram.add_to(found, value)
     return found

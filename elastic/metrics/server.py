@@ -1,8 +1,8 @@
-"""Serves the pages of a process: /metrics, /healthz and /readyz.
+"""The HTTP server of a process, which serves /metrics, /healthz and /readyz.
 
-Requests are answered by threads of their own, from copies of the figures, so a scrape never holds
-the event loop. A job that ends would take its last figures with it before Prometheus has read them,
-so `close` waits for whoever reads them regularly.
+Each request is answered in its own thread from copies of the values, so a scrape never blocks the
+event loop. When a job ends, `close` waits for regular scrapers to read once more, because
+Prometheus would otherwise miss the final values.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from prometheus_client.registry import Collector
 from everstep.elastic.config.metrics import MetricsConfig
 
 MOST_WAIT_SECONDS = 60.0
-"""For a last reader; Prometheus mostly reads every 15 to 60 s."""
+"""The longest wait for a final scrape. Prometheus usually scrapes every 15 to 60 s."""
 
 _log = logging.getLogger(__name__)
 
 
 class Page(Protocol):
-    """What a process shows."""
+    """The metrics and the readiness that a process serves."""
 
     def collect(self) -> Iterable[Metric]:
-        """All of its series."""
+        """Return all metrics of the process."""
 
     def unready(self) -> str | None:
-        """Why it does not do its work; None: it does."""
+        """Return why the process is not ready, or None if it is."""
 
 
 class MetricsServer:
-    """Serves a page on `port` until it is closed. Raises OSError if it cannot listen there."""
+    """A server for a `Page` on `port`. Creating it raises OSError if it cannot listen there."""
 
     def __init__(self, config: MetricsConfig, port: int, page: Page) -> None:
         registry = CollectorRegistry(auto_describe=False)
@@ -58,7 +58,7 @@ class MetricsServer:
             assert config.key is not None
             if config.client_ca is not None:
                 context.verify_mode = ssl.CERT_REQUIRED
-            # The handshake is left to the thread of the request: one that hangs stops no other.
+            # The request's own thread does the handshake, so one that hangs blocks no other.
             self._server.socket = context.wrap_socket(
                 self._server.socket, server_side=True, do_handshake_on_connect=False
             )
@@ -70,14 +70,14 @@ class MetricsServer:
         self._thread.start()
 
     def close(self, *, waits: bool = False) -> None:
-        """Serve no more; with `waits`, once all who read regularly have read again."""
+        """Stop serving. With `waits`, first wait until every regular scraper has read again."""
         if waits:
             self._readers.wait_for_all()
         self._server.shutdown()
         self._server.server_close()
 
     def stop_waiting(self) -> None:
-        """Let `close` end at once."""
+        """Make `close` stop waiting for scrapers."""
         self._readers.forget()
 
     def _answer(self, environ: WSGIEnvironment, start: StartResponse) -> Iterable[bytes]:
@@ -85,7 +85,7 @@ class MetricsServer:
             case "/metrics":
                 began = time.monotonic()
                 yield from self._metrics(environ, start)
-                # Only now was it sent, with the figures of its beginning.
+                # The response has been sent, but its values are from the start of the request.
                 self._readers.add(environ["REMOTE_ADDR"], began)
                 return
             case "/healthz":
@@ -95,33 +95,35 @@ class MetricsServer:
                 status = "200 OK" if problem is None else "503 Service Unavailable"
                 text = problem or "ok"
             case _:
-                status, text = "404 Not Found", "there are /metrics, /healthz and /readyz"
+                status, text = "404 Not Found", "Not found. Use /metrics, /healthz or /readyz."
         start(status, [("Content-Type", "text/plain; charset=utf-8")])
         yield f"{text}\n".encode()
 
 
 class _Readers:
-    """Who reads the page, by address: the last few times. One reading that comes late is followed
-    by the next too soon, so the longest pause among them counts."""
+    """The times of the last few scrapes, by client address.
+
+    A late scrape shortens the next interval, so the longest recent interval counts.
+    """
 
     def __init__(self) -> None:
         self._times: dict[str, list[float]] = {}
         self._changed = threading.Condition()
 
     def add(self, address: str, now: float) -> None:
-        """Somebody read it."""
+        """Record a scrape."""
         with self._changed:
             self._times[address] = [*self._times.get(address, [])[-4:], now]
             self._changed.notify_all()
 
     def forget(self) -> None:
-        """Wait for nobody."""
+        """Forget all scrapers, so that nobody is waited for."""
         with self._changed:
             self._times.clear()
             self._changed.notify_all()
 
     def wait_for_all(self) -> None:
-        """Return once all have read again who read it twice and are not long overdue."""
+        """Wait for a new scrape by each client that has scraped twice and is not long overdue."""
         began = time.monotonic()
         with self._changed:
             while due := [
@@ -136,25 +138,29 @@ class _Readers:
 
 
 class _Certificate:
-    """The server's certificate and its key, which are replaced while a job runs for months."""
+    """The server's TLS certificate and key, which may be rotated while a job runs."""
 
     def __init__(self, context: ssl.SSLContext, certificate: Path, key: Path) -> None:
         self._context = context
         self._files = certificate, key
-        self._contents = [each.read_bytes() for each in self._files]
+        self._contents = [path.read_bytes() for path in self._files]
         context.load_cert_chain(*self._files)
 
     def refresh(self) -> None:
-        """Use what the files have now, unless they do not fit together yet."""
+        """Reload the certificate and the key if they changed, unless they do not match yet."""
         try:
-            contents = [each.read_bytes() for each in self._files]
+            contents = [path.read_bytes() for path in self._files]
             if contents != self._contents:
-                # One that does not fit would spoil the context.
+                # Test the pair first, because a mismatched one would break the real context.
                 ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(*self._files)
                 self._context.load_cert_chain(*self._files)
                 self._contents = contents
         except OSError as error:
-            _log.warning("the metrics keep their certificate, as the new one fails: %s", error)
+            _log.warning(
+                "The metrics server keeps its old certificate, because the new one "
+                "cannot be loaded: %s",
+                error,
+            )
 
 
 class _Series(Collector):
@@ -170,21 +176,21 @@ class _Server(ThreadingMixIn, WSGIServer):
     before_request: Callable[[], None] | None = None
 
     def get_request(self) -> tuple[Any, Any]:
-        """The next connection."""
+        """Accept the next connection."""
         if self.before_request is not None:
             self.before_request()
         return super().get_request()
 
     def server_bind(self) -> None:
-        """Listen without a question to the name server, which the usual way begins with."""
+        """Bind the socket without the DNS lookup that the base class makes."""
         TCPServer.server_bind(self)
         host, self.server_port = self.server_address[:2]
         self.server_name = str(host)
         self.setup_environ()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A client that breaks off, or has no certificate, is no news."""
-        _log.debug("a request of %s failed", client_address, exc_info=True)
+        """Log a failed request at debug level: clients may disconnect or lack a certificate."""
+        _log.debug("A request from %s failed.", client_address, exc_info=True)
 
 
 class _Server6(_Server):
@@ -195,4 +201,4 @@ class _Handler(WSGIRequestHandler):
     timeout = 10.0
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Say nothing of requests."""
+        """Do not log requests."""

@@ -1,8 +1,8 @@
-"""The figures of a long run, without reading all of it again.
+"""A cache of a run's statistics, so that a long run need not be read from the start.
 
-Whoever has read much leaves figures and position in the run's directory, and the leader sees to it
-that somebody does. That file is no stored format: it counts only for the very code that wrote it,
-and while the run's files still have what was read last.
+A reader that has read many bytes saves the statistics and its position in the run directory, and
+the leader makes sure that one does. The cache file is not a stable format. It is valid only for the
+exact code that wrote it, and only while the run's files still contain the last bytes read.
 """
 
 from __future__ import annotations
@@ -23,40 +23,40 @@ from everstep.elastic.run_files.run_dir import FIGURES
 from everstep.elastic.run_files.run_reader import Position, RunReader
 
 WORTH_BYTES = 5_000_000
-"""So much takes a tenth of a second to read."""
+"""The number of new bytes after which the cache is rewritten. Reading them takes about 0.1 s."""
 _SOURCES = sorted(
     [*Path(__file__).parent.glob("*.py"), *Path(journal.__file__).parent.glob("*.py")]
 )
-# Read at once: the files may be replaced under a process that runs.
+# Hash the sources at import, because an upgrade may replace them while the process runs.
 _CODE = xxh3_64(b"".join(map(Path.read_bytes, _SOURCES)))
 
 
 class CachedStats:
-    """Those of the run in a directory. `cached_bytes` of its files need not be read."""
+    """The statistics of the run in a directory. The cache covers `cached_bytes` of its files."""
 
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir / FIGURES
-        self._reader, self._figures = RunReader(run_dir), JobStats()
+        self._reader, self._stats = RunReader(run_dir), JobStats()
         with suppress(OSError):
             content = memoryview(self._path.read_bytes())
             if content[:8] == xxh3_64_digest(content[8:], _CODE.intdigest()):
                 kind = tuple[Position, JobStats]
-                start, figures = msgspec.msgpack.decode(content[8:], type=kind, dec_hook=_decoded)
+                start, stats = msgspec.msgpack.decode(content[8:], type=kind, dec_hook=_decoded)
                 if (reader := RunReader(run_dir, start)).position == start:
-                    self._reader, self._figures = reader, figures
+                    self._reader, self._stats = reader, stats
         self.cached_bytes = sum(offset for offset, _ in self._reader.position.ends)
 
     def read(self, now: float) -> JobStats:
-        """The figures with all that is new. Raises NewerJournal."""
+        """Read the new lines, and return the updated statistics. Raises NewerJournal."""
         for batch in self._reader.batches():
-            self._figures.add_batch(batch, now)
+            self._stats.add_batch(batch, now)
         position = self._reader.position
         if (read := sum(offset for offset, _ in position.ends)) > self.cached_bytes + WORTH_BYTES:
             self.cached_bytes = read
-            content = msgspec.msgpack.encode((position, self._figures), enc_hook=_encoded)
+            content = msgspec.msgpack.encode((position, self._stats), enc_hook=_encoded)
             with suppress(OSError):
                 replace_file(self._path, xxh3_64_digest(content, _CODE.intdigest()) + content)
-        return self._figures
+        return self._stats
 
 
 def _encoded(value: deque[Any] | array[float]) -> object:
@@ -65,5 +65,5 @@ def _encoded(value: deque[Any] | array[float]) -> object:
 
 def _decoded(kind: Any, value: Any) -> object:
     if get_origin(kind) is deque:
-        return deque((msgspec.convert(each, *get_args(kind)) for each in value[0]), value[1])
+        return deque((msgspec.convert(item, *get_args(kind)) for item in value[0]), value[1])
     return array("d", value) if kind is array else kind(value)

@@ -1,4 +1,4 @@
-"""What the files of a run say to the one that goes on from there."""
+"""The facts that a resuming job reads from the files of its run directory."""
 
 from __future__ import annotations
 
@@ -24,36 +24,37 @@ from everstep.elastic.run_files.run_dir import INPUTS, JOURNAL, STEPS
 from everstep.ntp.layout.ranges import Range
 
 STAGES: Final = "stages"
-"""The name of the trainer's record of the training stages among the stored settings."""
+"""The key of the trainer's record of the training stages in the stored settings."""
 _MEMBER = re.compile(r"node(\d+)/\d+#(\d+)")
 
 
 @dataclass(frozen=True, slots=True)
 class EarlierRun:
-    """A run that began, as its files say, however it ended.
-
-    `settings` are those that change its mathematics, as far as they are known, and `config` all, by
-    section. `committed_steps` is the number of steps in its history. `completed`: it ended because
-    it had no step left. `struck` are the injected faults that struck, and `lives` the newest life
-    of each node's agent: what an earlier life was known by is never used again. `on_disks` are the
-    checkpoints that were complete on the disks of the nodes, and may still be. `left_out` are the
-    data steps that no step takes any more. `code` has the digests of the user's files that it ran
-    last, by name; it is empty if the journal does not say. `stages` is the record of its last
-    start, and `update` has the id, step and settings of the last update that was applied since.
-    """
+    """A run that was started earlier, as its files describe it, however it ended."""
 
     job: str | None = None
     settings: Mapping[str, Any] = field(default_factory=dict)
+    """The settings that determine the training result, as far as they are known."""
     config: Mapping[str, Any] = field(default_factory=dict)
+    """All settings, by section."""
     committed_steps: int = 0
     completed: bool = False
+    """Whether the run ended because it had no steps left."""
     struck: frozenset[int] = frozenset()
+    """The ids of the injected faults that have fired."""
     lives: Mapping[int, int] = field(default_factory=dict)
+    """The latest life of each node's agent. The identifiers of earlier lives are never reused."""
     on_disks: frozenset[CheckpointId] = frozenset()
+    """The node-local checkpoints that were completed, and may still exist."""
     left_out: tuple[Range, ...] = ()
+    """The data steps that rollbacks have skipped."""
     code: Mapping[str, str] = field(default_factory=dict)
+    """The digests of the user's source files at the last start, by name, if the journal has them.
+    """
     stages: Mapping[str, Any] | None = None
+    """The record of the training stages at the last start."""
     update: Mapping[str, Any] | None = None
+    """The id, step and settings of the latest update that was applied since the last start."""
 
 
 class _Line(msgspec.Struct):
@@ -61,7 +62,7 @@ class _Line(msgspec.Struct):
 
 
 def read_earlier(run_dir: Path) -> EarlierRun | None:
-    """The run in a directory; None if none began there. Raises OSError."""
+    """Read the run in a directory, or return None if none was started there. Raises OSError."""
     if not (run_dir / JOURNAL).exists():
         return None
     begun = StartEntry()
@@ -111,7 +112,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
 
 
 def read_config(run_dir: Path) -> Mapping[str, Any]:
-    """The settings with which a run was started last, by section; none if they cannot be read."""
+    """Return the settings of a run's last start by section, or {} if they cannot be read."""
     try:
         found = read_yaml(run_dir / INPUTS[0])
     except YamlRefused:
@@ -120,7 +121,7 @@ def read_config(run_dir: Path) -> Mapping[str, Any]:
 
 
 def _count_lives(lives: dict[int, int], members: Sequence[str]) -> None:
-    """Take note of the lives that these workers belong to."""
+    """Update the latest life of each node's agent from the names of these workers."""
     for member in members:
         if found := _MEMBER.fullmatch(member):
             node, incarnation = int(found[1]), int(found[2])

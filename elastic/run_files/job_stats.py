@@ -1,7 +1,7 @@
-"""What the entries of a run say of its job so far.
+"""The current statistics of a job, accumulated from its journal entries and step lines.
 
-Pure. Journal and steps go in, entry by entry in the order of their times. Status, metrics and the
-report all take what they show from here, so that no two of them disagree.
+Entries and lines are added in time order, and the module does no I/O. Status, metrics and the
+report all take their values from here, so that they never disagree.
 """
 
 from __future__ import annotations
@@ -60,28 +60,28 @@ from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, TimeBreakdown
 
 Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry | HangEntry
-"""Entries that say what failed, and what became of it."""
+"""The journal entries that describe failures and their recoveries."""
 KEPT = 256
-"""How many of these are kept whole: the last ones."""
+"""The number of recent `Told` entries that are kept."""
 MINUTE, HOUR = 60.0, 3600.0
 
 
 class NewerJournal(ValueError):
-    """A journal was written by a newer version, in a format that this one cannot read."""
+    """The journal was written by a newer version, in a format that this version cannot read."""
 
 
 class Condition(StrEnum):
-    """How a job is doing. The last ones are how it ended."""
+    """The overall state of a job. The members from COMPLETED on say how it ended."""
 
     STARTING = "starting"
     STEPPING = "stepping"
     DEGRADED = "degraded"
-    """It is training, and devices are missing."""
+    """The job is training, but GPUs are missing."""
     RECOVERING = "recovering"
     WAITING_FOR_DATA = "waiting_for_data"
     RUNNING_CALLBACK = "running_callback"
     SILENT = "silent"
-    """It should be training, and is not."""
+    """The job should be training, but has recorded nothing for too long."""
     COMPLETED = "completed"
     SAVED = "saved"
     HALTED = "halted"
@@ -92,91 +92,94 @@ class Condition(StrEnum):
 
 
 ENDED = tuple(Condition)[tuple(Condition).index(Condition.COMPLETED) :]
-"""How a job may have ended."""
+"""The conditions of a job that has ended."""
 PHASES = ("starting", "quiescing", "rebuilding", "resharding", "resuming", "running", *ENDED)
-"""Those of `elastic.controller.events.Phase`, and how a job may have ended."""
+"""The phases of `elastic.controller.events.Phase`, followed by the ways in which a job can end."""
 _AT_ITS_STEP = (ResumedEntry, NonFiniteEntry)
-"""Entries that have the time of their step, which Megatron's loop reports steps later."""
+"""Entries that carry the time of their step, which Megatron's loop reports some steps later."""
 _NEXT_PHASE = {"rebuild": "resharding", "reshard": "resuming"}
 
 
 def of_size(members: Mapping[str, str | None], replicas: int) -> dict[str, str | None]:
-    """The workers by slot of a job with so many replicas. Those that it had at a larger size are
-    not vacant."""
-    numbers = {place: int(place.split()[1]) for place in members}
-    active = {numbers[place] for place, member in members.items() if member}
+    """Return the workers by slot, limited to the job's current number of replicas.
+
+    Slots that the job had only at a larger size are dropped, so that they do not count as vacant.
+    """
+    numbers = {slot: int(slot.split()[1]) for slot in members}
+    active = {numbers[slot] for slot, member in members.items() if member}
     kept = set(sorted(set(numbers.values()), key=lambda n: (n not in active, n))[:replicas])
-    return {place: member for place, member in members.items() if numbers[place] in kept}
+    return {slot: member for slot, member in members.items() if numbers[slot] in kept}
 
 
 @dataclass(slots=True)
 class JobStats:
-    """The figures of one run.
-
-    `plan` is the newest one, `line` that of the newest committed step; None before the first.
-    `saved` has the entry of the newest checkpoint by tier. `workers` is their number when all
-    devices are there. `members` are workers by slot, None in a vacant one, of which `active` have a
-    worker; `ready` are workers by node. `quarantined` are the devices that are left out now. `pods`
-    says why nodes have no agent. `told` are the last entries of which `elastic.run_files.summary`
-    makes failures. `unknown` counts entries of which this version knows nothing.
-    """
+    """The statistics of one run."""
 
     job: str = ""
     loop: str = "everstep"
     condition: Condition = Condition.STARTING
     since: float = 0.0
-    reason: str = "its workers start"
+    reason: str = "The workers are starting."
     phase: str = PHASES[0]
     started_at: float = 0.0
-    """When the job was started last."""
+    """The time of the job's last start."""
     time_breakdown: TimeBreakdown = field(default_factory=TimeBreakdown)
     recent: RecentSteps = field(default_factory=RecentSteps)
     plan: PlanEntry | None = None
+    """The latest plan."""
     line: StepLine | None = None
+    """The line of the latest committed step."""
     saved: dict[str, CheckpointEntry] = field(default_factory=dict)
+    """The entry of the latest checkpoint, by tier."""
     last_at: float = 0.0
     workers: int = 0
+    """The number of workers when all GPUs are present."""
     members: dict[str, str | None] = field(default_factory=dict)
+    """The worker in each slot, or None in a vacant slot."""
     active: int = 0
+    """The number of slots that have a worker."""
     ready: dict[int, tuple[str, ...]] = field(default_factory=dict)
+    """The workers that are ready, by node."""
     quarantined: dict[str, QuarantinedEntry] = field(default_factory=dict)
     pods: dict[int, str] = field(default_factory=dict)
+    """The reason why a node has no agent, by node."""
     told: deque[Told] = field(default_factory=lambda: deque(maxlen=KEPT))
+    """The recent entries from which `elastic.run_files.summary` describes failures."""
     slow: dict[str, StragglerEntry] = field(default_factory=dict)
     """The newest entry of each straggler."""
     slowest: dict[str, float] = field(default_factory=dict)
-    """The newest ranking of devices, with their slowness."""
+    """The latest ranking of the slowest GPUs, with their slowness."""
     hang: HangEntry | None = None
     slow_user_code: UserCodeSlowEntry | None = None
-    """The entry of a wait for data, or of a slow callback, that is under way."""
+    """The entry of an ongoing wait for data or for a slow callback."""
     snapshot_interval: float = 1.0
-    """Under Megatron's loop, a snapshot is taken every so many steps."""
+    """The number of steps between two snapshots on Megatron's loop."""
     why_no_snapshots: str | None = None
-    """Why none is taken at all, if that is so since the job was started last."""
+    """The reason why the job has taken no snapshots since its last start, if it has not."""
     script_error: ScriptErrorEntry | None = None
-    """The newest one since the job was started last."""
+    """The latest error of the script since the job's last start."""
     why_no_guests: str | None = None
-    """Why damaged replicas are dropped under Megatron's loop; None: they may run as guests."""
+    """The reason why Megatron's loop drops replicas that lost a GPU, or None if it keeps them."""
     updated: Mapping[str, Any] = field(default_factory=dict)
     """The settings that `everstep update` has changed, by their dotted names."""
     replicas: int | None = None
-    """The job's present size, unless that is both its first and its largest."""
+    """The job's current number of replicas, or None if that is both its first and largest size."""
     asked: ScaleRequestedEntry | ScaleRevertedEntry | None = None
-    """The entry of the request for a size that holds, if there is one."""
+    """The entry of the scaling request that is in effect, if any."""
     has_spares: bool = False
-    """Whether the job was started with more devices than it has slots at its first size."""
+    """Whether the job started with more GPUs than its initial size needs."""
     waits_until: float = 0.0
-    """Until when the job waits for devices, if it does."""
+    """The time until which the job waits for GPUs, or 0."""
     unknown: Counter[str] = field(default_factory=Counter)
+    """The number of entries of each event that this version does not know."""
     clock_skew: float = 0.0
-    """Seconds by which times went back from one entry to the next, or a wall clock was set, at
-    most."""
+    """The largest backward jump between entries, or change of a wall clock, in seconds."""
     _first_replicas: int | None = None
     _journal_at: float = 0.0
     _hour: deque[tuple[float, dict[State, float]]] = field(default_factory=deque)
 
     def add(self, entry: JournalEntry | StepLine) -> None:
-        """Take an entry of the journal, or a line of steps, into account. Raises NewerJournal."""
+        """Update the statistics with a journal entry or a step line. Raises NewerJournal."""
         if not isinstance(entry, JournalEntry):
             self._add_steps((entry,))
             return
@@ -205,10 +208,10 @@ class JobStats:
                 outcome = Condition(entry.outcome)
                 self._enter(outcome, at, entry.reason, outcome)
             case FailureEntry() if entry.member is not None:
-                # The record of a lost node is gone, and says no more who is ready there.
+                # A lost node's record is gone, so no entry will update its ready workers.
                 node = int(entry.member.partition("/")[0].removeprefix("node"))
                 ready = self.ready.get(node, ())
-                self.ready[node] = tuple(each for each in ready if each != entry.member)
+                self.ready[node] = tuple(member for member in ready if member != entry.member)
             case CheckpointEntry():
                 self.saved[entry.tier] = entry
             case WorkersReadyEntry():
@@ -220,7 +223,7 @@ class JobStats:
                 self.slow.pop(entry.device, None)
                 self.slowest.pop(entry.device, None)
             case TookOverEntry():
-                # The new leader reports again what is still slow.
+                # The new leader reports the remaining stragglers again.
                 self.slow.clear()
                 self.slow_user_code = None
             case DeviceSpeedsEntry():
@@ -247,7 +250,7 @@ class JobStats:
                 self.why_no_guests = entry.reason
             case WaitingForDevicesEntry():
                 self.waits_until = at + entry.seconds
-                self.reason = f"it waits for GPUs: {entry.reason}"
+                self.reason = f"The job is waiting for GPUs: {entry.reason}"
             case PodTroubleEntry():
                 self.pods[entry.node] = entry.reason
             case QuarantinedEntry():
@@ -260,7 +263,7 @@ class JobStats:
                 self.unknown[entry.name] += 1
 
     def add_batch(self, batch: JournalEntry | Sequence[StepLine], now: float) -> None:
-        """`add` each of a batch of `RunReader.batches`; at once if it is older than an hour."""
+        """Add a batch from `RunReader.batches`. Steps older than an hour are added in bulk."""
         if isinstance(batch, JournalEntry):
             self.add(batch)
         elif batch[-1]["at"] < now - HOUR:
@@ -270,26 +273,26 @@ class JobStats:
                 self._add_steps((line,))
 
     def seconds_of_last_hour(self, now: float) -> dict[State, float]:
-        """Seconds in each state since an hour before `now`, or since the launch."""
+        """Return the seconds in each state during the hour before `now`, or since the launch."""
         before = dict.fromkeys(State, 0.0)
         begun = now - HOUR
         if self._hour and self._hour[0][0] <= begun + MINUTE:
-            _, before = min(self._hour, key=lambda each: abs(each[0] - begun))
-        return {
-            state: each - before[state] for state, each in self.time_breakdown.seconds(now).items()
-        }
+            _, before = min(self._hour, key=lambda minute: abs(minute[0] - begun))
+        totals = self.time_breakdown.seconds(now)
+        return {state: total - before[state] for state, total in totals.items()}
 
     def _start(self, entry: StartEntry | RestartEntry) -> None:
-        """The job begins, or begins again with other processes."""
+        """Reset the statistics that belong to one start of the job."""
         if entry.format > FORMAT:
             raise NewerJournal(
-                f"the journal has format {entry.format}, and this version reads up to "
-                f"{FORMAT}; install a newer everstep"
+                f"The journal has format {entry.format}, but this version reads only formats up to "
+                f"{FORMAT}. Install a newer everstep."
             )
         if isinstance(entry, StartEntry):
             self.job, self.updated, reason = entry.job or self.job, {}, self.reason
         else:
-            self.updated, reason = (entry.update or {}).get("settings", {}), "it was started again"
+            self.updated = (entry.update or {}).get("settings", {})
+            reason = "The job was restarted."
         self.loop = entry.loop or "everstep"
         self.script_error = self.why_no_guests = self.why_no_snapshots = None
         self.workers = entry.workers or self.workers
@@ -317,16 +320,16 @@ class JobStats:
         self.replicas = plan.full_replicas or None
         if not self.members:
             self._first_replicas = self.replicas
-        for place, member in plan.slots.items():
-            self.active += (member is not None) - (self.members.get(place) is not None)
-            self.members[place] = member
+        for slot, member in plan.slots.items():
+            self.active += (member is not None) - (self.members.get(slot) is not None)
+            self.members[slot] = member
         if self.replicas:
             self.members = of_size(self.members, self.replicas)
         if self.replicas == self._first_replicas:
             self.has_spares = self.workers > len(self.members)
 
     def _add_steps(self, lines: Sequence[StepLine]) -> None:
-        """Take steps into account, and keep the accounts of each minute of the last hour."""
+        """Add step lines, and keep one time breakdown for each minute of the last hour."""
         self.line, at = lines[-1], lines[-1]["at"]
         self.last_at = max(self.last_at, at)
         self.time_breakdown.add_steps(lines)

@@ -1,21 +1,20 @@
-"""The files of a run: journal.jsonl, steps.jsonl, and summary.json at its end.
+"""The recorder, which writes a run's journal.jsonl, steps.jsonl and final summary.json.
 
-The recorder gets the messages that the leading controller reads and the effects of its decisions.
-It makes one entry of the journal for each change, a named event with its fields, and one line of
-steps.jsonl for each committed step, and passes both to its listener (the live view). `write` brings
-them to the files, and what these do not take waits in memory (`elastic.run_files.writer`): no
-worker and no decision ever waits for a file. A leader that takes over opens the files of its
-predecessor and continues them, whatever state they are in: what is damaged is named in the journal,
-and what was torn or still waited is written again, from the store.
+The recorder receives the messages that the leading controller reads, and the effects of its
+decisions. It makes one journal entry for each change and one line of steps.jsonl for each committed
+step, and passes both to its listener (the live view). Lines wait in memory until `write` succeeds
+(`elastic.run_files.writer`), so no worker and no decision ever waits for a file. A new leader
+continues its predecessor's files in whatever state they are. It reports damaged lines in the
+journal, and recreates torn or unwritten lines from the store.
 
-The files grow with the run. In memory are the entries that the journal has only once,
-and nothing of steps; the summary is made from the files. The entries about a step are written
-before its line, so that a successor, which continues after the last line, misses none of them.
+The recorder keeps no steps in memory, and only the entries that must not be written twice. The
+summary is computed from the files. The entries about a step are written before its line, so a new
+leader, which continues after the last line, misses none of them.
 
-steps.jsonl has each step of the job's history once. A plan that goes back to a checkpoint begins a
-new history: the lines of the steps that it takes again are removed, behind all that was to be
-written before, and the journal says how many there were (`discarded`). A successor can tell such
-lines by their generation, and removes those that are still there.
+steps.jsonl has each step of the job's history once. When a plan rolls back to a checkpoint, the
+lines of the repeated steps are removed after all earlier writes, and the `taken_back` entry says
+how many there were. A new leader recognizes such lines by their generation, and removes any that
+remain.
 """
 
 from __future__ import annotations
@@ -78,25 +77,27 @@ OF_A_START = (
     DrainedEntry,
     CheckpointRefusedEntry,
 )
-"""Entries that the journal has once for each start of the job: on many hosts the numbers of workers
-and agents begin again, and a checkpoint may be refused again."""
+"""Entries that are deduplicated only within one start of the job. In a multi-node job the numbers
+of workers and agents start over, and a checkpoint may be rejected again."""
 Listener = Callable[[JournalEntry | StepLine], None]
 """A function that is called with each journal entry, notice and line of steps.jsonl."""
 
 
 class WrittenStep(msgspec.Struct, frozen=True):
-    """What a line of steps.jsonl says of whether it still counts."""
+    """The fields of a line of steps.jsonl that say whether a rollback has discarded it."""
 
     step: int
     generation: int
 
 
 class Recorder:
-    """Records one run. `faults` are the ids of those that are to be injected; `inputs` are files
-    that are to stay in the run's directory, by name.
+    """The writer of one run's journal, step lines and summary.
 
-    `journaled` has the entries made so far of those that a journal has only once; `is_new`:
-    there is none yet. `has_plan`: the job has had a plan since it was started last.
+    `faults` are the ids of the faults to inject. `inputs` are the contents of files that must stay
+    in the run directory, by name.
+
+    `journaled` has the recorded entries that must not be written twice. `is_new` says that the
+    journal has no entry yet, and `has_plan` that the job has had a plan since its last start.
     """
 
     def __init__(
@@ -118,7 +119,7 @@ class Recorder:
         self.journaled = Journaled()
         self._injected: set[int] = set()
         self._resumed = 0
-        # Plans that went back, each with its first step, whose entry `discarded` is not made yet.
+        # The first step of each rollback that has no `taken_back` entry yet, by generation.
         self._returns: dict[int, int] = {}
         self.is_new = True
         self.has_plan = self._is_restarted = False
@@ -132,9 +133,9 @@ class Recorder:
         self._steps_file = LineFile(run_dir / STEPS, open_file)
         self._lines = LineWriter()
         for file in (self._journal_file, self._steps_file):
-            # Nothing, so that both are there and end with a whole line before anything happens.
+            # An empty write creates the file, or repairs its torn last line.
             self._lines.add(WaitingLine(file, b"", None, is_step=False))
-        self._steps = self._go_on_with_steps(plans)
+        self._steps = self._resume_steps(plans)
 
     @property
     def is_concluded(self) -> bool:
@@ -148,17 +149,17 @@ class Recorder:
 
     @property
     def waits_since(self) -> int | None:
-        """The revision of the oldest report of which the files may lack something; None: none."""
+        """The store revision of the oldest report that may be missing from the files, or None."""
         known = (self._steps.waits_since, self._lines.since)
         return min((revision for revision in known if revision is not None), default=None)
 
     def record(
         self, at: float, seen: StoreMessage | JournalEntry | Finish, revision: int = 0
     ) -> None:
-        """Record what follows from a message or an effect.
+        """Record the entries and step lines that follow from a message or an effect.
 
-        `at` is when the leader read or performed it, by the job's clock; `revision` is that of the
-        message's key.
+        `at` is when the leader read or performed it, on the job's clock. `revision` is the store
+        revision of the message's key.
         """
         self._revision = revision or self._revision
         match seen:
@@ -181,20 +182,19 @@ class Recorder:
                         self._write_steps(self._steps.add_report(report, revision))
 
     def record_missed_faults(self, at: float, seen: object) -> None:
-        """Record the injected faults that `seen` reports and a predecessor did not write."""
+        """Record the injected faults that `seen` reports and the previous leader did not write."""
         for entry in fault_entries(seen):
             self._add_once(at, entry)
 
     def record_findings(self, at: float) -> None:
-        """Name what was damaged in the files when they were opened, and was left out; and take back
-        the steps that a predecessor did not."""
+        """Record the damaged lines found when opening the files, and finish pending rollbacks."""
         for problem in self._damage:
             self._add_once(at, DamagedFileEntry(problem=problem))
         for generation, step in list(self._returns.items()):
             self._discard_steps(at, generation, step)
 
     def add_entry(self, at: float, entry: JournalEntry) -> None:
-        """Make one entry of the journal, and pass it to the listener."""
+        """Add one entry to the journal, and pass it to the listener."""
         entry = replace(entry, at=at)
         self._remember(entry)
         self._add_line(self._journal_file, encode_entry(entry), self._revision)
@@ -203,24 +203,24 @@ class Recorder:
             self._discard_steps(at, entry.generation, self._returns[entry.generation])
 
     def notify(self, at: float, notice: JournalEntry) -> None:
-        """Pass to the listener alone what the journal cannot take."""
+        """Pass a notice to the listener without writing it to the journal."""
         self._listener(replace(notice, at=at))
 
     def take_dropped(self) -> Dropped:
-        """The lines that were dropped since the last call, as too many waited."""
+        """Return how many lines were dropped since the last call because the buffer was full."""
         return self._lines.take_dropped()
 
     def write(self, may_go_on: Callable[[], bool] = lambda: True) -> None:
-        """Write what waits, as long as `may_go_on` says so before each line.
+        """Write the buffered lines, as long as `may_go_on` returns True before each line.
 
-        It may take long, and is called by one thread at a time. Raises OSError; what was not
-        written then still waits.
+        This may take long, and only one thread may call it at a time. Raises OSError, in which case
+        the unwritten lines stay buffered.
         """
         write_missing(self.run_dir, self._inputs, self._open_file)
         self._lines.write(may_go_on)
 
     def conclude(self) -> None:
-        """Write what waits, and summary.json if the job is over. Raises OSError, as `write`."""
+        """Write the buffered lines, and summary.json if the job has ended. Raises OSError."""
         self.write()
         if self._outcome is None:
             return
@@ -231,16 +231,16 @@ class Recorder:
         replace_file(self.run_dir / "summary.json", encoded + b"\n", self._open_file)
 
     def abandon(self) -> None:
-        """Write nothing more: another leader may."""
+        """Discard the buffered lines, because another leader may be writing the files."""
         self._lines.clear()
 
     def _read_journal(self) -> Iterator[JournalEntry]:
         entries = self._read(JOURNAL, JournalEntry)
-        # Nothing follows from what callbacks print, and there may be an entry for every step.
+        # Nothing depends on callback output, and there may be such an entry for every step.
         return (entry for entry in entries if not isinstance(entry, CallbackOutputEntry))
 
     def _read(self, name: str, kind: type[Record]) -> Iterator[Record]:
-        """The lines of a file, without those that are damaged."""
+        """Yield the records of a file. Damaged lines are noted and skipped."""
 
         def note(damage: DamagedFile) -> None:
             self._damage.append(str(damage))
@@ -264,13 +264,13 @@ class Recorder:
                 for kind in OF_A_START:
                     journaled.forget(journaled.of(kind))
             case PlanEntry():
-                # The first plan after a restart goes back too, if only to the start.
+                # The first plan after a restart also rolls back, if only to step 0.
                 if self._is_restarted or entry.action == Action.RESTORE:
                     self._returns[entry.generation] = entry.resume_step
                 self.has_plan, self._is_restarted = True, False
             case TakenBackEntry(step=step):
                 self._returns.pop(entry.generation, None)
-                # What the journal has of these steps was of the ones before.
+                # The entries about these steps describe runs that were discarded.
                 journaled.forget(old for old in journaled.of(NonFiniteEntry) if old.step >= step)
                 journaled.forget(
                     old for old in journaled.of(ReplicasDifferEntry) if old.step >= step
@@ -280,8 +280,8 @@ class Recorder:
         if entry not in self.journaled:
             self.add_entry(at, entry)
 
-    def _go_on_with_steps(self, plans: Mapping[int, Plan]) -> StepAssembler:
-        """The assembler of the steps whose lines the file lacks."""
+    def _resume_steps(self, plans: Mapping[int, Plan]) -> StepAssembler:
+        """Return an assembler that continues after the last valid line of steps.jsonl."""
         discarded = tuple(
             (entry.generation, entry.step) for entry in self.journaled.of(TakenBackEntry)
         )
@@ -296,14 +296,14 @@ class Recorder:
         return StepAssembler(plans, newest, discarded)
 
     def _discard_steps(self, at: float, generation: int, step: int) -> None:
-        """The plan of `generation` takes `step` and all after it again."""
+        """Discard `step` and all later steps, which the plan of `generation` repeats."""
         earlier, void = self._steps.discard_steps(generation, step)
         self._write_steps(earlier)
         self.add_entry(at, TakenBackEntry(generation=generation, step=step, steps=void))
         self._remove_void_lines(self._steps.discarded)
 
     def _remove_void_lines(self, discarded: DiscardedSteps) -> None:
-        """Remove them from the file, behind all that waits to be written."""
+        """Queue the removal of the discarded steps' lines, after all buffered writes."""
 
         def is_first(line: bytes) -> bool:
             try:
@@ -315,18 +315,18 @@ class Recorder:
         self._lines.add_cut(WaitingCut(self._steps_file, is_first))
 
     def _write_steps(self, steps: list[CommittedStep]) -> None:
-        for each in steps:
-            line = each.line
+        for committed in steps:
+            line = committed.line
             if line.generation > self._resumed:
                 resumed = ResumedEntry(generation=line.generation, step=line.step)
                 self._add_once(line.at, resumed)
-            if each.replicas_equal is False:
-                digests = {str(replica): digest for replica, digest in each.replica_digests}
+            if committed.replicas_equal is False:
+                digests = {str(replica): digest for replica, digest in committed.replica_digests}
                 self._add_once(line.at, ReplicasDifferEntry(step=line.step, digests=digests))
             if line.figures.update_skipped:
                 self._add_once(line.at, NonFiniteEntry(step=line.step))
             fields = line.entry()
-            self._add_line(self._steps_file, msgspec.json.encode(fields) + b"\n", each.since)
+            self._add_line(self._steps_file, msgspec.json.encode(fields) + b"\n", committed.since)
             self._listener(fields)
 
     def _add_line(self, file: LineFile, text: bytes, since: int | None) -> None:

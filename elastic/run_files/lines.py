@@ -1,13 +1,13 @@
-"""Files of lines, each of them a JSON object: how a run's files are read and written.
+"""Reading and writing the JSONL files of a run.
 
-A process may end, or a disk be full, in the middle of a line. So only the last line can be torn,
-and it has no use: readers leave it out, and whoever appends next cuts it off first. A last line
-that lacks only its line break is whole, and gets one. Any other line that cannot be used was
-damaged by something else: it is named, and the reader's caller decides what to do without it.
+A process may end, or a disk may fill up, in the middle of a line, so the last line can be torn.
+Readers skip a torn line, and the next append removes it first. A last line that lacks only its line
+break is complete, and gets one. Any other invalid line was damaged by something else. It is
+reported, and the reader's caller decides how to proceed.
 
-Each line is appended with the file opened for it alone, so that an error that the system reports as
-late as at the end of writing, as it does for network file systems and quotas, is that line's own;
-and a file or a directory that somebody removed is there again with the next line.
+The file is opened separately for each appended line. An error that the system reports only on
+close, as network file systems and quotas do, therefore belongs to that line. A deleted file or
+directory is also recreated with the next line.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 
 Record = TypeVar("Record")
 OpenFile = Callable[[Path], io.RawIOBase]
-"""Opens a file, made if necessary, for reading and writing, unbuffered."""
+"""A function that opens a file unbuffered for reading and writing, and creates it if needed."""
 
 DICTS: tuple[type, ...] = (dict, dict[str, Any])
-"""What any object is."""
+"""The record types that accept any JSON object."""
 _FLAGS = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
 _DECODER = msgspec.json.Decoder()
 
 
 class DamagedFile(ValueError):
-    """A file or one of its lines cannot be used; the message names both."""
+    """A file or one of its lines is invalid. The message names both."""
 
 
 def _refuse(damage: DamagedFile) -> None:
@@ -50,10 +50,10 @@ def _refuse(damage: DamagedFile) -> None:
 def read_lines(
     path: Path, kind: type[Record], on_damage: Callable[[DamagedFile], None] = _refuse
 ) -> Iterator[tuple[int, Record]]:
-    """The lines of a file with their numbers from 1, lazily, each as `kind`: a struct or `dict`.
+    """Yield the lines of a file as `kind` (a struct or `dict`), with line numbers from 1.
 
-    Blank lines and a torn last one are left out, and a file that does not exist has no lines.
-    `on_damage` is called for any other line that cannot be used; by default it is raised.
+    Blank lines and a torn last line are skipped, and a missing file has no lines. `on_damage` is
+    called for any other invalid line. By default it raises DamagedFile.
     """
     try:
         file = path.open("rb")
@@ -74,9 +74,9 @@ def read_lines(
 
 
 def parse(text: bytes, kind: type[Record], where: str) -> Record:
-    """A JSON object as `kind`: a struct, `JournalEntry` for any event, or `dict`.
+    """Parse a JSON object as `kind`: a struct, `JournalEntry` for any event, or `dict`.
 
-    Raises DamagedFile, which names `where`.
+    Raises DamagedFile, whose message starts with `where`.
     """
     if kind is JournalEntry:
         return cast("Record", _parse_entry(text, where))
@@ -84,25 +84,28 @@ def parse(text: bytes, kind: type[Record], where: str) -> Record:
         record = _decode(text)
     except json.JSONDecodeError as error:
         raise DamagedFile(
-            f"{where}: not JSON (line {error.lineno}, column {error.colno}: {error.msg})"
+            f"{where}: This is not valid JSON (line {error.lineno}, column {error.colno}: "
+            f"{error.msg})."
         ) from None
     except (ValueError, RecursionError) as error:
-        raise DamagedFile(f"{where}: not JSON ({error})") from None
+        raise DamagedFile(f"{where}: This is not valid JSON ({error}).") from None
     if not isinstance(record, dict):
-        raise DamagedFile(f"{where}: holds a {type(record).__name__}, not an object")
+        raise DamagedFile(f"{where}: Expected a JSON object, but found a {type(record).__name__}.")
     if kind in DICTS:
         return cast("Record", record)
     try:
         return msgspec.convert(record, kind)
     except msgspec.ValidationError as error:
-        assert issubclass(kind, msgspec.Struct), "any object is a dict"
+        assert issubclass(kind, msgspec.Struct), "Conversion to a dict cannot fail."
         # The message of msgspec ends with the name of the field.
         name = re.findall(r"\w+", str(error))[-1]
-        (field,) = (each for each in msgspec.structs.fields(kind) if each.name == name)
-        kinds = [each for each in get_args(field.type) or (field.type,) if each is not NoneType]
-        allowed = " or ".join(each.__name__ for each in kinds)
-        found = repr(record[name]) if name in record else "nothing"
-        raise DamagedFile(f"{where}: field {name} must be {allowed}, found {found}") from None
+        (field,) = (info for info in msgspec.structs.fields(kind) if info.name == name)
+        options = get_args(field.type) or (field.type,)
+        allowed = " or ".join(option.__name__ for option in options if option is not NoneType)
+        found = repr(record[name]) if name in record else "missing"
+        raise DamagedFile(
+            f"{where}: The field {name} must be {allowed}, but it is {found}."
+        ) from None
 
 
 def _parse_entry(text: bytes, where: str) -> JournalEntry:
@@ -114,7 +117,7 @@ def _parse_entry(text: bytes, where: str) -> JournalEntry:
     try:
         return entry_from_json(fields)
     except msgspec.ValidationError as error:
-        raise DamagedFile(f"{where}: not a journal entry ({error})") from None
+        raise DamagedFile(f"{where}: This is not a journal entry ({error}).") from None
 
 
 def read_journal(run_dir: Path) -> Iterator[JournalEntry]:
@@ -124,7 +127,7 @@ def read_journal(run_dir: Path) -> Iterator[JournalEntry]:
 
 
 def read_summary(run_dir: Path) -> dict[str, Any]:
-    """The summary of a run; {} if it has none, or none that can be read."""
+    """Return the summary of a run, or {} if it is missing or unreadable."""
     path = run_dir / "summary.json"
     try:
         return parse(path.read_bytes(), dict[str, Any], str(path))
@@ -133,7 +136,7 @@ def read_summary(run_dir: Path) -> dict[str, Any]:
 
 
 def open_file(path: Path) -> io.RawIOBase:
-    """Open a file for a LineFile, or for `replace_file`; its directory is made if necessary."""
+    """Open a file for a `LineFile` or for `replace_file`, and create its directory if needed."""
     try:
         descriptor = os.open(path, _FLAGS, 0o644)
     except FileNotFoundError:
@@ -143,7 +146,7 @@ def open_file(path: Path) -> io.RawIOBase:
 
 
 class LineFile:
-    """A file to which whole lines are appended, and from whose end lines may be taken back."""
+    """A file to which whole lines are appended, and whose last lines can be removed."""
 
     def __init__(self, path: Path, open_file: OpenFile = open_file) -> None:
         self._path = path
@@ -151,14 +154,14 @@ class LineFile:
         self._failed_at: int | None = None
 
     def append(self, line: bytes) -> None:
-        """Append a line, which ends with a line break.
+        """Append a line, which must end with a line break.
 
-        Raises OSError if it was not written, or not all of it: then it must come again, or be given
-        up with this object.
+        Raises OSError if the line was not written completely. The caller must then append the same
+        line again, or stop using this object.
         """
         with self._open_file(self._path) as file:
             if self._failed_at is None:
-                _mend_end(file)
+                _repair_end(file)
             elif self._failed_at < file.seek(0, os.SEEK_END):
                 file.truncate(self._failed_at)
             self._failed_at = file.seek(0, os.SEEK_END)
@@ -166,9 +169,9 @@ class LineFile:
         self._failed_at = None
 
     def cut_before(self, is_first: Callable[[bytes], bool]) -> None:
-        """Remove the first line for which `is_first` holds, and all behind it.
+        """Remove the first line for which `is_first` is true, and all lines after it.
 
-        Raises OSError; then none of them is removed, or all are.
+        Raises OSError, in which case either all of these lines or none are removed.
         """
         with self._open_file(self._path) as file:
             end = 0
@@ -182,7 +185,7 @@ class LineFile:
 
 
 def replace_file(path: Path, content: bytes, open_file: OpenFile = open_file) -> None:
-    """Write a file that nobody sees in part. Raises OSError, and then it is as it was."""
+    """Replace a file atomically. Raises OSError, in which case the file is unchanged."""
     partial = path.with_name(f"{path.name}.partial")
     try:
         with open_file(partial) as file:
@@ -196,7 +199,7 @@ def replace_file(path: Path, content: bytes, open_file: OpenFile = open_file) ->
 
 
 def _write(file: io.RawIOBase, content: bytes) -> None:
-    """Write all of it: the system may take a part without an error."""
+    """Write all of `content`, even if the system accepts only part of it per call."""
     left = memoryview(content)
     while left:
         written = file.write(left)
@@ -205,8 +208,8 @@ def _write(file: io.RawIOBase, content: bytes) -> None:
         left = left[written:]
 
 
-def _mend_end(file: io.RawIOBase) -> None:
-    """Cut off a torn last line, or give a whole one its line break."""
+def _repair_end(file: io.RawIOBase) -> None:
+    """Remove a torn last line, or add the line break that a complete one lacks."""
     size = file.seek(0, os.SEEK_END)
     if size == 0:
         return
@@ -230,5 +233,5 @@ def _decode(text: bytes) -> object:
     try:
         return _DECODER.decode(text)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        # It refuses the NaN and Infinity that other writers use.
+        # msgspec rejects the NaN and Infinity that other writers use.
         return json.loads(text)

@@ -1,8 +1,9 @@
-"""A run's directory that is renamed while the job runs stays its one place.
+"""Support for renaming a run directory while its job is running.
 
-All processes of the job know it by its path, and make it anew where it is gone. So the leader keeps
-it open, and before it writes, looks where it is now: a link takes the old path, and what was put
-there meanwhile moves over, beside any file of the same name.
+All processes of the job know the directory by its path, and recreate it if it is gone. The leader
+therefore keeps the directory open, and checks its location before each write. After a rename, a
+symbolic link replaces the old path. Files that were written there meanwhile move to the new
+location, next to any file of the same name.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ _log = logging.getLogger(__name__)
 
 
 class FollowedDir:
-    """The directory that is at `path` when it is first written to."""
+    """The directory that is at `path` at the first write, wherever it is moved later."""
 
     def __init__(self, path: Path) -> None:
         self._path = path.resolve()
         self._handle: Path | None = None
 
     def open_file(self, file: Path) -> io.RawIOBase:
-        """`elastic.run_files.lines.open_file`, for a file of the directory."""
+        """Open a file of the directory, as `elastic.run_files.lines.open_file` does."""
         if self._handle is not None:
-            with suppress(OSError):  # It was removed, or is another mount by now.
+            with suppress(OSError):  # The directory was removed or remounted.
                 if (now := self._handle.readlink()).samefile(self._handle):
                     self._lead_to(now)
                     return open_file(self._handle / file.name)
@@ -47,11 +48,11 @@ class FollowedDir:
         return open_file(file)
 
     def _lead_to(self, now: Path) -> None:
-        """Make the path lead to where the directory is `now`, unless another run has taken it."""
+        """Link the old path to the directory's location `now`, unless another run uses it."""
         path = self._path
         if now == path or (path / JOURNAL).exists() or (path / LOCK).exists():
             return
-        with suppress(OSError):  # It is tried again with the next line.
+        with suppress(OSError):  # The next line retries.
             path.parent.mkdir(parents=True, exist_ok=True)
             stray = now / f".{uuid4().hex}"
             if path.is_symlink():
@@ -61,8 +62,13 @@ class FollowedDir:
             try:
                 path.symlink_to(now)
             finally:
-                for file in [each for each in stray.rglob("*") if each.is_file()]:
+                for file in [child for child in stray.rglob("*") if child.is_file()]:
                     target = now / file.relative_to(stray)
                     is_kept = target.exists() and target.suffix != SUFFIX
                     os.renames(file, f"{target}{stray.name}" if is_kept else target)
-            _log.warning("%s was moved to %s; a link leads there, which the job needs", path, now)
+            _log.warning(
+                "%s was moved to %s. A link now replaces the old path, and the job needs "
+                "that link.",
+                path,
+                now,
+            )

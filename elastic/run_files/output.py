@@ -1,9 +1,9 @@
-"""Standard output and error, and the logs that they go to, may be lost, and end nothing then.
+"""Standard streams and logs whose loss does not end the process.
 
-A pager is left, `head` has seen enough, a connection breaks, a disk is full: what cannot be written
-is dropped. What the process does goes on, and its exit code says how that ended. The streams are
-replaced where they meet the system, so nothing that prints needs to know. What native code writes
-to them raises nothing anyway.
+Output that cannot be written is dropped, for example after a pager or `head` exits, a connection
+breaks or a disk fills up. The process continues, and its exit code reports the result of its work.
+The streams are replaced at the lowest level, so code that prints needs no changes. Writes by native
+code raise nothing anyway.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ ERRORS = "errors.log"
 
 
 class _Output(io.FileIO):
-    """A standard stream that takes everything, and drops what it cannot write.
+    """A standard stream that accepts every write, and drops the bytes that it cannot write.
 
-    It tries again with the next line: a disk may have room again.
+    The stream tries again with the next line, because a full disk may have space again.
     """
 
     def write(self, data: ReadableBuffer, /) -> int:
-        """Write to the stream; returns the number of bytes that it took."""
+        """Write to the stream, and return the number of bytes written or dropped."""
         try:
             while (written := super().write(data)) is None:
-                # Somebody who shares the terminal made it non-blocking.
+                # Another process that shares the terminal has made it non-blocking.
                 select.select([], [self], [])
         except OSError:
             return memoryview(data).nbytes
@@ -47,7 +47,7 @@ def survive_lost_output() -> None:
 
     Characters that the terminal's encoding lacks are replaced too.
     """
-    # If one was closed from the start, the next file to be opened would get its number.
+    # If a standard stream is closed, the next opened file would get its descriptor number.
     while (lowest := os.open(os.devnull, os.O_RDWR)) <= STDERR:
         pass
     os.close(lowest)
@@ -56,9 +56,9 @@ def survive_lost_output() -> None:
 
 
 def open_log(path: Path) -> int:
-    """A descriptor that appends to a log, whose directory is made if it is gone.
+    """Return a descriptor that appends to a log, and create the log's directory if needed.
 
-    Where the log cannot be opened, what is written to the descriptor is lost.
+    If the log cannot be opened, the descriptor discards all writes.
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -68,7 +68,7 @@ def open_log(path: Path) -> int:
 
 
 def last_line(log: Path) -> str:
-    """The last line of a log that has something in it, as the reason why its process ended."""
+    """Return the last non-empty line of a log, which usually says why its process ended."""
     lines: list[str] = []
     with suppress(OSError):
         lines = log.read_text(errors="replace").strip().splitlines()
@@ -76,14 +76,14 @@ def last_line(log: Path) -> str:
 
 
 def log_error(error: BaseException, logs: Path) -> str:
-    """Write the traceback of an error that nobody expected to the logs of a run.
+    """Write the traceback of an unexpected error to the logs of a run.
 
     Returns the error in one line, with the file that has the traceback.
     """
     path = logs / ERRORS
     with suppress(OSError), open(open_log(path), "w", errors="replace") as log:
         traceback.print_exception(error, file=log)
-    return f"{type(error).__name__}: {error}; its traceback is in {path}"
+    return f"{type(error).__name__}: {error} (the traceback is in {path})"
 
 
 def _text(number: int, before: TextIO | None) -> io.TextIOWrapper:

@@ -1,6 +1,6 @@
-"""How training is doing, by its newest steps: speed, time left, losses, and who is slow.
+"""Training progress over the latest steps: throughput, time left, losses and the slowest replica.
 
-Pure. The live view, the log, status and the report all show these figures.
+The live view, the log, status and the report all show these values. The module does no I/O.
 """
 
 from collections import deque
@@ -17,13 +17,10 @@ WINDOW = 50
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """The figures at `step`, from 0, of a job of `steps`. What is not known is None.
+    """The training progress at `step` (counted from 0) of `steps`. Unknown values are None.
 
-    `valid_loss` is the newest one, of `valid_step`. The others that are not of one step are of the
-    last ones of the newest generation: the rates are those of `elastic.run_files.speed`, and
-    `seconds_left` includes validation. `data_share` of their time training waited for data.
-    `slowest_replica` computed longest in `slowest_share` of them, and then `slowest_ratio` times as
-    long as the others.
+    Rates and shares cover the recent steps of the latest generation. `elastic.run_files.speed`
+    defines the rates.
     """
 
     step: int
@@ -32,13 +29,19 @@ class Progress(msgspec.Struct, frozen=True):
     grad_norm: float | None
     learning_rate: float | None
     valid_loss: float | None
+    """The latest validation loss, which was measured at `valid_step`."""
     valid_step: int | None
     tokens_per_second: float | None
     seconds_left: float | None
+    """The estimated time until the last step, including validation."""
     data_share: float | None
+    """The fraction of the time that training waited for data."""
     slowest_replica: int | None
+    """The replica that most often computed longest."""
     slowest_share: float | None
+    """The fraction of the steps in which `slowest_replica` computed longest."""
     slowest_ratio: float | None
+    """The compute time of `slowest_replica` in those steps, relative to its peers."""
     tokens_per_second_per_gpu: float | None = None
     tflops_per_gpu: float | None = None
     mfu: float | None = None
@@ -47,13 +50,13 @@ class Progress(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class RecentSteps:
-    """The last `WINDOW` lines of steps, and as many with validation."""
+    """The last `WINDOW` step lines, and the last `WINDOW` lines of steps with validation."""
 
     _lines: deque[StepLine] = field(default_factory=lambda: deque(maxlen=WINDOW))
     _validated: list[StepLine] = field(default_factory=list)
 
     def add(self, lines: Sequence[StepLine]) -> None:
-        """Take a line, or a batch of them (`RunReader.batches`). Steps may be taken again."""
+        """Add a line, or a batch from `RunReader.batches`. Steps may repeat after a rollback."""
         first = lines[0]
         while self._validated and self._validated[-1]["step"] >= first["step"]:
             self._validated.pop()
@@ -62,17 +65,17 @@ class RecentSteps:
         self._lines.extend(lines)
 
     def progress(self, steps: int | None) -> Progress | None:
-        """The figures of a job of so many steps; None before its first. Any thread may ask."""
+        """Return the progress toward `steps`, or None before the first step. Thread-safe."""
         lines, validated = list(self._lines), self._validated[-2:] or [{}]
         if not lines:
             return None
         last, valid = lines[-1], validated[-1]
-        # The first step of a generation has the recovery in it, and cold caches.
-        lines = [each for each in lines if each.get("generation") == last.get("generation")][1:]
-        seconds = fmean([training_seconds(each) for each in lines] or [0])
+        # The first step of a generation includes the recovery, and runs with cold caches.
+        lines = [line for line in lines if line.get("generation") == last.get("generation")][1:]
+        seconds = fmean([training_seconds(line) for line in lines] or [0])
         between = valid.get("step", 0) - validated[0].get("step", 0)
-        pace = seconds + (valid.get("valid_seconds", 0.0) / between if between else 0.0)
-        slowest = [each["slowest"] for each in lines if each.get("slowest")]
+        per_step = seconds + (valid.get("valid_seconds", 0.0) / between if between else 0.0)
+        slowest = [line["slowest"] for line in lines if line.get("slowest")]
         replica = mode(who for who, _ in slowest) if slowest else None
         ratios = [ratio for who, ratio in slowest if who == replica]
         is_timed = seconds > 0
@@ -86,9 +89,11 @@ class RecentSteps:
             valid_step=valid.get("step"),
             **speed_of(lines)._asdict(),
             peak_memory_bytes=last.get("peak_memory_bytes"),
-            seconds_left=max(0, steps - 1 - last["step"]) * pace if steps and is_timed else None,
+            seconds_left=max(0, steps - 1 - last["step"]) * per_step
+            if steps and is_timed
+            else None,
             data_share=(
-                fmean(each.get("data_seconds", 0.0) for each in lines) / seconds
+                fmean(line.get("data_seconds", 0.0) for line in lines) / seconds
                 if is_timed
                 else None
             ),

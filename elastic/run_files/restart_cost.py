@@ -1,8 +1,9 @@
-"""What the failures of a run cost it, and what they would have cost with checkpoint and restart.
+"""The cost of a run's failures, compared with their cost under checkpoint and restart.
 
-Pure. The other job meets the same failures at the same times. It notices each as quickly as this
-run did, gets a spare at once, starts as quickly as this run started, and loses half a checkpoint
-interval. What the run has not measured is assumed in favour of the other job.
+The hypothetical restarting job meets the same failures at the same times. It detects each as
+quickly as this run did, gets a spare immediately, starts as quickly as this run started, and loses
+half a checkpoint interval. Anything that the run has not measured is assumed in favor of the
+restarting job. The module does no I/O.
 """
 
 from __future__ import annotations
@@ -33,12 +34,7 @@ class Cost(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RestartCost:
-    """The cost and the goodput of this run (`own`), and of a job with so many `restarts`.
-
-    A restart takes `startup` seconds. A save stops training for `stall` seconds; None if the run
-    has measured none. The other job saves every `interval` seconds: as this run did if
-    `is_own_interval`, and otherwise at Young's optimum for the run's rate of failures.
-    """
+    """The cost and goodput of this run (`own`) and of a job that restarts after each failure."""
 
     own: Cost
     own_goodput: float
@@ -46,9 +42,14 @@ class RestartCost:
     restarting_goodput: float
     restarts: int
     startup: float
+    """The seconds that a restart takes."""
     stall: float | None
+    """The seconds for which a save blocks training, or None if the run has measured none."""
     interval: float
+    """The seconds between two saves of the restarting job."""
     is_own_interval: bool
+    """Whether `interval` is this run's own. Otherwise it is Young's optimum for the failure rate.
+    """
 
 
 def restart_cost(
@@ -57,13 +58,13 @@ def restart_cost(
     entries: Sequence[JournalEntry],
     stalls: Sequence[float],
 ) -> RestartCost | None:
-    """The comparison; None if no failure has stopped the job.
+    """Compare the run with a restarting job, or return None if no failure has stopped the run.
 
-    `seconds` are those of the `time_breakdown` now. Of the `entries`, the starts, plans and
-    checkpoints are read. `stalls` are the seconds for which each save stopped training.
+    `seconds` are the current totals of `time_breakdown`. Only the starts, plans and checkpoints
+    among the `entries` are read. `stalls` are the seconds for which each save blocked training.
     """
-    # Failures that one recovery answered need one restart.
-    failed = [each for each in time_breakdown.recoveries if each.failures]
+    # Failures that one recovery handled need one restart.
+    failed = [recovery for recovery in time_breakdown.recoveries if recovery.failures]
     productive, wall = seconds[State.PRODUCTIVE], sum(seconds.values())
     if not failed or productive <= 0:
         return None
@@ -72,7 +73,7 @@ def restart_cost(
     stall = median(stalls) if stalls else None
     saves = seconds[State.CHECKPOINT]
     pairs = (pair for _, saved in starts for pair in pairwise(saved))
-    # This run's recoveries and slow steps must not lengthen the other job's interval.
+    # This run's recoveries and slow steps must not lengthen the restarting job's interval.
     gaps = [
         min(after.at - before.at, steps * time_breakdown.usual_seconds or math.inf)
         for before, after in pairs
@@ -87,11 +88,11 @@ def restart_cost(
     detection = down = lost = 0.0
     training_since = starts[0][0] + startup
     for recovery in failed:
-        noticed = min(each.detected_at for each in recovery.failures)
-        struck = noticed - recovery.seconds[State.DETECT]
-        # A failure during a restart, or soon after it, cannot take more than was there.
-        lost += min(interval / 2, max(0.0, struck - training_since))
-        detection += max(0.0, noticed - max(struck, training_since))
+        noticed = min(failure.detected_at for failure in recovery.failures)
+        failed_at = noticed - recovery.seconds[State.DETECT]
+        # A failure during or soon after a restart cannot lose more work than was done since.
+        lost += min(interval / 2, max(0.0, failed_at - training_since))
+        detection += max(0.0, noticed - max(failed_at, training_since))
         down += max(0.0, noticed + startup - max(noticed, training_since))
         training_since = noticed + startup
     own = Cost(
@@ -116,8 +117,10 @@ def restart_cost(
 
 
 def _starts(entries: Sequence[JournalEntry]) -> Iterator[tuple[float, list[CheckpointEntry]]]:
-    """The time of each launch that got a plan, and its checkpoints. Those on the
-    nodes' own disks do not count, as they are lost with a node."""
+    """Yield the time and the checkpoints of each launch that got a plan.
+
+    Node-local checkpoints do not count, because they are lost with their node.
+    """
     launches: list[list[JournalEntry]] = []
     for entry in entries:
         if isinstance(entry, StartEntry | RestartEntry) or not launches:

@@ -1,7 +1,7 @@
-"""A run's directory: who holds it, and what makes it ready for a run that begins or goes on.
+"""Locking a run directory, and preparing it for a new or a resumed run.
 
-The launcher of a run holds its directory with a lock, which the kernel frees when the launcher
-ends, however it does. A directory that was never used is as it was before if its run is refused.
+The launcher holds a lock on the directory, which the kernel releases however the launcher ends. If
+a run is rejected before it starts, a previously unused directory is left as it was.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from everstep.elastic.run_files.lines import OpenFile, open_file, replace_file
 
 INPUTS = ("config.yaml", "faults.yaml", "model.json")
-"""What the processes of a run begin with, and a process that is started again reads."""
+"""The files that the processes of a run read when they start or restart."""
 JOURNAL, STEPS = "journal.jsonl", "steps.jsonl"
 SUMMARY, CHECKPOINTS = "summary.json", "checkpoints"
 RECORDS = (JOURNAL, STEPS, SUMMARY)
@@ -30,15 +30,16 @@ LOCK = "launcher.lock"
 
 
 class RunDirTaken(ValueError):
-    """The directory cannot be used; the message says by what or whom it is taken."""
+    """The run directory is in use. The message says by which run or process."""
 
 
 @contextmanager
 def reserved(wanted: Path) -> Iterator[Path]:
-    """A new directory that no other job gets: `wanted`, or else that with -2, -3 and so on.
+    """Create a directory that no other job gets: `wanted`, or that name with -2, -3 and so on.
 
-    Of jobs that start at once, on any hosts, only one can create a directory. It is removed after
-    the block if no run began in it. If it cannot be created, the checks of the run say why.
+    If jobs start simultaneously on any hosts, only one can create each directory. The directory is
+    removed after the block if no run started in it. If it cannot be created, the preflight checks
+    report why.
     """
     path, is_made = wanted, False
     with suppress(OSError):
@@ -59,10 +60,10 @@ def reserved(wanted: Path) -> Iterator[Path]:
 
 @contextmanager
 def held(path: Path) -> Iterator[None]:
-    """Hold the directory for this launcher until the end of the block; it is made if need be.
+    """Lock the directory for this launcher until the block ends, and create it if needed.
 
-    Raises RunDirTaken if a launcher that lives holds it. Where files cannot be locked or written,
-    it is held by nobody.
+    Raises RunDirTaken if another live launcher has the lock. If files cannot be locked or written
+    there, the block runs without a lock.
     """
     lock, was_there = None, path.exists()
     with suppress(OSError):
@@ -84,58 +85,58 @@ def check_free(path: Path) -> None:
     """Raise RunDirTaken if a run is in `path`."""
     if taken := [name for name in RECORDS if (path / name).exists()]:
         raise RunDirTaken(
-            f"{path} holds a run already ({', '.join(taken)}); choose another --run-dir, "
-            "or move it away"
+            f"{path} already contains a run ({', '.join(taken)}). Choose another --run-dir, or "
+            "move that directory."
         )
 
 
 def clear(path: Path) -> None:
-    """Remove the run in `path`, with the checkpoints that are there."""
+    """Remove the run in `path`, including the checkpoints in that directory."""
     _remove(path, (*PARTS, CHECKPOINTS))
 
 
 def claim(path: Path) -> None:
-    """Make `path` ready for a new run. Raises RunDirTaken if one is there that began."""
+    """Prepare `path` for a new run. Raises RunDirTaken if a run was already started there."""
     check_free(path)
     _remove(path, PARTS)
     path.mkdir(parents=True, exist_ok=True)
 
 
 def reopen(path: Path) -> None:
-    """Make `path` ready for its run to go on: the journal and the steps stay."""
+    """Prepare `path` for resuming its run. The journal and the step lines are kept."""
     _remove(path, (SUMMARY, *INPUTS))
 
 
 def release(path: Path) -> None:
-    """Remove what was written for a run that was refused, so that it can be tried again.
+    """Remove the files of a run that was rejected before it started, so that it can be retried.
 
-    The files of a run that began are kept.
+    The files of a run that has started are kept.
     """
     if not (path / JOURNAL).exists():
         _remove(path, PARTS)
 
 
 def read_inputs(path: Path) -> dict[str, bytes]:
-    """The inputs of the run in a directory, by name."""
+    """Return the contents of the input files in a run directory, by name."""
     return {name: (path / name).read_bytes() for name in INPUTS if (path / name).exists()}
 
 
 def write_missing(path: Path, inputs: Mapping[str, bytes], open_file: OpenFile = open_file) -> None:
-    """Write those of the inputs that are not there, or not there any more. Raises OSError."""
+    """Write the input files that are missing from the run directory. Raises OSError."""
     for name, content in inputs.items():
         if not (path / name).exists():
             replace_file(path / name, content, open_file)
 
 
 def _lock(path: Path) -> int:
-    """A descriptor that holds the lock until it is closed. Raises RunDirTaken and OSError."""
+    """Return a descriptor that holds the lock until closed. Raises RunDirTaken and OSError."""
     while True:
-        # Not inherited by other processes, which may live longer.
+        # Child processes must not inherit the lock, because they may outlive the launcher.
         lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if _is_at(lock, path / LOCK):
-                with suppress(OSError):  # A full disk still has locks.
+                with suppress(OSError):  # The lock works even on a full disk.
                     os.ftruncate(lock, 0)
                     os.write(lock, f"process {os.getpid()} on {socket.gethostname()}".encode())
                 return lock
@@ -143,8 +144,8 @@ def _lock(path: Path) -> int:
             holder = os.read(lock, 1000).decode(errors="replace") or "another process"
             os.close(lock)
             raise RunDirTaken(
-                f"a job runs in {path}, and its launcher is {holder}; wait for its end, end it, or "
-                "choose another --run-dir"
+                f"A job is running in {path}, and its launcher is {holder}. Wait for it to end, "
+                "stop it, or choose another --run-dir."
             ) from None
         except OSError:
             os.close(lock)
@@ -153,14 +154,14 @@ def _lock(path: Path) -> int:
 
 
 def _is_at(descriptor: int, path: Path) -> bool:
-    """Whether the open file is still at `path`: who held the lock last may have removed it."""
+    """Return whether the open file is still at `path`. The previous holder may have removed it."""
     with suppress(FileNotFoundError):
         return os.path.samestat(os.fstat(descriptor), path.stat())
     return False
 
 
 def _remove_if_empty(path: Path) -> None:
-    """Remove a directory that has at most an empty folder for checkpoints. Raises OSError."""
+    """Remove a directory that has at most an empty checkpoint directory. Raises OSError."""
     with suppress(FileNotFoundError):
         (path / CHECKPOINTS).rmdir()
     path.rmdir()

@@ -1,11 +1,11 @@
-"""The entries and steps of a run's files, in the order of their times, as they are written.
+"""A reader that merges a run's journal entries and step lines in time order as they are written.
 
-Files are read in parts, so a run of a million steps takes no more memory than a short one. A line
-of steps may be written a little later than an entry of the same time; who reads them can tell.
+Files are read in parts, so a run of a million steps needs no more memory than a short one. A step
+line may be written slightly later than an entry with the same time, which callers can notice.
 
-Hosts' clocks differ, so a new leader's entries may seem to be from before the steps that they
-follow, or long after. Therefore a step comes behind the plan of its generation, and before the next
-one.
+The clocks of hosts differ, so a new leader's entries may appear to be earlier or much later than
+the steps that they follow. A step is therefore always ordered after the plan of its generation, and
+before the next plan.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ from everstep.elastic.run_files.time_breakdown import StepLine
 
 PART_BYTES = 256 << 10
 MOST_SKEW = 600.0
-"""Seconds by which two hosts' clocks may differ. What is further apart is not of one moment."""
-# What is read of a line of steps: digests and degrees take long to decode, and nobody shows them.
-# A struct is made in half the time of a dict, and answers `[name]`, `get` and `**` as a dict does.
+"""The largest expected difference between two hosts' clocks. Beyond it, only times set the order.
+"""
+# The fields read from a step line. Digests and degrees are slow to decode, and are never shown.
+# A struct is built in half the time of a dict, and this one supports `[name]`, `get` and `**`.
 _Shown = msgspec.defstruct(
     "_Shown",
     [
@@ -65,7 +66,8 @@ _Shown = msgspec.defstruct(
 
 
 class Position(msgspec.Struct, frozen=True):
-    """How far a reader has come. `ends`: the offset in each file, and the last bytes before it."""
+    """The position of a reader. `ends` has the offset in each file, and the bytes just before
+    it."""
 
     ends: tuple[tuple[int, bytes], ...] = ((0, b""), (0, b""))
     seen: frozenset[int] = frozenset()
@@ -78,12 +80,12 @@ BEGINNING = Position()
 
 
 class RunReader:
-    """Reads the run in a directory from `start` on; `read` goes on where it ended."""
+    """An incremental reader of a run directory, which begins at the position `start`."""
 
     def __init__(self, run_dir: Path, start: Position = BEGINNING) -> None:
         self._journal = _Source(run_dir / JOURNAL, start.ends[0][0], JournalEntry)
         self._steps = _Source(run_dir / STEPS, start.ends[1][0], _Shown)
-        # Of all entries that were read: a journal whose last line was taken back is read again.
+        # Hashes of all entries read, because the journal is reread if its last line is removed.
         self._seen = set(start.seen)
         self._generation = start.generation
         self._newest = start.newest
@@ -91,31 +93,35 @@ class RunReader:
 
     @property
     def position(self) -> Position:
-        """Where it is, between two readings."""
-        ends = tuple((each.tail.offset, each.tail.last) for each in (self._journal, self._steps))
+        """The reader's position. It is valid only between two reads."""
+        ends = tuple(
+            (source.tail.offset, source.tail.last) for source in (self._journal, self._steps)
+        )
         return Position(ends, frozenset(self._seen), self._generation, self._newest, self._last_at)
 
     def read(self) -> Iterator[JournalEntry | StepLine]:
-        """Each entry of the journal, and each line of steps."""
+        """Yield each new journal entry and step line."""
         for batch in self.batches():
             yield from batch if isinstance(batch, list) else (batch,)
 
     def batches(self) -> Iterator[JournalEntry | list[StepLine]]:
-        """The same, with consecutive steps of one generation together; of these only the first may
-        have been validated, or follow a save."""
+        """Yield each new journal entry, and consecutive step lines of one generation as a list.
+
+        Only the first step of a list can include validation or follow a save.
+        """
         self._journal.may_have_more = self._steps.may_have_more = True
         while True:
-            for each in self._journal, self._steps:
-                if not each.waiting and each.may_have_more:
-                    each.read_part()
+            for source in self._journal, self._steps:
+                if not source.waiting and source.may_have_more:
+                    source.read_part()
             if not self._journal.waiting and not self._steps.waiting:
                 return
             yield from self._batch() if self._is_step_next() else self._entry()
 
     @property
     def torn(self) -> tuple[str, ...]:
-        """The files whose last line is not whole, or is being written."""
-        return tuple(each.path.name for each in (self._journal, self._steps) if each.is_torn)
+        """The names of the files whose last line is incomplete or still being written."""
+        return tuple(source.path.name for source in (self._journal, self._steps) if source.is_torn)
 
     def _is_step_next(self) -> bool:
         if not self._journal.waiting or not self._steps.waiting:
@@ -127,14 +133,14 @@ class RunReader:
                 return False
             if isinstance(entry, PlanEntry) and entry.generation > line.generation:
                 return True
-        # The last step is committed before the job ends, if both are at one moment.
+        # If the times are equal, the last step is committed before the job ends.
         return bool(ahead >= 0)
 
     def _batch(self) -> Iterator[list[StepLine]]:
         waiting = self._steps.waiting
         first = waiting.popleft()
         first.at = self._last_at = self._time_of(first)
-        # Where lines were taken back, the file is read again from its beginning.
+        # After a rollback has removed lines, the file is read again from its beginning.
         if first.step <= self._newest:
             return
         lines, step, generation = [first], first.step, first.generation
@@ -154,7 +160,7 @@ class RunReader:
 
     def _entry(self) -> Iterator[JournalEntry]:
         entry = self._journal.waiting.popleft()
-        # Degrees are most of a large plan, and its other fields tell it from others.
+        # The degrees are most of a large plan, and the other fields are enough to identify it.
         brief = msgspec.structs.replace(entry, degrees=()) if type(entry) is PlanEntry else entry
         identity = xxh3_64_intdigest(msgspec.msgpack.encode(brief))
         if identity in self._seen:
@@ -168,12 +174,12 @@ class RunReader:
         yield entry
 
     def _time_of(self, line: Any) -> float:
-        """When a step was committed; early versions did not write it."""
+        """Return the commit time of a step. It is estimated for early versions, which omit it."""
         return float(self._last_at + line.seconds if line.at is None else line.at)
 
 
 class _Source:
-    """One of the two files. `waiting` are lines that were read and not passed on yet."""
+    """The journal or the steps file. `waiting` has the lines read but not yet yielded."""
 
     def __init__(self, path: Path, offset: int, kind: type) -> None:
         self.waiting: deque[Any] = deque()
@@ -188,5 +194,5 @@ class _Source:
 
     @property
     def is_torn(self) -> bool:
-        """Whether there is more than was read."""
+        """Whether the file has bytes after the last complete line that was read."""
         return self.path.exists() and self.path.stat().st_size > self.tail.offset

@@ -1,7 +1,7 @@
-"""The median of many durations, within a hundredth, in bounded memory and constant time.
+"""The median of many durations to within 1%, in bounded memory and constant time.
 
-Pure. They are counted in buckets, each a hundredth wider than the one before; the one with the
-median moves by a few with each duration.
+Durations are counted in buckets, each 1% wider than the previous one. Each new duration moves the
+median by only a few buckets.
 """
 
 import math
@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 RATIO = math.log2(1.01)
 SHORTEST = 1e-4
 BUCKETS = 2600
-"""The last begins at half a year."""
-VALUES = tuple(SHORTEST * math.exp2((place + 0.5) * RATIO) for place in range(BUCKETS))
+"""The number of buckets. The last one starts at about half a year."""
+VALUES = tuple(SHORTEST * math.exp2((bucket + 0.5) * RATIO) for bucket in range(BUCKETS))
 
 
 @dataclass(slots=True)
 class RunningMedian:
-    """`value` is the median of `number` durations; 0 without any."""
+    """A running median. `value` is the median of `number` durations, or 0 if there are none."""
 
     value: float = 0.0
     number: int = 0
@@ -25,12 +25,12 @@ class RunningMedian:
     _at: int = 0
 
     def add(self, seconds: float) -> float:
-        """Count one more; returns the median."""
-        place = int(math.log2(seconds / SHORTEST) / RATIO) if seconds > SHORTEST else 0
-        place = place if place < BUCKETS else BUCKETS - 1
-        self._counts[place] += 1
+        """Add a duration, and return the new median."""
+        bucket = int(math.log2(seconds / SHORTEST) / RATIO) if seconds > SHORTEST else 0
+        bucket = bucket if bucket < BUCKETS else BUCKETS - 1
+        self._counts[bucket] += 1
         self.number += 1
-        self._below += place < self._at
+        self._below += bucket < self._at
         middle = (self.number - 1) // 2
         while self._below > middle:
             self._at -= 1

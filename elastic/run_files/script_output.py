@@ -1,11 +1,11 @@
-"""Passes what the ranks of Megatron's loop print on to the job's output, as torchrun would.
+"""Forwarding of the ranks' output on Megatron's loop to the job's output, as torchrun does.
 
-Ranks write to their workers' logs, and a thread reads from there. So nothing but that thread waits
-for a slow terminal, and nothing is lost meanwhile. The logs have every line. The output lacks:
+Ranks write to their workers' logs, and a thread reads those logs. Only that thread waits for a slow
+terminal, and nothing is lost meanwhile. The logs have every line, but the output omits:
 
-- a line that another rank has just printed too;
-- a Python warning that was shown before, as each standby process repeats those of the imports;
-- of a restart, Megatron's arguments and what else an earlier start has printed.
+- a line that another rank has just printed too,
+- a Python warning that was shown before, because each standby process repeats the import warnings,
+- after a restart, Megatron's arguments and any other startup output that was already shown.
 """
 
 from __future__ import annotations
@@ -25,28 +25,30 @@ from pathlib import Path
 STARTS, RESTARTS, TRAINS = "starts", "restarts", "trains"
 POLL_SECONDS = 0.2
 PART_BYTES = 256 << 10
-"""So much is read of a log at once. A line that is longer comes in pieces."""
+"""The number of bytes read from a log at once. A longer line is split."""
 SAME_SECONDS = 60.0
-"""Lines of different ranks that are equal and at most so far apart are shown once."""
+"""The time window in which equal lines from different ranks are shown only once."""
 MOST_REMEMBERED = 50_000
 
 _LOG = re.compile(r"node(\d+)-(\d+)\.(\d+)\.log")
 _MARK = re.compile(r"(.*)=== everstep: rank \d+ (\w+) in generation (\d+) ===")
 _ARGUMENTS = re.compile(r"-{10,} (end of )?arguments -{10,}|  \w+ \.* .*")
-# What torch and its C++ log put before a message: the rank, the time and the process.
+# The prefix that torch and its C++ logger add to a message: rank, time and process id.
 _PREFIX = re.compile(r"^(\[rank\d+\]: ?)?(\[?[IWE]\d{3,4} [\d:.]+ (\d+ )?)?")
 _WARNING = re.compile(r"\S+:\d+: \w*Warning: ")
 _NUMBERS = re.compile(r"0x[0-9a-f]+|[ \d]+")
 
 
 def mark_of(rank: int, generation: int, doing: str) -> str:
-    """The line with which a rank says in its log that it `STARTS`, `RESTARTS` or `TRAINS`. It
-    knows of a restart only if it loads from memory."""
+    """Return the log line with which a rank marks that it `STARTS`, `RESTARTS` or `TRAINS`.
+
+    A rank knows that it restarts only if it loads its state from memory.
+    """
     return f"=== everstep: rank {rank} {doing} in generation {generation} ==="
 
 
 class Repeats:
-    """Decides which lines of the logs are shown. Pure."""
+    """A filter that hides repeated lines of the workers' logs. It does no I/O."""
 
     def __init__(self) -> None:
         self._first_generation: int | None = None
@@ -56,16 +58,16 @@ class Repeats:
         self._warnings: set[int] = set()
         self._after_old_warning: set[str] = set()
         self._of_starts: set[int] = set()
-        # By line, oldest first: when it came first, and how often each log has had it since.
+        # By line hash, oldest first: when the line first appeared, and its count in each log.
         self._recent: dict[int, tuple[float, Counter[str]]] = {}
 
     def shown(self, log: str, line: str, now: float) -> str | None:
-        """What to show of the next line of a log; None: nothing."""
+        """Return the text to show for the next line of a log, or None to hide the line."""
         if "=== everstep" in line and (mark := _MARK.fullmatch(line)):
             generation = int(mark[3])
             self._first_generation = self._first_generation or generation
             if generation > self._generation:
-                # A rank that has moved to another log is not another rank.
+                # A rank that has moved to another log must not count as a second rank.
                 self._generation = generation
                 self._recent.clear()
             is_again = mark[2] == STARTS and generation > self._first_generation
@@ -88,7 +90,7 @@ class Repeats:
         return None if self._is_of_another_rank(log, hash(message), now) else line
 
     def _is_old_warning(self, log: str, message: str) -> bool:
-        """Python prints a warning, and then the line of code that it is about."""
+        """Return whether a line is a repeated Python warning, or the source line after one."""
         is_code = log in self._after_old_warning and message.startswith("  ")
         self._after_old_warning.discard(log)
         if not _WARNING.match(message):
@@ -101,7 +103,10 @@ class Repeats:
         return False
 
     def _is_argument(self, log: str, line: str) -> bool:
-        """Rank 0 may be on another node now, whose output has not had the arguments."""
+        """Return whether a line belongs to Megatron's list of arguments.
+
+        After a restart, rank 0 may be on another node, whose output has not seen that list.
+        """
         found = _ARGUMENTS.fullmatch(line)
         if found and line.startswith("-"):
             (self._in_arguments.discard if found[1] else self._in_arguments.add)(log)
@@ -123,7 +128,7 @@ class Repeats:
 
 @dataclass(slots=True)
 class WorkerLogs:
-    """What is added from now on to the logs in `folder` of the workers of `nodes`."""
+    """A reader of the lines that the workers of `nodes` add to their logs in `folder`."""
 
     folder: Path
     nodes: Collection[int]
@@ -137,7 +142,7 @@ class WorkerLogs:
                 self._offsets[path] = path.stat().st_size
 
     def read(self, *, is_last: bool = False) -> Iterator[str]:
-        """The new lines to show, some at a time. `is_last`: also those that have no end."""
+        """Yield the new lines to show, in chunks. With `is_last`, include unterminated lines."""
         if is_last or time.monotonic() >= self._list_at:
             self._offsets = dict.fromkeys(self._listed(), 0) | self._offsets
         has_more = True
@@ -156,7 +161,7 @@ class WorkerLogs:
             if (size := path.stat().st_size) == self._offsets[path]:
                 return b""
             if size < self._offsets[path]:
-                self._offsets[path] = 0  # Somebody has emptied it.
+                self._offsets[path] = 0  # The log was truncated.
             with path.open("rb") as file:
                 file.seek(self._offsets[path])
                 part = file.read(PART_BYTES)
@@ -172,8 +177,8 @@ class WorkerLogs:
         began, found = time.monotonic(), []
         with suppress(OSError):
             names = filter(None, map(_LOG.fullmatch, os.listdir(self.folder)))  # noqa: PTH208
-            found = sorted((tuple(map(int, each.groups())), each[0]) for each in names)
-        # Thousands of nodes may share the folder, so the longer it takes, the rarer it is listed.
+            found = sorted((tuple(map(int, match.groups())), match[0]) for match in names)
+        # Thousands of nodes may share the directory, so a slow listing is repeated less often.
         self._list_at = began + 500 * (time.monotonic() - began) * (len(found) > 256)
         return [self.folder / name for (node, *_), name in found if node in self.nodes]
 
@@ -182,10 +187,10 @@ class WorkerLogs:
 def passed_on(
     logs: WorkerLogs, write: Callable[[str], object], patience: float | None = None
 ) -> Iterator[Callable[[str], None]]:
-    """Pass new lines to `write` in a thread, up to the last one at the end of the block.
+    """Forward new log lines to `write` in a thread, including the last ones when the block ends.
 
-    Yields a function that adds a line of the caller's, and never waits. At the end it gives up once
-    `write` has taken nothing for `patience` seconds.
+    Yields a non-blocking function that adds a line of the caller's own. At the end of the block,
+    the wait stops once `write` has made no progress for `patience` seconds.
     """
     is_over, said, writes = threading.Event(), queue.SimpleQueue[str](), [0]
 
@@ -212,8 +217,10 @@ def passed_on(
 
 
 def write_lines(descriptor: int, text: str) -> None:
-    """Write to a stream that other processes write to as well, without Python's buffer and its
-    lock. A pipe keeps a short write in one piece. What cannot be written is dropped."""
+    """Write lines to a stream that other processes share, bypassing Python's buffer and lock.
+
+    A pipe keeps each short line in one piece. Output that cannot be written is dropped.
+    """
     with suppress(OSError):
         for line in text.encode(errors="replace").splitlines(keepends=True):
             rest = memoryview(line)

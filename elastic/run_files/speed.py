@@ -1,7 +1,7 @@
 """Throughput and MFU, defined once for everything that shows them (docs/throughput.md).
 
-Pure. Rates per GPU are over all GPUs of the job's present size, also those that it has lost: they
-are paid for, so a failure must lower the rates. Spares do not count.
+Per-GPU rates divide by all GPUs of the job's current size, including lost ones. Those are still
+paid for, so a failure must lower the rates. Spares do not count.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ TERA = 1e12
 
 
 class Speed(NamedTuple):
-    """The rates of some steps; None where one is not known. `mfu` is a share, from 0 to 1."""
+    """The throughput of some steps. Unknown rates are None, and `mfu` is a fraction from 0 to 1."""
 
     tokens_per_second: float | None = None
     tokens_per_second_per_gpu: float | None = None
@@ -24,12 +24,12 @@ class Speed(NamedTuple):
 
 
 def training_seconds(line: StepLine) -> float:
-    """The seconds of a step without validation and Megatron's saves, as in Megatron's log."""
+    """Return a step's seconds without validation and Megatron's saves, as in Megatron's log."""
     return float(line["seconds"] - line.get("valid_seconds", 0.0) - line.get("save_seconds", 0.0))
 
 
 def speed_of(lines: Sequence[StepLine]) -> Speed:
-    """The speed of these lines of steps.jsonl together. Earlier versions wrote only the tokens."""
+    """Return the combined throughput of some step lines. Older lines have only token counts."""
     tokens = seconds = gpu_tokens = gpu_seconds = flops = flop_seconds = used = possible = 0.0
     for line in lines:
         if (took := training_seconds(line)) <= 0:
@@ -48,7 +48,7 @@ def speed_of(lines: Sequence[StepLine]) -> Speed:
 
 
 def speed_curves(lines: Sequence[StepLine]) -> dict[str, float]:
-    """One point of each known curve for these lines, by its name in TensorBoard and W&B."""
+    """Return the known throughput scalars of these lines, by their TensorBoard and W&B names."""
     speed = speed_of(lines)
     points = {
         "tokens_per_second": speed.tokens_per_second,

@@ -1,18 +1,19 @@
-"""Step reports of all ranks -> one line a committed step.
+"""Assembly of the ranks' step reports into one line for each committed step, without I/O.
 
-Pure. Every rank reports every step it commits, but only some of the reports come at once, and the
-last ones of a rank that dies may never come. The figures of a step are equal on all ranks, so any
-one report gives them, and the line is due once two ranks have reported at once: the first and the
-last, as no single failure takes both. The weights digest of a replica is the sum of its slots'
-parts, so a step with digests needs the reports of all ranks. Otherwise a line is due with the next
-step's: a rank that died right after its commit leaves its replica's digest unknown for that step,
-and the others' digests stand.
+Every rank reports every step that it commits, but only some reports are sent immediately, and the
+last reports of a dying rank may never arrive. A step's metrics are equal on all ranks, so any one
+report provides them. The line is due once two ranks have reported immediately: the first and the
+last, because no single failure takes both.
 
-A figure that the trainer computes is a field of `StepMetrics`, which is written as it is; one that
-follows from the reports of all ranks is a field of `StepLine`.
+A replica's weights digest is the sum of its ranks' digests, so a step with digests needs the
+reports of all ranks. If one is missing, the line is due with that of the next step. A rank that
+died right after its commit leaves only its own replica's digest unknown for that step.
 
-Until its line is due, a report is in memory only. So each comes with its revision in the store, and
-a successor begins to read before the oldest that waits.
+A metric that the trainer computes is a field of `StepMetrics`, and is written unchanged. A value
+that is derived from the reports of all ranks is a field of `StepLine`.
+
+Until its line is due, a report exists only in the leader's memory and in the store. Each report
+therefore carries its store revision, and a new leader starts reading before the oldest pending one.
 """
 
 from __future__ import annotations
@@ -38,47 +39,46 @@ OPTIONAL = ("samples", "first_sample", "stage", "flops", "gpus", "peak_flops", "
 
 
 DiscardedSteps = tuple[tuple[int, int], ...]
-"""The generations that went back to a checkpoint, each with the first step that it took again."""
+"""The generations that rolled back to a checkpoint, each with the first step that it repeated."""
 
 
 def is_void(generation: int, step: int, discarded: DiscardedSteps) -> bool:
-    """Whether `step`, as `generation` committed it, was taken again later."""
+    """Return whether a later rollback discarded the `step` that `generation` committed."""
     return any(generation < later and step >= first for later, first in discarded)
 
 
 class StepLine(msgspec.Struct, frozen=True):
-    """A line of steps.jsonl: what is written of a committed step.
-
-    `seconds` are those since the commit of the step before, recoveries between them included, on
-    one rank that reported both, if any did; `samples_per_second` is the whole batch over them, None
-    where no time passed on the clock. `data_seconds` is the longest that a rank of those that
-    reported at once waited for data. `at` is when the last rank committed it of those that
-    reported, by the job's clock.
-    `degrees` are active slots per replica and per stage. `valid_seconds` is the longest that such a
-    rank spent on validation. `slowest` is the replica whose forward and backward took longest, and
-    that time over the median of its peers, by the newest report of each. Peers have the same degree
-    and as many samples. It is None if no replica has a peer,
-    and under Megatron's loop, whose steps end on all replicas at once. There, training stood still
-    for `save_seconds` before the step, to save a checkpoint. `peak_memory_bytes` is the highest
-    that any rank has reported in the step's generation so far.
-    """
+    """A line of steps.jsonl, which describes one committed step."""
 
     step: int
     generation: int
     figures: StepMetrics
     weights_digest: str | None
     seconds: float
+    """The time since the previous commit, including any recovery. It is measured on one rank that
+    reported both commits, if there is one."""
     samples_per_second: float | None
+    """The global batch size divided by `seconds`, or None if no time passed."""
     data_seconds: float
+    """The longest wait for data among the ranks that reported immediately."""
     degrees: tuple[tuple[int, ...], ...]
+    """The TP degree by replica and pipeline stage."""
     at: float
+    """The latest commit time among the ranks that reported, on the job's clock."""
     valid_seconds: float = 0.0
+    """The longest validation time among the ranks that reported immediately."""
     slowest: tuple[int, float] | None = None
+    """The replica whose forward and backward passes took longest, and its time divided by the
+    median of its peers, by the latest report of each. Peers have the same TP degree and batch size.
+    The value is None without peers, and on Megatron's loop, where all replicas end a step together.
+    """
     save_seconds: float = 0.0
+    """The time for which a save blocked training before this step, on Megatron's loop."""
     peak_memory_bytes: int | None = None
+    """The highest memory use that any rank has reported so far in the step's generation."""
 
     def entry(self) -> dict[str, Any]:
-        """The fields as they are written, in order: those of the figures stand in their place."""
+        """Return the fields in the order in which they are written, with the metrics inlined."""
         entry: dict[str, Any] = {}
         for name, value in asdict(self).items():
             entry |= asdict(value) if isinstance(value, StepMetrics) else {name: value}
@@ -94,9 +94,9 @@ class StepLine(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class CommittedStep:
-    """The line of a step, and what the journal needs to know beside it.
+    """The line of a committed step, with the additional facts that the journal needs.
 
-    `replica_digests` are those of the replicas that reported completely. `since` is the revision of
+    `replica_digests` covers the replicas that reported completely. `since` is the store revision of
     the first report.
     """
 
@@ -106,16 +106,16 @@ class CommittedStep:
 
     @property
     def replicas_equal(self) -> bool | None:
-        """Whether all digests known agree; None where none is known."""
+        """Whether all known replica digests agree, or None if none is known."""
         digests = {digest for _, digest in self.replica_digests}
         return len(digests) == 1 if digests else None
 
 
 class StepAssembler:
-    """Collects reports; `add_report` and `flush` return the steps whose lines became due, in order.
+    """A collector of step reports, which returns steps in order once their lines are due.
 
-    Reports of steps whose lines came out, or that are not after `after`, are dropped; so are late
-    ones of steps that a later generation takes again, as the job went back to a checkpoint.
+    Reports are dropped if their step's line was already returned, if the step is not later than
+    `after`, or if a rollback has discarded the step.
     """
 
     def __init__(
@@ -130,18 +130,18 @@ class StepAssembler:
         self._since: dict[int, int] = {}
         # When each rank that reported the last step committed it.
         self._committed_at: dict[Member, float] = {}
-        # By replica: generation, step and seconds of computing, also from reports that come late.
+        # By replica: the generation, step and compute seconds, including late reports.
         self._computed: dict[int, tuple[int, int, float]] = {}
-        # The newest generation and its fullest rank's bytes, also from reports that come late.
+        # The latest generation and its highest peak memory, including late reports.
         self._fullest = (0, 0)
 
     @property
     def waits_since(self) -> int | None:
-        """The revision of the oldest report whose line is not due yet; None: there is none."""
+        """The store revision of the oldest report whose line is not due yet, or None."""
         return min(self._since.values(), default=None)
 
     def add_report(self, report: StepDone, revision: int = 0) -> list[CommittedStep]:
-        """Add one report, which the store has had since `revision`."""
+        """Add a report that has this store `revision`, and return the steps that became due."""
         computed = report.generation, report.step, report.compute_seconds
         self._computed[report.replica] = max(computed, self._computed.get(report.replica, computed))
         self._fullest = max(self._fullest, (report.generation, report.peak_memory_bytes or 0))
@@ -156,38 +156,47 @@ class StepAssembler:
         return self._assemble(report.step) if self._is_due(report.step) else []
 
     def discard_steps(self, generation: int, step: int) -> tuple[list[CommittedStep], int]:
-        """`generation` takes `step` and all after it again.
+        """Discard `step` and all later steps, which `generation` repeats.
 
-        Returns the earlier steps whose lines were not due yet, and how many steps are void.
+        Returns the earlier steps whose lines were not due yet, and the number of discarded steps.
         """
         self.discarded = (*self.discarded, (generation, step))
         void = max(0, max(self._after, *self._reports, step - 1) + 1 - step)
-        earlier = self._assemble(step - 1) if any(each < step for each in self._reports) else []
-        for each in list(self._reports):
-            del self._reports[each], self._step_plans[each], self._since[each]
+        earlier = (
+            self._assemble(step - 1) if any(pending < step for pending in self._reports) else []
+        )
+        for pending in list(self._reports):
+            del self._reports[pending], self._step_plans[pending], self._since[pending]
         self._after = min(self._after, step - 1)
         return earlier, void
 
     def flush(self) -> list[CommittedStep]:
-        """The job is over: everything that is left."""
+        """Return all remaining steps, when the job has ended."""
         return self._assemble(max(self._reports)) if self._reports else []
 
     def _plan_of(self, report: StepDone) -> Plan | None:
-        """The plan of a step. A snapshot brings steps along whose plan may be forgotten, or be of
-        an earlier start of the job; the oldest plan that loads it stands in for that."""
+        """Return the plan under which a reported step ran.
+
+        A snapshot can carry steps whose plan is forgotten, or belongs to an earlier start of the
+        job. The oldest plan that loads the snapshot is used for those.
+        """
         if report.generation in self._plans:
             return self._plans[report.generation]
-        later = (self._plans[each] for each in sorted(self._plans) if each > report.generation)
+        later = (
+            self._plans[generation]
+            for generation in sorted(self._plans)
+            if generation > report.generation
+        )
         return next((p for p in later if p.snapshots and report.step < p.resume_step), None)
 
     def _is_due(self, step: int) -> bool:
         reports, plans = self._reports[step], self._step_plans[step]
         newest = next(reversed(reports.values()))
         if newest.awaited and newest.sharded_digest is None:
-            at_once = (each for each in reports.values() if each.awaited)
-            if sum(each.generation == newest.generation for each in at_once) > 1:
+            at_once = (report for report in reports.values() if report.awaited)
+            if sum(report.generation == newest.generation for report in at_once) > 1:
                 return True
-        # Looked at closely only where their number says that it may be worth it.
+        # Compare the count first, because checking every member is expensive.
         if len(reports) < len(plans[newest.generation].whole_placement):
             return False
         generation = max(map(attrgetter("generation"), reports.values()))
@@ -230,20 +239,23 @@ class StepAssembler:
         # After a failure a healthy replica takes longest because it has more samples. So replicas
         # are compared only with those that have the same degree and as many samples.
         peers: defaultdict[tuple[int, int], list[tuple[float, int]]] = defaultdict(list)
-        for each, samples in zip(plan.layout.replicas, plan.batch_split, strict=True):
-            generation, _, seconds = self._computed.get(each.replica, (0, 0, 0.0))
+        for layout, samples in zip(plan.layout.replicas, plan.batch_split, strict=True):
+            generation, _, seconds = self._computed.get(layout.replica, (0, 0, 0.0))
             if generation == plan.generation and seconds > 0:
-                peers[each.degree, samples].append((seconds, each.replica))
+                peers[layout.degree, samples].append((seconds, layout.replica))
         found = []
         for *others, (longest, replica) in map(sorted, peers.values()):
             if others:
-                found.append((replica, round(longest / median(each for each, _ in others), 3)))
+                found.append((replica, round(longest / median(took for took, _ in others), 3)))
         return max(found, key=itemgetter(1), default=None)
 
     def _seconds(self, reports: Sequence[StepDone]) -> float:
-        """Seconds since the commit of the step before; of the first step, since it began."""
-        before, self._committed_at = self._committed_at, {each.member: each.at for each in reports}
-        # Two times of one host, as the clocks of others may differ, unless nobody has both.
+        """Return the seconds since the previous commit, or for the first step, since it began."""
+        before, self._committed_at = (
+            self._committed_at,
+            {report.member: report.at for report in reports},
+        )
+        # Host clocks may differ, so use one rank's two times whenever a rank has both.
         if not before:
             first = min(reports, key=attrgetter("member"))
             return first.at - first.started_at
@@ -254,9 +266,10 @@ class StepAssembler:
 
 
 def _replica_digests(plan: Plan, reports: Sequence[StepDone]) -> tuple[tuple[int, str], ...]:
-    """Digest per replica all of whose slots reported theirs and agree on the replicated tensors.
+    """Return the weights digest of each replica whose ranks have all reported theirs.
 
-    With a sharded optimizer, that of each optimizer instance instead: owners are the first.
+    The ranks must also agree on the replicated tensors. With the distributed optimizer, there is
+    one digest for each copy of the optimizer state instead, and the owners' copy is the first.
     """
     found: list[tuple[int, str]] = []
     by_member = {report.member: report for report in reports if report.sharded_digest is not None}
@@ -272,10 +285,10 @@ def _replica_digests(plan: Plan, reports: Sequence[StepDone]) -> tuple[tuple[int
         if len(sharded) < len(mates):
             continue
         replicated = {
-            (place.stage, part.replicated_digest) for place, part in parts.items() if part
+            (coordinate.stage, part.replicated_digest) for coordinate, part in parts.items() if part
         }
         if len(replicated) > plan.stages:
-            # Slots of one stage hold different norms: no digest can be right.
+            # Ranks of one stage have different norm weights, so no digest can be right.
             found.append((replica, "differs-within-replica"))
             continue
         total = (sum(sharded) + sum(digest or 0 for _, digest in replicated)) % DIGEST_MODULUS
@@ -286,19 +299,25 @@ def _replica_digests(plan: Plan, reports: Sequence[StepDone]) -> tuple[tuple[int
 def _with_experts(
     plan: Plan, reports: Sequence[StepDone], dense: tuple[tuple[int, str], ...]
 ) -> tuple[tuple[int, str], ...]:
-    """The digests of the whole model, where teams own its experts. A copy of these that differs
-    from the first one gives a further digest."""
-    if not dense or plan.experts is None or any(each.startswith("differs") for _, each in dense):
+    """Add the experts of the expert-parallel groups to the digests of the dense weights.
+
+    Each copy of the experts that differs from the first one adds another digest.
+    """
+    if (
+        not dense
+        or plan.experts is None
+        or any(digest.startswith("differs") for _, digest in dense)
+    ):
         return dense
     by_member = {report.member: report.expert_digests for report in reports}
     found: defaultdict[tuple[int, int, int], list[int]] = defaultdict(list)
-    for place, member in plan.placement:
-        held = zip(plan.experts.held[place.slot_ref], by_member.get(member, ()), strict=False)
+    for coordinate, member in plan.placement:
+        held = zip(plan.experts.held[coordinate.slot_ref], by_member.get(member, ()), strict=False)
         for (ep_group, slot), digest in held:
-            found[ep_group, place.stage, slot].append(digest)
-    # Where a report is missing a mirror's stands for it; without one its team has no copy here.
+            found[ep_group, coordinate.stage, slot].append(digest)
+    # A mirror's report replaces a missing one. Without either, the EP group contributes no copy.
     copies = [
-        sum(each[copy % len(each)] for each in parts) % DIGEST_MODULUS
+        sum(digests[copy % len(digests)] for digests in parts) % DIGEST_MODULUS
         for ep_group in plan.experts.layout.replicas
         if all(
             parts := [
@@ -315,17 +334,21 @@ def _with_experts(
 
 
 def _copy_digests(plan: Plan, by_member: Mapping[Member, StepDone]) -> tuple[tuple[int, str], ...]:
-    reports = [(place, by_member.get(member)) for place, member in plan.placement]
-    known = [(place.stage, report) for place, report in reports if report is not None]
+    reports = [(coordinate, by_member.get(member)) for coordinate, member in plan.placement]
+    known = [(coordinate.stage, report) for coordinate, report in reports if report is not None]
     if len(known) < len(reports):
         return ()
     replicated = {(stage, report.replicated_digest) for stage, report in known}
     if len(replicated) > plan.stages:
         return ((0, "differs-within-replica"),)
     whole = sum(digest or 0 for _, digest in replicated)
-    own = {place: report.sharded_digest or 0 for place, report in reports if report is not None}
+    own = {
+        coordinate: report.sharded_digest or 0
+        for coordinate, report in reports
+        if report is not None
+    }
     copies = (
-        sum(own[place] for replica in instance for place, _ in plan.rows[replica])
+        sum(own[coordinate] for replica in instance for coordinate, _ in plan.rows[replica])
         for instance in zip(*plan.holders, strict=True)
     )
-    return tuple((n, f"{(each + whole) % DIGEST_MODULUS:016x}") for n, each in enumerate(copies))
+    return tuple((n, f"{(total + whole) % DIGEST_MODULUS:016x}") for n, total in enumerate(copies))

@@ -1,35 +1,34 @@
-"""Journal and steps -> the summary of a run.
+"""The summary of a run (summary.json), computed from its journal and step lines.
 
-Pure: it reads the entries of the two files and nothing else, which shows that they explain the run.
+The summary uses nothing but those two files, which shows that they explain the run.
 
-- ``lost_steps`` counts steps that had been committed and were not part of the state that went on,
-  so they were taken again.
-- ``restores`` are the times that the job went back to a checkpoint, as no worker held the state any
-  more: to which ``step``, why, and how many ``seconds`` passed from that decision until all workers
-  went on. ``tier`` says where it was: at the common location (shared) or on the nodes' disks
-  (local); or the job went back to its start (initial). ``restored_steps`` is the number of steps
-  that the last of them found done.
-- ``redone_steps`` counts steps on which work had begun when a failure dropped it;
-  ``redone_samples`` counts the samples of these that no replica kept.
-- ``skipped_updates`` counts steps without an update, as loss or gradients were not finite.
-- ``anomalies`` are steps with a NaN, a spike, corrupted state or an error in user code, with the
-  cause and what was done; ``seconds`` is the time from the step's begin until that was known.
-- ``determinism`` is there where each step ran twice: how many steps did, how many gave the same to
-  the last bit, and the relative differences of the others.
-- ``failures`` have one entry for each, however many processes and probes told of it. What was said
-  first names it, unless something worse turned out, or its cause. ``line`` says all in one
-  sentence, ``log`` has the worker's lines, and ``after`` names the first where several failed.
-- ``recover_seconds`` runs from the fault (its injection, or else its detection) to the first step
-  that the generation which answers it commits. ``detect_seconds`` is known for injected faults.
+- ``lost_steps`` counts committed steps that were repeated, because the state from which the job
+  continued did not include them.
+- ``restores`` lists the rollbacks to a checkpoint after no worker had the state. Each has its
+  ``step``, its reason, and the ``seconds`` from the decision until all workers continued. ``tier``
+  is shared (checkpoint.location), local (the nodes' disks) or initial (the job's start).
+  ``restored_steps`` is the number of steps that the last restore kept.
+- ``redone_steps`` counts steps that a failure interrupted, and ``redone_samples`` counts their
+  samples that no replica kept.
+- ``skipped_updates`` counts steps without an update because the loss or gradients were not finite.
+- ``anomalies`` lists steps with a NaN, a spike, corrupted state or an error in user code, with the
+  diagnosis and the action. ``seconds`` is the time from the step's start to the diagnosis.
+- ``determinism`` is present if each step ran twice. It has the number of such steps, the number
+  that were bitwise identical, and the relative differences of the others.
+- ``failures`` has one entry per failure, however many processes and probes reported it. The first
+  report names the failure, unless a later one shows something worse or the cause. ``line``
+  describes it in one line, and ``log`` has the worker's log lines. ``after`` names the first
+  failure if several happened together.
+- ``recover_seconds`` runs from the injection of a fault, or else its detection, to the first step
+  committed after the recovery. ``detect_seconds`` is known only for injected faults.
 - ``steadiness`` is the time that the committed steps would have taken at the run's median step
-  time, over the time they took with everything between them. ``goodput`` is its old name.
+  time, divided by the time from first to last. ``goodput`` is an alias of it.
 - ``ledger_goodput`` is the goodput of status, report and metrics: the time that the committed steps
-  would have taken at the job's full speed, over the wall time.
-- A job on Megatron's own loop has ``loop``, the ``first_step`` that this run took (later than 0 if
-  it began from a checkpoint of the user's), and the ``script_errors`` that its ranks raised.
-  ``restores`` has the tier ``memory`` where the job went back to an older snapshot.
-- ``ledger`` has the seconds of the run in each state; `elastic.run_files.time_breakdown` explains
-  them.
+  would have taken at the job's full speed, divided by the wall time.
+- A job on Megatron's loop also has ``loop``, the ``script_errors`` that its ranks raised, and its
+  ``first_step``, which is above 0 if it started from the user's own checkpoint. Its ``restores``
+  have the tier ``memory`` if it rolled back to an older snapshot.
+- ``ledger`` has the run's seconds in each state of `elastic.run_files.time_breakdown`.
 """
 
 from __future__ import annotations
@@ -69,7 +68,7 @@ OfGeneration = TypeVar("OfGeneration", PlanEntry, ResumedEntry)
 
 
 class SummarizedStep(msgspec.Struct, frozen=True):
-    """What the summary reads of a line of steps.jsonl: memory may not hold all lines whole."""
+    """The fields of a step line that the summary needs. All fields might not fit in memory."""
 
     step: int
     loss: float | None
@@ -86,10 +85,10 @@ class SummarizedStep(msgspec.Struct, frozen=True):
 def summarize(
     job: str, entries: Sequence[JournalEntry], steps: Sequence[SummarizedStep], outcome: str
 ) -> dict[str, Any]:
-    """The content of summary.json; `outcome` is completed, halted, interrupted or failed."""
+    """Return the content of summary.json. `outcome` says how the job ended, such as completed."""
     plans = _of(PlanEntry, entries)
     lost = {plan.generation: plan.lost_steps for plan in plans}
-    # The lines of steps also have those of an earlier run, of which a controller knows nothing.
+    # These entries also count steps of an earlier start, which the controller does not know.
     lost |= {entry.generation: entry.steps for entry in _of(TakenBackEntry, entries)}
     restores = _of(RestoredEntry, entries)
     runs = [entry.difference for entry in _of(RunsComparedEntry, entries)]
@@ -147,12 +146,12 @@ def _of_megatron_loop(
 
 
 def summarize_failures(entries: Sequence[JournalEntry]) -> list[dict[str, Any]]:
-    """What the summary says of failures, in the order in which they were noticed."""
+    """Return the summary's entry for each failure, in order of detection."""
     plans = _ByGeneration(_of(PlanEntry, entries))
     resumed = _ByGeneration(_of(ResumedEntry, entries))
     found, first = [], dict[int, FailureEntry]()
     for entry in _failures(entries):
-        # What one plan answers has followed from the first of it, or has the same cause.
+        # Failures that one plan handles follow from the first of them, or share its cause.
         before = first.setdefault(entry.generation, entry) if entry.placed else entry
         failure = _failure(entry, plans, resumed) | {"log": entry.log or []}
         failure["after"] = None if before is entry else before.id
@@ -169,17 +168,16 @@ def _line(failure: Mapping[str, Any], evidence: str) -> str:
 
 
 class _ByGeneration(Generic[OfGeneration]):
-    """Entries in which the first one from a generation on is found quickly: there may be ten
-    thousand, and as many questions."""
+    """An index of entries by generation, because a run may have 10,000 entries and lookups."""
 
     def __init__(self, entries: Sequence[OfGeneration]) -> None:
         self._entries: Sequence[OfGeneration] = entries
         self._highest = list(accumulate((entry.generation for entry in entries), max))
 
     def first(self, least: int) -> OfGeneration | None:
-        """The first entry of this generation, or of a later one."""
-        place = bisect_left(self._highest, least)
-        return self._entries[place] if place < len(self._entries) else None
+        """Return the first entry whose generation is at least `least`, or None."""
+        index = bisect_left(self._highest, least)
+        return self._entries[index] if index < len(self._entries) else None
 
 
 def _determinism(differences: list[float | None]) -> dict[str, Any]:
@@ -197,7 +195,7 @@ def _determinism(differences: list[float | None]) -> dict[str, Any]:
 
 def _restore(restored: RestoredEntry, plans: Sequence[PlanEntry]) -> dict[str, Any]:
     plan = next((plan for plan in plans if plan.generation == restored.generation), None)
-    # Runs that began before there were local checkpoints lack the tier, and may still go on.
+    # Runs from before node-local checkpoints lack the tier, and may still be resumed.
     only = "shared" if restored.checkpoint else "initial"
     return {
         "step": restored.step - 1,
@@ -220,7 +218,7 @@ def _anomaly(found: AnomalyEntry) -> dict[str, Any]:
 
 
 def _skipped_updates(entries: Sequence[JournalEntry]) -> int:
-    """Those of the history that went on."""
+    """Count the skipped optimizer updates, except in steps that a rollback discarded."""
     steps: set[int] = set()
     for entry in entries:
         if isinstance(entry, NonFiniteEntry):
@@ -231,18 +229,18 @@ def _skipped_updates(entries: Sequence[JournalEntry]) -> int:
 
 
 def _failures(entries: Sequence[JournalEntry]) -> list[FailureEntry]:
-    """The failures, with all that is said of each in one entry."""
+    """Return one entry per failure, which merges all reports of that failure."""
     found: list[list[FailureEntry]] = []
     groups: dict[str, list[FailureEntry]] = {}
     for entry in entries:
         if isinstance(entry, RestartEntry):
-            # The names of failures may begin again.
+            # Failure ids may be reused after a restart.
             found += _each_once(groups.values())
             groups = {}
         elif isinstance(entry, FailureEntry):
             known = {id(groups[name]): groups[name] for name in _names(entry) if name in groups}
             group = [*chain(*known.values()), entry]
-            groups.update((name, group) for each in group for name in _names(each))
+            groups.update((name, group) for report in group for name in _names(report))
     return [_joined(group) for group in (*found, *_each_once(groups.values()))]
 
 
@@ -255,14 +253,17 @@ def _names(failure: FailureEntry) -> tuple[str, ...]:
 
 
 def _joined(group: Sequence[FailureEntry]) -> FailureEntry:
-    """One entry for all that is said of a failure: how bad it is from the worst, and when and where
-    it struck from that with the process that ended."""
+    """Merge the reports of one failure into one entry.
+
+    The kind, GPU and evidence come from the worst report. The time and the position come from the
+    report of the process that ended.
+    """
     if len(group) == 1:
         return group[0]
-    worst = max(group, key=lambda each: (RANK[Severity(each.severity)], bool(each.signals)))
-    ended = next((each for each in group if each.member), group[0])
-    # A fault may also strike what had failed before.
-    faults = (each for each in group if (each.fault_at or math.inf) <= ended.detected_at)
+    worst = max(group, key=lambda report: (RANK[Severity(report.severity)], bool(report.signals)))
+    ended = next((report for report in group if report.member), group[0])
+    # A fault may also be injected into a GPU that had already failed.
+    faults = (report for report in group if (report.fault_at or math.inf) <= ended.detected_at)
     injected = next(faults, ended)
     return replace(
         ended,
@@ -272,7 +273,7 @@ def _joined(group: Sequence[FailureEntry]) -> FailureEntry:
         evidence=worst.evidence,
         fault_at=injected.fault_at,
         fault_phase=injected.fault_phase,
-        placed=any(each.placed for each in group),
+        placed=any(report.placed for report in group),
     )
 
 
@@ -281,7 +282,7 @@ def _failure(
     plans: _ByGeneration[PlanEntry],
     resumed: _ByGeneration[ResumedEntry],
 ) -> dict[str, Any]:
-    # Where no process ended, nothing had to be done.
+    # If no process ended, no recovery was needed.
     answer = plans.first(failure.generation + 1) if failure.member is not None else None
     began = failure.fault_at or failure.detected_at
     first = None

@@ -1,4 +1,4 @@
-"""What is added to a run's files, for a process that only reads them."""
+"""Following a run's files as they grow, for a process that only reads them."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 
 KNOWN_BYTES = 64
-"""Enough of the end of a line to tell it from others: it has times, or how long something took."""
+"""The number of final bytes that identify a line. They suffice because they hold times."""
 
 
 class Tail:
-    """The whole lines of a JSONL file added since the last read, the first time since `offset`.
+    """A reader of the complete lines that are appended to a JSONL file after `offset`.
 
-    If lines were removed that were read, it begins again with the first one. Each is given as
-    `kind`: `dict`, a struct, or `JournalEntry` for any event.
+    If lines that it has read are removed, the reader starts again from the first line. Each line is
+    decoded as `kind`: `dict`, a struct, or `JournalEntry` for any event.
     """
 
     def __init__(self, path: Path, offset: int = 0, kind: type = dict) -> None:
@@ -33,8 +33,8 @@ class Tail:
             ENTRY_DECODER if kind is JournalEntry else msgspec.json.Decoder(kind)
         )
         self.offset = offset
-        """How far the file was read."""
-        # The last bytes before the offset: if they are not there any more, nor are the lines.
+        """The number of bytes that have been read."""
+        # The last bytes before the offset. If they change, lines have been removed.
         self.last = b""
         if offset:
             with path.open("rb") as file:
@@ -42,9 +42,9 @@ class Tail:
                 self.last = file.read(min(offset, KNOWN_BYTES))
 
     def read(self, part_bytes: int = -1) -> list[Any]:
-        """The lines that are new; none while the file cannot be read. Damaged ones are left out.
+        """Return the new lines without damaged ones, or none if the file cannot be read.
 
-        With `part_bytes`, it ends with the line in which so many bytes are read.
+        With `part_bytes`, stop at the end of the line that reaches that many bytes.
         """
         try:
             with self._path.open("rb") as file:
@@ -71,8 +71,10 @@ class Tail:
 
 
 class RunTail:
-    """Passes the entries and steps that are added to a run's files from now on to a listener, as
-    the recorder does in its own process."""
+    """A reader that passes a run's new entries and step lines to a listener.
+
+    It gives other processes what the recorder gives to the listener in its own process.
+    """
 
     def __init__(self, run_dir: Path, listener: Listener) -> None:
         self._journal, self._steps = (
@@ -83,14 +85,14 @@ class RunTail:
         lines = read_lines(run_dir / STEPS, WrittenStep, on_damage=lambda _: None)
         self._newest = max(((line.generation, line.step) for _, line in lines), default=(0, -1))
         self.committed = -1
-        """The last step that is written; -1: none."""
+        """The last step that was delivered, or -1."""
         self.struck: set[int] = set()
-        """The injected faults that the journal has."""
+        """The ids of the injected faults that the delivered entries report as fired."""
 
     def deliver(self) -> None:
-        """Pass on what is new."""
+        """Pass the new step lines and entries to the listener."""
         for step in self._steps.read():
-            # A job that goes back to a checkpoint takes lines back, so the file is written anew.
+            # A rollback removes lines, after which the file is read again from its start.
             if (newest := (step["generation"], step["step"])) > self._newest:
                 self._newest, self.committed = newest, step["step"]
                 self._listener(step)

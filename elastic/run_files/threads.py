@@ -9,10 +9,13 @@ from typing import Any
 
 
 class Threads(Executor):
-    """A thread for each call, which ends with the process: the loop's own would be waited for."""
+    """An executor that runs each call in its own daemon thread.
+
+    The event loop's default executor would wait for a hung call when the process exits.
+    """
 
     def submit(self, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call it."""
+        """Start the call in a new thread, and return its future."""
         future: Future[Any] = Future()
         # Nobody can cancel a call that has begun.
         future.set_running_or_notify_cancel()

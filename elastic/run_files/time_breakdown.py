@@ -1,17 +1,18 @@
-"""Where the time of a run went: journal and steps -> seconds in each state.
+"""The time breakdown of a run: its seconds in each state, from the journal and the step lines.
 
-Pure. Every second from the launch on belongs to exactly one state, so all of them add up to the
-wall clock. What people read of a run takes its times from here, so that no two places disagree.
+Every second since the launch belongs to exactly one state, so the states add up to the wall time.
+Every view of a run takes its times from here, so that no two disagree. The module does no I/O.
 
-Time is settled from commit to commit. In between, entries leave marks: from this moment on the job
-was in that state. Entries are written later than what they tell of, and a commit is settled only
-when the next one is known; by then all marks of its time are there, in whatever order they came.
+Time is settled (assigned to states) from commit to commit. In between, entries leave marks, each of
+which says that the job entered a state at some time. Entries are written later than the events that
+they describe, so a commit is settled only when the next one is known. By then all marks of its
+interval have arrived, in whatever order.
 
-Validation aside, the time left between two commits is work. As much of it is productive as the step
-takes at full speed (`elastic.run_files.full_speed`). The rest is the price of missing devices, or
-the job was slow. Work that a failure threw away is redone, and so is that of committed steps which
-a restore took back. Full speed is measured anew whenever the job is restarted, updated or scaled,
-and with each training stage and batch size.
+Apart from validation, the remaining time between two commits is work. The part of it that the step
+would take at full speed is productive (`elastic.run_files.full_speed`). The rest is the cost of
+missing GPUs or of slowness. Work that a failure or a rollback discarded counts as redo. Full speed
+is measured again whenever the job is restarted, updated or scaled, and for each training stage and
+batch size.
 """
 
 from __future__ import annotations
@@ -48,24 +49,24 @@ from everstep.elastic.run_files.full_speed import FullSpeed, Strength
 StepLine = Mapping[str, Any]
 """A line of steps.jsonl."""
 FULL = 0.9999
-"""Throughput of a plan from which on no device is missing; it is written with four digits."""
+"""The plan throughput that means that no GPU is missing. The journal rounds it to four digits."""
 WARM_STEPS = 5
-"""Until so many steps are measured, each may show that those before it were warm-up."""
+"""The number of first measured steps, each of which may reveal earlier ones as warm-up."""
 LATE_STEPS = 2.0
-"""Under Megatron's loop a step is committed so many snapshots after it is done."""
+"""The number of snapshots by which a step's commit trails the step on Megatron's loop."""
 
 
 class State(StrEnum):
-    """What a second of the run was spent on."""
+    """The activity on which a second of the run was spent."""
 
     PRODUCTIVE = "productive"
-    """What the committed steps would have taken at full speed. Only this counts as goodput."""
+    """The time that the committed steps would have taken at full speed, which is the goodput."""
     DEGRADED = "degraded"
-    """Work that took longer as devices were missing."""
+    """The extra time that steps took because GPUs were missing."""
     SLOW = "slow"
-    """Work that took longer with all devices."""
+    """The extra time that steps took although all GPUs were present."""
     REDO = "redo"
-    """Work of which nothing was left."""
+    """The time of work that was discarded."""
     DETECT = "detect"
     QUIESCE = "quiesce"
     PLAN = "plan"
@@ -73,20 +74,20 @@ class State(StrEnum):
     RESHARD = "reshard"
     RESUME = "resume"
     CHECKPOINT = "checkpoint"
-    """Training stood still for a save."""
+    """The time for which a save blocked training."""
     STARTUP = "startup"
     HALTED = "halted"
     VALIDATION = "validation"
     DATA = "waiting_for_data"
-    """A worker waited for data for so long that the job warned of it."""
+    """The time of waits for data that were long enough to cause a warning."""
     CALLBACK = "running_callback"
-    """The same for a script's callback."""
+    """The time of script callbacks that were slow enough to cause a warning."""
 
 
 WORK = State.PRODUCTIVE
-"""In marks: the job works on a step."""
+"""The state that marks use while the job works on a step."""
 WORTH = (State.PRODUCTIVE, State.DEGRADED, State.SLOW)
-"""What the work on a committed step is divided into."""
+"""The states into which the work on a committed step is divided."""
 RECOVERING = (
     State.DETECT,
     State.QUIESCE,
@@ -104,8 +105,10 @@ _AFTER_PHASE = {
 
 
 class _Mark(NamedTuple):
-    """From `at` on the job is in `state`. `dropped` is the share of the work before that nobody
-    kept, where a plan says so."""
+    """A change of the job to `state` at the time `at`.
+
+    In the mark of a plan, `dropped` is the fraction of the preceding work that was discarded.
+    """
 
     at: float
     state: State
@@ -113,8 +116,11 @@ class _Mark(NamedTuple):
 
 
 class _Generation(NamedTuple):
-    """What a plan says of its steps. `size` is the job's, and 0 in a job of one size. `defers`:
-    steps may leave samples to the next one."""
+    """The properties that a plan gives to its steps.
+
+    `size` is the number of replicas, or 0 in a job of fixed size. `defers` says whether a step may
+    defer samples to the next one.
+    """
 
     strength: Strength = Strength()
     size: int = 0
@@ -122,8 +128,10 @@ class _Generation(NamedTuple):
 
 
 class _Workload(NamedTuple):
-    """Steps that are equal in this take equally long at full speed. `version` counts the restarts
-    and updates, each of which may change any setting."""
+    """The properties that determine how long a step takes at full speed.
+
+    `version` counts the restarts and updates, each of which may change any setting.
+    """
 
     version: int = 0
     size: int = 0
@@ -132,8 +140,10 @@ class _Workload(NamedTuple):
 
 
 class _Commit(NamedTuple):
-    """A step that was committed and is not settled yet. At the end of a run `step` is None, and the
-    work behind the last step was `rest`."""
+    """A committed step whose time is not settled yet.
+
+    At the end of a run, `step` is None, and the work after the last step counts as `rest`.
+    """
 
     at: float
     step: int | None
@@ -146,8 +156,10 @@ class _Commit(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """The time between two commits in which the job recovered, and the failures that it answered;
-    there are none if a device came back, for example."""
+    """An interval between two commits in which the job recovered, and the failures that it handled.
+
+    `failures` is empty if nothing failed, for example when a GPU returned.
+    """
 
     failures: tuple[FailureEntry, ...]
     ended_at: float
@@ -155,20 +167,22 @@ class Recovery:
 
     @property
     def total(self) -> float:
-        """Seconds in which no work was done."""
+        """The seconds for which the recovery paused training."""
         return sum(self.seconds[state] for state in RECOVERING)
 
 
 @dataclass(slots=True)
 class TimeBreakdown:
-    """The accounts of one run. `add` takes the entries of the journal and the lines of steps,
-    in the order in which they were written. Lines may come `late_steps` after
-    their steps, also after the entries of a recovery that followed these."""
+    """The seconds that one run has spent in each state.
+
+    `add` takes journal entries and step lines in the order in which they were written. A line may
+    arrive `late_steps` steps after its step, even after the entries of a later recovery.
+    """
 
     recoveries: list[Recovery] = field(default_factory=list)
     late_steps: float = 0.0
     usual_seconds: float = 0.0
-    """The newest median time of a step with all devices; 0 before the first."""
+    """The latest median time of a step with all GPUs, or 0 before the first such step."""
     _totals: dict[State, float] = field(default_factory=lambda: dict.fromkeys(State, 0.0))
     _settled_to: float = math.nan
     _launched_at: float = math.inf
@@ -179,36 +193,36 @@ class TimeBreakdown:
     _is_over: bool = False
     _is_in_user_code: bool = False
     _failures: list[FailureEntry] = field(default_factory=list)
-    # By step, the seconds that it stood still for a save.
+    # The seconds for which a save blocked each step.
     _stalls: dict[int, float] = field(default_factory=dict)
     _generations: dict[int, _Generation] = field(default_factory=dict)
     _version: int = 0
-    # The largest batch of any plan since the job was started last.
+    # The largest batch of any plan since the job's last start.
     _batch: int = 0
     # The full speed of the steps from `_first_step` on, which have one workload.
     _speed: FullSpeed = field(default_factory=FullSpeed)
     _workload: _Workload | None = None
     _first_step: int = 0
-    # By committed step, what its work was worth. Python 3.11 cannot evaluate `array[float]`.
+    # Each committed step's seconds in the WORTH states. Python 3.11 cannot evaluate `array[float]`.
     _worth: dict[State, array] = field(  # type: ignore[type-arg]
         default_factory=lambda: {state: array("d") for state in WORTH}
     )
 
     @property
     def _has_begun(self) -> bool:
-        """Whether there was a plan."""
+        """Whether the run has had a plan."""
         return not math.isnan(self._settled_to)
 
     def seconds(self, now: float | None = None) -> dict[State, float]:
-        """Seconds in each state until `now`; until the last commit but one if that is left out."""
+        """Return the seconds in each state until `now`, or else until the second-last commit."""
         totals = dict(self._totals)
         if now is None or not self._has_begun or self._is_over:
             return totals
         until = max(now, self._settled_to)
         spans, _ = self._spans(until)
-        work = sum(seconds for each, seconds in spans if each is WORK)
-        for each, seconds in spans:
-            totals[each] += seconds if each is not WORK else 0.0
+        work = sum(seconds for state, seconds in spans if state is WORK)
+        for state, seconds in spans:
+            totals[state] += seconds if state is not WORK else 0.0
         unsettled = self.late_steps + (1 if self._next is None else 2)
         strength = self._next.strength if self._next is not None else Strength()
         productive = min(work * strength.throughput, unsettled * self._speed.seconds)
@@ -217,7 +231,7 @@ class TimeBreakdown:
         return totals
 
     def add(self, entry: JournalEntry | StepLine) -> None:
-        """Take an entry of the journal, or a line of steps, into account."""
+        """Account for a journal entry or a step line."""
         if not isinstance(entry, JournalEntry):
             self._commit(entry)
             self._last_at = max(self._last_at, entry["at"])
@@ -239,7 +253,7 @@ class TimeBreakdown:
                 self._marks.append(_Mark(entry.began_at, State(entry.activity)))
                 self._is_in_user_code = True
             case UserCodeReturnedEntry(ended_at=at) | TookOverEntry(at=at) if self._is_in_user_code:
-                # A new leader reports anew what is still slow.
+                # A new leader reports again any user code that is still slow.
                 self._marks.append(_Mark(at, WORK))
                 self._is_in_user_code = False
             case CheckpointEntry():
@@ -254,7 +268,7 @@ class TimeBreakdown:
             case RestartEntry() if self._has_begun:
                 self._start_again(entry.at)
             case FinishEntry() if self._has_begun:
-                # After its last step a job waits for the checkpoint of that.
+                # After its last step, a job waits for the final checkpoint.
                 is_saved = entry.outcome in ("completed", "saved")
                 rest = State.CHECKPOINT if is_saved else State.REDO
                 self._settle_next(_Commit(entry.at, None, rest=rest))
@@ -266,15 +280,17 @@ class TimeBreakdown:
         self._last_at = max(self._last_at, entry.at)
 
     def add_steps(self, lines: Sequence[Any]) -> None:
-        """The same as `add` for each line of a batch (`RunReader.batches`), many times as fast."""
+        """Add a batch of lines from `RunReader.batches`, much faster than `add` would."""
         self._last_at = max(self._last_at, lines[-1]["at"])
-        for place, line in enumerate(lines):
+        for index, line in enumerate(lines):
             before = self._next
-            if place and before and before.step == line["step"] - 1 and self._is_plain(before):
+            if index and before and before.step == line["step"] - 1 and self._is_plain(before):
                 last = self._commit_of(lines[-1])
-                # Stages and batch ramps never turn back, so the steps between are alike too.
+                # Stages and batch ramps never revert, so the steps between have this workload too.
                 if last.workload == before.workload:
-                    self._settle_work([each.at for each in lines[place - 1 : -1]], before.strength)
+                    self._settle_work(
+                        [earlier.at for earlier in lines[index - 1 : -1]], before.strength
+                    )
                     self._next = last
                     return
             self._commit(line)
@@ -294,7 +310,7 @@ class TimeBreakdown:
         samples = plan.kept_samples + plan.redone_samples
         dropped = plan.redone_samples / samples if plan.redone and samples else 0.0
         if plan.action == "RESTORE":
-            # Also of the steps before, whose lines are gone.
+            # A restore also discards the work of earlier steps, whose lines are gone.
             dropped = 1.0
         self._marks.append(_Mark(plan.at, State.REBUILD, dropped))
 
@@ -319,7 +335,7 @@ class TimeBreakdown:
         )
 
     def _start_again(self, at: float) -> None:
-        """The job was started again, after an end or none."""
+        """Account for a restart of the job, whether or not the previous start recorded its end."""
         if not self._is_over:
             self._settle_next(None)
             self._marks.append(_Mark(self._last_at, State.HALTED))
@@ -334,8 +350,10 @@ class TimeBreakdown:
         self._state = State.STARTUP
 
     def _stall(self, step: int, seconds: float) -> None:
-        """`step`, which may be settled already, stood still for a save. That explains first of all
-        why it took longer than at full speed."""
+        """Record that a save blocked `step`, which may already be settled.
+
+        The stall is taken first from the time by which the step exceeded its full-speed time.
+        """
         if step < len(self._worth[WORK]):
             for state in reversed(WORTH):
                 seconds -= self._move(step, state, State.CHECKPOINT, seconds)
@@ -343,7 +361,7 @@ class TimeBreakdown:
             self._stalls[step] = self._stalls.get(step, 0.0) + seconds
 
     def _move(self, step: int, source: State, target: State, most: float) -> float:
-        """Count some seconds of a settled step for another state. Returns how many there were."""
+        """Move up to `most` seconds of a settled step to another state, and return how many."""
         moved = min(most, self._worth[source][step])
         self._worth[source][step] -= moved
         self._totals[source] -= moved
@@ -351,7 +369,7 @@ class TimeBreakdown:
         return float(moved)
 
     def _discard_steps(self, step: int) -> None:
-        """Committed steps from `step` on are taken again."""
+        """Count the committed steps from `step` on as redo, because they are repeated."""
         self._settle_next(None)
         for state, worth in self._worth.items():
             lost = math.fsum(worth[step:])
@@ -360,19 +378,19 @@ class TimeBreakdown:
             del worth[step:]
         self._first_step = min(self._first_step, step)
 
-    # Accounts.
+    # Settling.
 
     def _settle_next(self, following: _Commit | None) -> None:
-        """`following` is known, so the commit before it can be settled."""
+        """Settle the pending commit, and make `following` the pending one."""
         if self._next is not None:
             self._settle(self._next)
         self._next = following
 
     def _settle(self, commit: _Commit) -> None:
-        """All until this moment is known."""
+        """Assign all time up to this commit to states."""
         until = max(commit.at, self._settled_to)
         if self.late_steps and commit.step is not None and commit.at < self._settled_to:
-            # A snapshot has brought it along from the start before, whose time is settled.
+            # A snapshot carried this step over from the previous start, whose time is settled.
             return
         if self._is_plain(commit):
             self._settle_work((until,), commit.strength)
@@ -383,30 +401,33 @@ class TimeBreakdown:
         measured = self._speed.steps
         spans, state = self._spans(until)
         if commit.step is not None and state in RECOVERING:
-            # The job was to stop, and finished this step first.
+            # The job was told to stop, but finished this step first.
             spans = _finished(spans)
         self._state = WORK if state is State.STARTUP and commit.step is not None else state
         seconds = dict.fromkeys(self._totals, 0.0)
-        for each, length in self._divided(spans, commit):
-            seconds[each] += length
-            self._totals[each] += length
-        if any(seconds[each] for each in RECOVERING):
-            answered = [each for each in self._failures if each.detected_at <= until]
-            self._failures = [each for each in self._failures if each.detected_at > until]
+        for spent_on, length in self._divided(spans, commit):
+            seconds[spent_on] += length
+            self._totals[spent_on] += length
+        if any(seconds[spent_on] for spent_on in RECOVERING):
+            answered = [failure for failure in self._failures if failure.detected_at <= until]
+            self._failures = [failure for failure in self._failures if failure.detected_at > until]
             self.recoveries.append(Recovery(tuple(answered), until, seconds))
         self._marks = [mark for mark in self._marks if mark.at > until]
         self._settled_to = until
         if commit.step is not None:
-            for each, worth in self._worth.items():
+            for spent_on, worth in self._worth.items():
                 # Lines may have been dropped.
                 worth.extend([0.0] * (commit.step - len(worth)))
-                worth.append(seconds[each])
+                worth.append(seconds[spent_on])
             self._stall(commit.step, self._stalls.pop(commit.step, 0.0))
         if measured < self._speed.steps <= WARM_STEPS:
             self._take_out_warm_up()
 
     def _take_out_warm_up(self) -> None:
-        """The first steps had none to be compared with, and may have compiled kernels."""
+        """Count the first steps' time above full speed as slow.
+
+        Those steps had nothing to be compared with, and may have compiled kernels.
+        """
         worth = self._worth[WORK]
         for step in range(self._first_step, len(worth)):
             self._worth[State.SLOW][step] += self._move(
@@ -414,20 +435,20 @@ class TimeBreakdown:
             )
 
     def _is_plain(self, commit: _Commit) -> bool:
-        """Whether a step follows the settled ones with nothing in between, as nearly all do."""
+        """Return whether a step directly follows the settled ones, as nearly all steps do."""
         is_next = self._state is WORK and commit.step == len(self._worth[WORK])
         is_known = commit.workload == self._workload and self._speed.steps >= WARM_STEPS
         pauses = commit.valid_seconds or commit.save_seconds
         return is_next and is_known and not self._marks and not pauses
 
     def _measure(self, work: Sequence[float], strength: Strength) -> list[float]:
-        """Learn from steps that nothing interrupted. Returns their productive seconds."""
+        """Record the durations of uninterrupted steps, and return their productive seconds."""
         productive = self._speed.add(work, strength)
         self.usual_seconds = self._speed.measured.value or self.usual_seconds
         return productive
 
     def _settle_work(self, commits: Iterable[float], strength: Strength) -> None:
-        """Settle plain steps, by the times of their commits."""
+        """Settle uninterrupted steps, given the times of their commits."""
         times = [self._settled_to, *commits]
         if times != sorted(times):
             times = list(accumulate(times, max))
@@ -443,7 +464,7 @@ class TimeBreakdown:
             self._stall(step, self._stalls.pop(step))
 
     def _spans(self, until: float) -> tuple[list[tuple[State, float]], State]:
-        """What the time since the last commit was spent on, and the state at its end."""
+        """Return the states and lengths of the spans since the last commit, and the final state."""
         spans: list[tuple[State, float]] = []
         state, since = self._state, self._settled_to
         for mark in sorted(self._marks, key=itemgetter(0)):
@@ -461,7 +482,7 @@ class TimeBreakdown:
     def _divided(
         self, spans: Sequence[tuple[State, float]], commit: _Commit
     ) -> Iterator[tuple[State, float]]:
-        """The spans, with work divided into what it was worth."""
+        """Yield the spans, with work divided into productive time and the kinds of lost time."""
         *before, (last, length) = spans
         yield from (span for span in spans if span[0] is not WORK)
         interrupted = sum(seconds for state, seconds in before if state is WORK)
@@ -486,25 +507,27 @@ class TimeBreakdown:
 
 
 def goodput(seconds: Mapping[State, float]) -> float | None:
-    """The time that the committed steps would have taken at the job's full speed, over the wall
-    time; None if no time passed."""
+    """Return the productive time divided by the wall time, or None if no time has passed.
+
+    The productive time is what the committed steps would have taken at the job's full speed.
+    """
     total = sum(seconds.values())
-    # In a window of time, a rollback may take back more than was done.
+    # Within a time window, a rollback may discard more work than was done.
     return round(max(0.0, seconds[State.PRODUCTIVE]) / total, 4) if total > 0 else None
 
 
 def time_breakdown_of(entries: Sequence[JournalEntry], steps: Iterable[StepLine]) -> TimeBreakdown:
-    """The accounts of a run from its two files."""
+    """Return the time breakdown of a run from its journal entries and step lines."""
     time_breakdown = TimeBreakdown()
     timed = ((entry.at, entry) for entry in entries)
     lines: Iterator[tuple[float, JournalEntry | StepLine]] = ((line["at"], line) for line in steps)
-    # The last step is committed before the job ends, if both are at one moment.
+    # If the times are equal, the last step is committed before the job ends.
     for _, entry in merge(lines, timed, key=itemgetter(0)):
         time_breakdown.add(entry)
     return time_breakdown
 
 
 def _finished(spans: Sequence[tuple[State, float]]) -> list[tuple[State, float]]:
-    """The spans, with all behind the last work as work too."""
-    last = max((place for place, span in enumerate(spans) if span[0] is WORK), default=0)
+    """Return the spans, with everything after the last span of work also counted as work."""
+    last = max((index for index, span in enumerate(spans) if span[0] is WORK), default=0)
     return [*spans[:last], (WORK, sum(seconds for _, seconds in spans[last:]))]

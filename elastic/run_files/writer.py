@@ -1,12 +1,11 @@
-"""Lines on their way to the files of a run.
+"""A buffer for the lines that are waiting to be written to a run's files.
 
-A disk may be full, a directory unwritable or gone, a file system slow. The lines then wait here, in
-memory and in their order, until the files take them. There is room for `MOST_WAITING_BYTES`: beyond
-that the oldest lines of steps are dropped, and only when there are no more of them those of the
-journal. How many were dropped is counted.
+A disk may be full, a directory unwritable or deleted, or a file system slow. Lines then wait here
+in order until they can be written. Beyond `MOST_WAITING_BYTES`, the oldest step lines are dropped
+first, and journal lines only when no step lines remain. Dropped lines are counted.
 
-`write` may take long, so the leader calls it in a thread (`elastic.leader.background_writes`); all
-else is called from the event loop.
+`write` may take long, so the leader calls it in a thread (`elastic.leader.background_writes`). All
+other methods are called from the event loop.
 """
 
 from __future__ import annotations
@@ -23,8 +22,11 @@ MOST_WAITING_BYTES = 16 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True, eq=False)
 class WaitingLine:
-    """A line for `file`. It can be made again from the changes of the store since revision `since`;
-    None: it follows from none."""
+    """A buffered line for `file`.
+
+    The line can be recreated from the store's changes since the revision `since`. That is None if
+    the line does not come from the store.
+    """
 
     file: LineFile
     text: bytes
@@ -32,35 +34,35 @@ class WaitingLine:
     is_step: bool
 
     def write(self) -> None:
-        """Append it to its file. Raises OSError."""
+        """Append the line to its file. Raises OSError."""
         self.file.append(self.text)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class WaitingCut:
-    """Lines at the end of `file` that are to be removed, from the first for which `is_first` holds.
+    """A buffered truncation of `file` before the first line for which `is_first` is true.
 
-    It waits in its turn: behind it are lines that take their place.
+    The truncation keeps its position in the queue, because later lines replace the removed ones.
     """
 
     file: LineFile
     is_first: Callable[[bytes], bool]
 
     def write(self) -> None:
-        """Remove them. Raises OSError."""
+        """Truncate the file. Raises OSError."""
         self.file.cut_before(self.is_first)
 
 
 @dataclass(frozen=True, slots=True)
 class Dropped:
-    """How many lines were dropped for want of room."""
+    """The numbers of step lines and journal entries dropped because the buffer was full."""
 
     steps: int = 0
     entries: int = 0
 
 
 class LineWriter:
-    """Takes lines at any time, and writes them when it can. `dropped` are those of the last try."""
+    """A queue that accepts lines at any time, and writes them when the files allow it."""
 
     def __init__(self, most_bytes: int = MOST_WAITING_BYTES) -> None:
         self._most_bytes = most_bytes
@@ -71,22 +73,22 @@ class LineWriter:
         self._dropped = Dropped()
 
     def __len__(self) -> int:
-        """The number of lines that wait."""
+        """Return the number of buffered lines."""
         return len(self._lines)
 
     @property
     def since(self) -> int | None:
-        """The revision from which on the store has what is not safe in the files; None: all is.
+        """The oldest store revision whose lines are not safely written, or None if all are.
 
-        The newest line of a step is not: it may be found torn.
+        The latest step line never counts as safe, because it may turn out to be torn.
         """
         with self._lock:
-            lines = (each for each in self._lines if isinstance(each, WaitingLine))
+            lines = (item for item in self._lines if isinstance(item, WaitingLine))
             known = [self._newest_step, *(line.since for line in lines)]
         return min((revision for revision in known if revision is not None), default=None)
 
     def add(self, line: WaitingLine) -> None:
-        """Add a line behind those that wait."""
+        """Add a line to the end of the queue."""
         with self._lock:
             self._lines.append(line)
             self._bytes += len(line.text)
@@ -94,19 +96,19 @@ class LineWriter:
                 self._drop()
 
     def add_cut(self, cut: WaitingCut) -> None:
-        """Add a cut behind the lines that wait."""
+        """Add a truncation to the end of the queue."""
         with self._lock:
             self._lines.append(cut)
 
     def write(self, may_go_on: Callable[[], bool]) -> None:
-        """Write all that waits, as long as `may_go_on` says so before each line.
+        """Write the buffered lines, as long as `may_go_on` returns True before each line.
 
-        Raises OSError, and then the rest still waits.
+        Raises OSError, in which case the remaining lines stay buffered.
         """
         while may_go_on() and (line := self._first()) is not None:
             line.write()
             with self._lock:
-                # Empty, if `clear` was called meanwhile.
+                # The queue is empty if `clear` was called meanwhile.
                 if self._lines:
                     self._lines.popleft()
                     self._bytes -= _size(line)
@@ -114,13 +116,13 @@ class LineWriter:
                     self._newest_step = line.since
 
     def clear(self) -> None:
-        """Forget all that waits."""
+        """Discard all buffered lines."""
         with self._lock:
             self._lines.clear()
             self._bytes = 0
 
     def take_dropped(self) -> Dropped:
-        """The lines dropped since the last call."""
+        """Return how many lines were dropped since the last call."""
         with self._lock:
             dropped, self._dropped = self._dropped, Dropped()
         return dropped
@@ -130,9 +132,9 @@ class LineWriter:
             return self._lines[0] if self._lines else None
 
     def _drop(self) -> None:
-        """Make room, and more than is needed now, as this looks at all lines."""
+        """Drop lines until the buffer is three quarters full, because each call scans all lines."""
         excess = self._bytes - self._most_bytes * 3 // 4
-        # The first one may be half written.
+        # The first line may be half written.
         first, *rest = self._lines
         dropped = {True: 0, False: 0}
         for is_step in (True, False):
