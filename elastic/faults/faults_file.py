@@ -44,7 +44,7 @@ def load_faults(path: Path) -> tuple[Fault, ...]:
             if len(problems) > MOST_PROBLEMS:
                 break
     if problems:
-        raise FaultsError("\n".join([f"{path} is invalid:", *first_problems(problems)]))
+        raise FaultsError("\n".join([f"{path} cannot be used:", *first_problems(problems)]))
     return tuple(faults)
 
 

@@ -84,11 +84,10 @@ def parse(text: bytes, kind: type[Record], where: str) -> Record:
         record = _decode(text)
     except json.JSONDecodeError as error:
         raise DamagedFile(
-            f"{where}: This is not valid JSON (line {error.lineno}, column {error.colno}: "
-            f"{error.msg})."
+            f"{where}: This is not JSON (line {error.lineno}, column {error.colno}: {error.msg})."
         ) from None
     except (ValueError, RecursionError) as error:
-        raise DamagedFile(f"{where}: This is not valid JSON ({error}).") from None
+        raise DamagedFile(f"{where}: This is not JSON ({error}).") from None
     if not isinstance(record, dict):
         raise DamagedFile(f"{where}: Expected a JSON object, but found a {type(record).__name__}.")
     if kind in DICTS:

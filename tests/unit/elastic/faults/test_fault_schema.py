@@ -98,7 +98,7 @@ def test_faults_are_handed_on_as_they_were_read(read: Reader) -> None:
 
 @pytest.mark.parametrize("content", ["", "# none yet\n", "[]\n"])
 def test_a_file_without_faults_is_refused(read: Reader, content: str) -> None:
-    with pytest.raises(FaultsError, match=r"faults\.yaml holds no faults; write some, or leave"):
+    with pytest.raises(FaultsError, match=r"faults\.yaml contains no faults\. Add some, or omit"):
         read(content)
 
 
@@ -157,130 +157,170 @@ def without(name: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("entry", "message"),
     [
-        (GOOD | {"at_seconds": 1}, "at_step, at_seconds: exactly one must be given, not both"),
-        (without("at_step"), "at_step, at_seconds: exactly one must be given, not neither"),
+        (GOOD | {"at_seconds": 1}, "at_step, at_seconds: Both fields are given. Give exactly one"),
+        (without("at_step"), "at_step, at_seconds: Neither field is given. Give exactly one"),
         (
             GOOD | {"at_step": -1},
-            "at_step: -1 given; must be a whole number from 0 to 1,000,000,000",
+            "at_step: The value is -1, but it must be a whole number from 0 to 1,000,000,000",
         ),
-        (GOOD | {"at_step": True}, "at_step: true given"),
-        (GOOD | {"at_step": 1.5}, "at_step: 1.5 given"),
-        (GOOD | {"at_step": 10**20}, "at_step: a number of 21 digits given; must be a whole"),
-        (without("at_step") | {"at_seconds": 1e9}, "at_seconds: 1000000000.0 given; must be"),
-        (SLOW, "args: slow needs to know for how long; write args: {seconds: 2}"),
-        (SLOW | {"args": {}}, "args: slow needs to know for how long"),
-        (GOOD | {"weather": "rain"}, "'weather': no such field of the entry; allowed: at_step, "),
-        (without("at_step") | {"at_seconds": -0.5}, "at_seconds: -0.5 given"),
-        (without("at_step") | {"at_seconds": float("nan")}, "at_seconds: nan given"),
-        (GOOD | {"heal_at_step": "soon"}, "heal_at_step: 'soon' given"),
-        (without("kind"), "kind: required; one of sigkill, sigstop, exit"),
-        (GOOD | {"kind": "sigterm"}, "kind: 'sigterm' given; allowed: sigkill, sigstop, exit"),
-        (GOOD | {"phase": "lunch"}, "phase: 'lunch' given; allowed: forward, backward, "),
-        (GOOD | {"fase": "vote"}, "'fase': no such field of the entry; did you mean phase?"),
-        (without("target"), "target: null given; write {replica, slot}"),
-        (GOOD | {"target": {"slot": 1}}, "target.replica: required"),
-        (GOOD | {"target": {"replica": 1}}, "target.slot: required"),
-        (GOOD | {"target": {"replica": 1, "slot": "x"}}, "target.slot: 'x' given"),
-        (GOOD | {"target": {"replica": 1, "slott": 1}}, "'slott': no such field of the target"),
-        (GOOD | {"target": {"node": 1, "slot": 1}}, "'slot': no such field of the target"),
-        (GOOD | {"target": {"component": "disk"}}, "target.component: 'disk' given"),
-        (GOOD | {"target": {"component": "agent"}}, "target: an agent is named with its node"),
+        (GOOD | {"at_step": True}, "at_step: The value is true, but"),
+        (GOOD | {"at_step": 1.5}, "at_step: The value is 1.5, but"),
+        (
+            GOOD | {"at_step": 10**20},
+            "at_step: The value is a number of 21 digits, but it must be a whole",
+        ),
+        (
+            without("at_step") | {"at_seconds": 1e9},
+            "at_seconds: The value is 1000000000.0, but it must be",
+        ),
+        (SLOW, "args: The kind slow needs either seconds or factor. Use {seconds: 2}"),
+        (SLOW | {"args": {}}, "args: The kind slow needs either seconds or factor"),
+        (GOOD | {"weather": "rain"}, "The entry has no field 'weather'. Its fields are at_step, "),
+        (without("at_step") | {"at_seconds": -0.5}, "at_seconds: The value is -0.5, but"),
+        (without("at_step") | {"at_seconds": float("nan")}, "at_seconds: The value is nan, but"),
+        (GOOD | {"heal_at_step": "soon"}, "heal_at_step: The value is 'soon', but"),
+        (without("kind"), "kind: This field is required. Use one of sigkill, sigstop, exit"),
+        (
+            GOOD | {"kind": "sigterm"},
+            "kind: The value is 'sigterm', but it must be one of sigkill, sigstop, exit",
+        ),
+        (
+            GOOD | {"phase": "lunch"},
+            "phase: The value is 'lunch', but it must be one of forward, backward, ",
+        ),
+        (GOOD | {"fase": "vote"}, "The entry has no field 'fase'. Did you mean phase?"),
+        (without("target"), "target: The value is null, but it must be {replica, slot}"),
+        (GOOD | {"target": {"slot": 1}}, "target.replica: This field is required"),
+        (GOOD | {"target": {"replica": 1}}, "target.slot: This field is required"),
+        (GOOD | {"target": {"replica": 1, "slot": "x"}}, "target.slot: The value is 'x', but"),
+        (GOOD | {"target": {"replica": 1, "slott": 1}}, "The target has no field 'slott'"),
+        (GOOD | {"target": {"node": 1, "slot": 1}}, "The target has no field 'slot'"),
+        (GOOD | {"target": {"component": "disk"}}, "target.component: The value is 'disk', but"),
+        (GOOD | {"target": {"component": "agent"}}, "target: An agent needs a node"),
         (
             GOOD | {"target": {"component": "store", "node": 1}},
-            "target: an agent is named with its node",
+            "target: An agent needs a node",
         ),
         (
             GOOD | {"target": {"component": "store"}, "phase": "vote"},
-            "phase: the store has no part in a step",
+            "phase: The store does not take part in a step",
         ),
         (
             GOOD | {"target": {"component": "controller"}, "kind": "raise"},
-            "kind: raise cannot strike the controller",
+            "kind: The kind raise cannot target the controller",
         ),
-        (GOOD | {"kind": "partition"}, "target: a partition cuts off a node"),
-        (CUT | {"phase": "vote"}, "phase: a node is cut off between steps"),
-        (CUT | {"heal_at_step": 0}, "heal_at_step: a partition lasts until"),
-        (CUT | {"heal_at_step": 9, "args": {"seconds": 1}}, "heal_at_step: a partition lasts"),
-        (SLOW | {"args": [1]}, "args: a list given; write name: value pairs"),
+        (GOOD | {"kind": "partition"}, "target: A partition cuts off a node"),
+        (CUT | {"phase": "vote"}, "phase: A partition starts between two steps"),
+        (CUT | {"heal_at_step": 0}, "heal_at_step: A partition cannot heal at step 0"),
+        (
+            CUT | {"heal_at_step": 9, "args": {"seconds": 1}},
+            "heal_at_step: A partition cannot heal at step 0, or have both",
+        ),
+        (SLOW | {"args": [1]}, "args: The value is a list, but it must be name: value pairs"),
         (
             SLOW | {"args": {"second": 1}},
-            "args.second: slow has no such argument; allowed: seconds",
+            "args.second: The kind slow has no such argument. It accepts seconds",
         ),
-        (SLOW | {"args": {1: 1}}, "args.1: slow has no such argument; allowed: seconds"),
-        (EXIT | {"args": {"seconds": 1}}, "args.seconds: exit has no such argument; allowed: code"),
+        (SLOW | {"args": {1: 1}}, "args.1: The kind slow has no such argument. It accepts seconds"),
+        (
+            EXIT | {"args": {"seconds": 1}},
+            "args.seconds: The kind exit has no such argument. It accepts code",
+        ),
         (
             GOOD | {"args": {"seconds": 1}},
-            "args.seconds: sigkill has no such argument",
+            "args.seconds: The kind sigkill has no such argument",
         ),
-        (GOOD | {"kind": "sigstop", "args": {"seconds": 1}}, "args.seconds: sigstop has no such"),
-        (GOOD | {"kind": "raise", "args": {"code": 1}}, "args.code: raise has no such argument"),
+        (
+            GOOD | {"kind": "sigstop", "args": {"seconds": 1}},
+            "args.seconds: The kind sigstop has no such",
+        ),
+        (
+            GOOD | {"kind": "raise", "args": {"code": 1}},
+            "args.code: The kind raise has no such argument",
+        ),
         (
             GOOD | {"target": {"component": "controller"}, "args": {"seconds": 1}},
-            "args.seconds: sigkill of the controller has no such argument; leave args out",
+            "args.seconds: The kind sigkill has no such argument for the controller. Omit args.",
         ),
         (
             GOOD | {"target": {"component": "agent", "node": 1}, "args": {"seconds": 1}},
-            "args.seconds: sigkill of the agent of node1 has no such argument; leave args out",
+            "args.seconds: The kind sigkill has no such argument for the agent of node1. "
+            "Omit args.",
         ),
         (
             SLOW | {"args": {"seconds": 0}},
-            "args.seconds: 0 given; must be a number of seconds above 0",
+            "args.seconds: The value is 0, but it must be a number of seconds above 0",
         ),
         (
             CUT | {"args": {"seconds": -1.5}},
-            "args.seconds: -1.5 given; must be a number of seconds above 0",
+            "args.seconds: The value is -1.5, but it must be a number of seconds above 0",
         ),
-        (SLOW | {"args": {"seconds": True}}, "args.seconds: true given"),
-        (SLOW | {"args": {"seconds": "1s"}}, "args.seconds: '1s' given"),
-        (SLOW | {"args": {"seconds": None}}, "args.seconds: null given"),
-        (SLOW | {"args": {"seconds": [1]}}, "args.seconds: a list given"),
-        (SLOW | {"args": {"seconds": float("inf")}}, "args.seconds: inf given"),
-        (SLOW | {"args": {"seconds": float("nan")}}, "args.seconds: nan given"),
-        (EXIT | {"args": {"code": 0}}, "args.code: 0 given; must be a whole number in 1..255"),
-        (EXIT | {"args": {"code": 256}}, "args.code: 256 given"),
-        (EXIT | {"args": {"code": 1.5}}, "args.code: 1.5 given"),
-        (EXIT | {"args": {"code": True}}, "args.code: true given"),
-        (EXIT | {"args": {"during": "writing"}}, "args.during: exit has no such argument"),
+        (SLOW | {"args": {"seconds": True}}, "args.seconds: The value is true, but"),
+        (SLOW | {"args": {"seconds": "1s"}}, "args.seconds: The value is '1s', but"),
+        (SLOW | {"args": {"seconds": None}}, "args.seconds: The value is null, but"),
+        (SLOW | {"args": {"seconds": [1]}}, "args.seconds: The value is a list, but"),
+        (SLOW | {"args": {"seconds": float("inf")}}, "args.seconds: The value is inf, but"),
+        (SLOW | {"args": {"seconds": float("nan")}}, "args.seconds: The value is nan, but"),
+        (
+            EXIT | {"args": {"code": 0}},
+            "args.code: The value is 0, but it must be a whole number from 1 to 255",
+        ),
+        (EXIT | {"args": {"code": 256}}, "args.code: The value is 256, but"),
+        (EXIT | {"args": {"code": 1.5}}, "args.code: The value is 1.5, but"),
+        (EXIT | {"args": {"code": True}}, "args.code: The value is true, but"),
+        (EXIT | {"args": {"during": "writing"}}, "args.during: The kind exit has no such argument"),
         (
             GOOD | {"phase": "checkpoint", "args": {"during": "sending"}},
-            "args.during: 'sending' given; allowed: staging, writing, sealing, sealed",
+            "args.during: The value is 'sending', but it must be one of staging, "
+            "writing, sealing, sealed",
         ),
         (
             SLOW | {"phase": "checkpoint", "args": {"during": "writing", "seconds": 1}},
-            "args.during: slow is for the thread that trains, which does not write; write staging",
+            "args.during: The kind slow fires in the training thread, which does not write "
+            "checkpoints. Use staging",
         ),
         (
             GOOD | {"kind": "disk_full"},
-            "target: disk_full is for what is written of checkpoints; write {component: writer}",
+            "target: The kind disk_full affects checkpoint files. Use {component: writer}",
         ),
         (
             WRITER | {"kind": "exit"},
-            "kind: exit cannot strike the writer; allowed: sigkill, sigstop, disk_full, ",
+            "kind: The kind exit cannot target the writer. Use one of sigkill, sigstop, "
+            "disk_full, ",
         ),
-        (WRITER | {"kind": "disk_slow"}, "args: disk_slow needs to know for how long"),
-        (WRITER | {"kind": "sigkill", "phase": "vote"}, "phase: the writer has no part in a step"),
-        (WRITER | {"kind": "sigkill", "heal_at_step": 0}, "heal_at_step: a writer is replaced"),
+        (WRITER | {"kind": "disk_slow"}, "args: The kind disk_slow needs a duration"),
+        (
+            WRITER | {"kind": "sigkill", "phase": "vote"},
+            "phase: The writer does not take part in a step",
+        ),
+        (
+            WRITER | {"kind": "sigkill", "heal_at_step": 0},
+            "heal_at_step: A failed writer is replaced",
+        ),
         (
             WRITER | {"kind": "sigkill", "args": {"during": "staging"}},
-            "args.during: the writer does not copy state",
+            "args.during: The writer does not stage state",
         ),
         (
             WRITER | {"kind": "torn_file", "args": {"file": "weights.bin"}},
-            "args.file: 'weights.bin' given; must be a file of a checkpoint, as manifest.json",
+            "args.file: The value is 'weights.bin', but it must be a checkpoint file, "
+            "such as manifest.json",
         ),
         (
             WRITER | {"kind": "bitflip", "args": {"tensor": "decoder.weight"}},
-            "args.tensor: 'decoder.weight' given; must be a tensor of a checkpoint: master, ",
+            "args.tensor: The value is 'decoder.weight', but it must be a checkpoint "
+            "tensor: one of master, ",
         ),
         (
             WRITER | {"kind": "bitflip", "args": {"tier": 2}},
-            "args.tier: bitflip of the writer has no such argument; allowed: file, tensor",
+            "args.tier: The kind bitflip has no such argument for the writer. It accepts "
+            "file, tensor",
         ),
         (
             GOOD | {"kind": "sigstop", "target": {"component": "job"}},
-            "kind: sigstop cannot strike the job; allowed: sigkill",
+            "kind: The kind sigstop cannot target the job. Use sigkill.",
         ),
-        ("sigkill", "entry: 'sigkill' given"),
+        ("sigkill", "The entry is 'sigkill', but"),
     ],
 )
 def test_a_wrong_entry_is_named_with_what_is_allowed(
@@ -308,30 +348,42 @@ def test_unreadable_files_are_named(read: Reader, tmp_path: Path) -> None:
         load_faults(tmp_path / "nothing.yaml")
     with pytest.raises(FaultsError, match=r"faults\.yaml is not YAML: line 2, column 9: "):
         read("- at_step: 1\n  kind: ]\n")
-    with pytest.raises(FaultsError, match="holds a section; write a list"):
+    with pytest.raises(FaultsError, match="contains a section, but must contain a list"):
         read(GOOD)
 
 
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        (fault(target=SlotTarget(2, 0)), r"target.replica: 2 does not exist; the run has 0\.\.1"),
-        (fault(target=SlotTarget(0, 4)), r"target.slot: 4 does not exist; the run has 0\.\.3"),
-        (fault(target=SlotTarget(0, 0, 1)), r"target.stage: 1 does not exist; the run has 0\.\.0"),
-        (fault(target=NodeTarget(3)), r"target.node: 3 does not exist; the run has 0\.\.2"),
-        (fault(at_step=10), r"at_step: 10 never comes; the run has steps 0\.\.9"),
+        (
+            fault(target=SlotTarget(2, 0)),
+            r"target.replica: The run has no index 2\. Use one from 0 to 1",
+        ),
+        (
+            fault(target=SlotTarget(0, 4)),
+            r"target.slot: The run has no index 4\. Use one from 0 to 3",
+        ),
+        (
+            fault(target=SlotTarget(0, 0, 1)),
+            r"target.stage: The run has no index 1\. Use one from 0 to 0",
+        ),
+        (fault(target=NodeTarget(3)), r"target.node: The run has no index 3\. Use one from 0 to 2"),
+        (fault(at_step=10), r"at_step: The run never reaches step 10\. Use a step from 0 to 9"),
         (
             fault(heal_at_step=3),
-            r"heal_at_step: 3 is not after at_step \(3\); write a step in 4\.\.9, or write 0 ",
+            r"heal_at_step: Step 3 is not after at_step \(3\)\. Use a step from 4 to 9, or use 0 ",
         ),
-        (fault(heal_at_step=10), r"heal_at_step: 10 never comes; write a step in 4\.\.9, or"),
+        (
+            fault(heal_at_step=10),
+            r"heal_at_step: Step 10 is never reached\. Use a step from 4 to 9, or",
+        ),
         (
             fault(at_step=9, heal_at_step=9),
-            r"heal_at_step: 9 is not after at_step \(9\); write 0 \(at once\), or leave it out",
+            r"heal_at_step: Step 9 is not after at_step \(9\)\. Use 0 to heal immediately, or omit",
         ),
         (
             fault(at_step=None, at_seconds=1.0, heal_at_step=10),
-            r"heal_at_step: 10 never comes; write a step in 1\.\.9",
+            r"heal_at_step: Step 10 is never reached\. Use a step from 1 to 9",
         ),
     ],
 )
@@ -355,7 +407,7 @@ def test_a_fault_in_a_save_needs_saves_and_no_etcd(read: Reader) -> None:
     for entry in (GOOD | {"phase": "checkpoint"}, WRITER | {"kind": "disk_full"}):
         faults = read([entry])
         check_faults(faults, parallel, cluster, 10, 8, StoreConfig(), SAVES)
-        with pytest.raises(FaultsError, match=r"phase: .* set checkpoint\.every_steps"):
+        with pytest.raises(FaultsError, match=r"phase: .* Set checkpoint\.every_steps"):
             check_faults(faults, parallel, cluster, 10, 8, StoreConfig(), off)
     job = fault(target=ComponentTarget(Component.JOB))
     check_faults((job,), parallel, cluster, 10, 8, StoreConfig(), off)
@@ -363,7 +415,7 @@ def test_a_fault_in_a_save_needs_saves_and_no_etcd(read: Reader) -> None:
 
 def test_a_job_on_an_etcd_of_others_takes_faults_only_if_it_is_configured_to() -> None:
     shared = StoreConfig(kind="etcd", endpoints=("10.0.0.1:2379",))
-    with pytest.raises(FaultsError, match=r"1 given, .* 10\.0\.0\.1:2379, .* set faults\.allowed"):
+    with pytest.raises(FaultsError, match=r"10\.0\.0\.1:2379, .* 1 fault.* set faults\.allowed"):
         check_allowed((fault(),), FaultsConfig(), shared)
     check_allowed((), FaultsConfig(), shared)
     check_allowed((fault(),), FaultsConfig(allowed=True), shared)
@@ -374,28 +426,28 @@ def test_a_job_on_an_etcd_of_others_takes_faults_only_if_it_is_configured_to() -
 def test_what_the_launcher_cannot_carry_out_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, parallel = ClusterConfig(nodes=2, devices_per_node=2), ParallelConfig(tensor=4)
     cut = fault(kind=FaultInjection.PARTITION, target=NodeTarget(1))
-    with pytest.raises(FaultsError, match="fault 1: kind: with the memory store all nodes"):
+    with pytest.raises(FaultsError, match="fault 1: kind: With the memory store, all agents"):
         check_faults((cut,), parallel, cluster, 10, 8, StoreConfig(), SAVES)
     elsewhere = StoreConfig(kind="etcd", endpoints=("10.0.0.1:2379",))
     check_faults((cut,), parallel, cluster, 10, 8, elsewhere, SAVES)
-    struck = fault(target=ComponentTarget(Component.STORE))
-    for each in (cut, struck):
-        with pytest.raises(FaultsError, match=r"fault 1: the store at 10\.0\.0\.1:2379 is not"):
+    of_store = fault(target=ComponentTarget(Component.STORE))
+    for each in (cut, of_store):
+        with pytest.raises(FaultsError, match=r"fault 1: The store at 10\.0\.0\.1:2379 does not"):
             check_launcher((each,), elsewhere)
-    check_launcher((struck,), StoreConfig(kind="etcd"))
+    check_launcher((of_store,), StoreConfig(kind="etcd"))
     monkeypatch.setenv("PATH", "")
-    with pytest.raises(NetworkRefused, match="the program ip for them; install iproute2"):
+    with pytest.raises(NetworkRefused, match=r"the program ip is missing\. Install iproute2"):
         check_launcher((cut,), StoreConfig(kind="etcd"))
 
 
 @pytest.mark.parametrize(
     ("entry", "refused_on_megatron_loop", "message"),
     [
-        (GOOD | {"phase": "evaluation"}, False, "only Megatron's loop has the phase evaluation"),
+        (GOOD | {"phase": "evaluation"}, False, "Only Megatron's loop has the phase evaluation"),
         (GOOD | {"phase": "checkpoint", "args": {"during": "sealed"}}, False, "has sealed"),
-        (GOOD | {"phase": "gather"}, True, "Megatron's loop has no phase gather; write forward"),
-        (GOOD | {"kind": "skip_collective"}, True, "for a hang, write stuck"),
-        (GOOD | {"kind": "bitflip", "args": {"state": "gradient"}}, True, "write master"),
+        (GOOD | {"phase": "gather"}, True, "Megatron's loop has no phase gather. Use forward"),
+        (GOOD | {"kind": "skip_collective"}, True, "To cause a hang, use stuck"),
+        (GOOD | {"kind": "bitflip", "args": {"state": "gradient"}}, True, "Use master"),
         (GOOD | {"kind": "nan_loss", "target": {"samples": [1]}}, True, "--error-injection-rate"),
         (WRITER | {"kind": "disk_full"}, True, "the ranks write the checkpoints"),
     ],

@@ -183,8 +183,8 @@ def test_no_step_is_lost_or_doubled_when_the_disk_was_full(
     assert curves(tmp_path)["training/loss"] == expected
     assert curves(tmp_path, watching)["training/loss"] == expected
     failed, works = (each for each in caplog.messages if each.startswith("train.tensorboard"))
-    assert "logging failed (OSError: [Errno 27] File too large)" in failed
-    assert "logging works again" in works
+    assert "Logging failed (OSError: [Errno 27] File too large)" in failed
+    assert "Logging works again" in works
 
 
 def test_logging_continues_when_its_folder_was_removed(tmp_path: Path) -> None:
@@ -224,7 +224,7 @@ def test_the_end_of_a_job_names_the_first_step_that_was_not_logged(
 ) -> None:
     (tmp_path / "tensorboard").touch()
     run_curves(tmp_path, line(7, 4.0), line(8, 4.0))
-    assert "the steps from 7 on were not logged" in caplog.messages[-1]
+    assert "The steps from 7 on were not logged" in caplog.messages[-1]
 
 
 def test_wandb_is_started_again_after_errors(tmp_path: Path, wandb: MagicMock) -> None:

@@ -65,7 +65,7 @@ def test_each_path_has_its_answer() -> None:
         assert get(server, "/readyz") == (200, "ok\n")
         page.problem = "the agent of node 3 is not registered"
         assert get(server, "/readyz") == (503, "the agent of node 3 is not registered\n")
-        assert get(server, "/") == (404, "there are /metrics, /healthz and /readyz\n")
+        assert get(server, "/") == (404, "Not found. Use /metrics, /healthz or /readyz.\n")
 
 
 @pytest.mark.parametrize(

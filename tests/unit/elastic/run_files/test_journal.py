@@ -300,7 +300,10 @@ def test_a_successor_drops_what_is_torn_and_names_what_is_damaged(
     commit(successor, stage, 1)
     commit(successor, stage, 2)
     _, damaged = written(successor, "journal.jsonl")
-    assert damaged["event"] == "damaged_file" and f"{steps}, line 2: not JSON" in damaged["problem"]
+    assert (
+        damaged["event"] == "damaged_file"
+        and f"{steps}, line 2: This is not JSON" in damaged["problem"]
+    )
     assert [event for event, _ in heard.events] == ["damaged_file", "step", "step"]
     kept = [line for line in steps.read_text().splitlines() if not line.startswith("[")]
     assert [json.loads(line)["step"] for line in kept] == [0, 1, 2]

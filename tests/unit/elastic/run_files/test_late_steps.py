@@ -157,7 +157,10 @@ def test_rare_snapshots_are_in_status_and_metrics_until_the_next_plan() -> None:
 def test_a_job_that_waits_for_gpus_says_so_and_is_not_silent() -> None:
     waits = {"event": "waiting_for_devices", "at": 1090.0, "reason": "1 of 2", "seconds": 3600.0}
     status = job_status(figures_of(*RECOVERED[: len(BEGUN) + 2], waits), 4000.0)
-    assert (status.condition, status.reason) == (Condition.RECOVERING, "it waits for GPUs: 1 of 2")
+    assert (status.condition, status.reason) == (
+        Condition.RECOVERING,
+        "The job is waiting for GPUs: 1 of 2",
+    )
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])

@@ -152,12 +152,12 @@ def test_the_oldest_steps_are_dropped_first_and_counted(tmp_path: Path) -> None:
 def test_a_damaged_line_is_refused_by_name_unless_the_reader_goes_on(tmp_path: Path) -> None:
     path = tmp_path / "lines.jsonl"
     path.write_bytes(line_of(1) + b'{"number": \xff}\n\n[3]\n' + line_of(5) + b'{"number": 6')
-    with pytest.raises(DamagedFile, match=r"lines\.jsonl, line 2: not JSON"):
+    with pytest.raises(DamagedFile, match=r"lines\.jsonl, line 2: This is not JSON"):
         list(read_lines(path, dict[str, Any]))
     damage: list[str] = []
     found = list(read_lines(path, dict[str, Any], lambda each: damage.append(str(each))))
     assert found == [(1, {"number": 1}), (5, {"number": 5})]
-    assert len(damage) == 2 and "line 4: holds a list, not an object" in damage[1]
+    assert len(damage) == 2 and "line 4: Expected a JSON object, but found a list" in damage[1]
 
 
 def test_a_reader_that_follows_a_file_bears_damage_and_removal(tmp_path: Path) -> None:

@@ -133,7 +133,9 @@ def test_a_newer_journal_is_refused_and_unknown_entries_are_counted() -> None:
     figures.add(entry_of("start", {**START, "format": 1}))
     figures.add(entry_of("something_new", {"at": 100.0}))
     assert figures.unknown == {"something_new": 1}
-    with pytest.raises(NewerJournal, match="has format 7, and this version reads up to 1"):
+    with pytest.raises(
+        NewerJournal, match="has format 7, but this version reads only formats up to 1"
+    ):
         figures.add(entry_of("start", {**START, "format": 7}))
 
 
