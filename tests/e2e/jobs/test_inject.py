@@ -28,8 +28,8 @@ def test_faults_are_injected_into_a_job_that_runs(tmp_path):
         for words, says in {
             "sigkill --slot 1.0": "add --yes",
             "sigkill --yes": "Give one of --slot",
-            "sigkill --yes --slot 1.5": "5 does not exist",
-            "melt --yes --slot 1.0": "allowed: sigkill",
+            "sigkill --yes --slot 1.5": "has no index 5",
+            "melt --yes --slot 1.0": "must be one of sigkill",
             "sigkill --yes --slot 1.0 --at-step 1": "name a later one",
             "sigkill --yes --component controller": "store.kind: etcd",
         }.items():

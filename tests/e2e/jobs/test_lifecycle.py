@@ -143,7 +143,7 @@ def test_a_finished_run_is_never_written_over(
     before = {path: path.read_bytes() for path in finished.glob("*.json*")}
     for options, exit_code, words in (
         ([], 0, "were committed before"),
-        (["--new"], 2, "holds a run"),
+        (["--new"], 2, "already contains a run"),
     ):
         with launch(["run", str(config), "--run-dir", str(finished), *options]) as started:
             assert words in started.output.read()

@@ -45,7 +45,7 @@ def test_a_campaign_finds_its_faults(tmp_path):
         run_job(tmp_path, *FLAGS, endless, settings=FORGIVING, patches=[note_runner])
     refused, found = striking.result()
 
-    assert refused.exit_code == 2 and "for a hang, write stuck" in refused.output
+    assert refused.exit_code == 2 and "To cause a hang, use stuck" in refused.output
     report = json.loads(found.stdout)
     assert report["passed"], found.output
     assert (report["all"]["found"], report["all"]["wrongly_blamed"]) == (2, 0)

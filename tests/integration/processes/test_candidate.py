@@ -182,7 +182,7 @@ def test_the_traceback_of_a_bug_goes_to_a_log_that_is_named(
     monkeypatch.setattr(Controller, "handle", handle)
     finish = asyncio.run(main())
     log = tmp_path / "logs" / "errors.log"
-    assert finish == Finish("failed", f"KeyError: 'a bug'; its traceback is in {log}")
+    assert finish == Finish("failed", f"KeyError: 'a bug' (the traceback is in {log})")
     assert log.read_text().startswith("Traceback") and "in handle" in log.read_text()
     assert capfd.readouterr() == ("", "")
 

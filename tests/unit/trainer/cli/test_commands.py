@@ -60,7 +60,7 @@ def test_faults_for_a_job_on_an_etcd_of_others_are_refused(
     options = [faults, f"--run-dir={tmp_path / 'run'}", "--set=store.endpoints=[10.0.0.1:2379]"]
     ended = CliRunner().invoke(app, [*command, str(DEMO), *options])
     assert ended.exit_code == ExitCode.REFUSED
-    assert "set faults.allowed: true in the configuration" in ended.stderr
+    assert "set faults.allowed: true in the job file" in ended.stderr
     assert not (tmp_path / "run").exists()
 
 

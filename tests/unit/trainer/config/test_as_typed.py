@@ -38,7 +38,7 @@ def test_what_is_no_whole_number(tmp_path: Path, text: str) -> None:
     with pytest.raises(ConfigError, match=r"train\.seed: The value (must be a whole|.* ambig)"):
         load(DEMO, [f"train.seed={text}"])
     (tmp_path / "faults.yaml").write_text(FAULT % text)
-    with pytest.raises(FaultsError, match=r"at_step: .* given"):
+    with pytest.raises(FaultsError, match=r"at_step: The value is .*, but it must"):
         load_faults(tmp_path / "faults.yaml")
 
 

@@ -59,7 +59,7 @@ def test_all_that_is_missing_is_refused_at_once_and_nothing_starts(tmp_path: Pat
     )
     assert result.exit_code == 2
     assert "the package transformer_engine is not installed; set it to local" in result.output
-    assert "holds a run already (steps.jsonl)" in result.output
+    assert "already contains a run (steps.jsonl)" in result.output
     assert "matches no file" in result.output
     assert [path.name for path in tmp_path.iterdir()] == ["steps.jsonl"]
 

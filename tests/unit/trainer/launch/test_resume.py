@@ -379,7 +379,7 @@ def test_files_without_a_journal_are_no_run_to_go_on_from(
     (run_dir / "journal.jsonl").unlink()
     result = everstep_run()
     assert result.exit_code == 2
-    assert "holds a run already (steps.jsonl); choose another --run-dir" in result.output
+    assert "already contains a run (steps.jsonl). Choose another --run-dir" in result.output
 
 
 @pytest.fixture

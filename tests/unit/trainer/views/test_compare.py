@@ -133,13 +133,13 @@ def test_an_infinite_loss_on_one_side_decides(first: Path) -> None:
     [
         ('{"step": 5', "not JSON (line 1, column "),
         ("[" * 100_000, "not JSON"),
-        ("[1]", "holds a list, not an object"),
+        ("[1]", "Expected a JSON object, but found a list"),
         (json.dumps(step_lines()[2] | {"generation": 1}), "Step 2 appears twice"),
-        ('{"step": true}', "field step must be int, found True"),
-        ('{"step": 5}', "field loss must be int or float, found nothing"),
+        ('{"step": true}', "field step must be int, but it is True"),
+        ('{"step": 5}', "field loss must be int or float, but it is missing"),
         (
             '{"step": 5, "loss": 1.0, "sample_digest": null}',
-            "field sample_digest must be str or int, found None",
+            "field sample_digest must be str or int, but it is None",
         ),
     ],
 )
