@@ -115,7 +115,7 @@ def _parse_entry(text: bytes, where: str) -> JournalEntry:
         fields = parse(text, dict[str, Any], where)
     try:
         return entry_from_json(fields)
-    except msgspec.ValidationError as error:
+    except ValueError as error:
         raise DamagedFile(f"{where}: This is not a journal entry ({error}).") from None
 
 

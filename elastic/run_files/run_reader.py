@@ -162,7 +162,7 @@ class RunReader:
         entry = self._journal.waiting.popleft()
         # The degrees are most of a large plan, and the other fields are enough to identify it.
         brief = msgspec.structs.replace(entry, degrees=()) if type(entry) is PlanEntry else entry
-        identity = xxh3_64_intdigest(msgspec.msgpack.encode(brief))
+        identity = xxh3_64_intdigest(msgspec.json.encode(brief))
         if identity in self._seen:
             return
         self._seen.add(identity)

@@ -17,9 +17,11 @@ from everstep.elastic.run_files.lines import (
     DamagedFile,
     LineFile,
     open_file,
+    read_journal,
     read_lines,
     replace_file,
 )
+from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.tail import Tail
 from everstep.elastic.run_files.writer import LineWriter, WaitingLine
 
@@ -158,6 +160,19 @@ def test_a_damaged_line_is_refused_by_name_unless_the_reader_goes_on(tmp_path: P
     found = list(read_lines(path, dict[str, Any], lambda each: damage.append(str(each))))
     assert found == [(1, {"number": 1}), (5, {"number": 5})]
     assert len(damage) == 2 and "line 4: Expected a JSON object, but found a list" in damage[1]
+
+
+def test_a_journal_line_with_a_lone_surrogate_in_a_key_is_skipped(tmp_path: Path) -> None:
+    lines = rb'{"event": "start", "\ud800": 1, "at": 1}', b'{"event": "start", "at": 2}', b""
+    (tmp_path / "journal.jsonl").write_bytes(b"\n".join(lines))
+    assert [entry.at for entry in read_journal(tmp_path)] == [2]
+
+
+def test_a_setting_wider_than_64_bits_is_read(tmp_path: Path) -> None:
+    start = {"event": "start", "at": 1, "settings": {"seed": 2**70}}
+    (tmp_path / "journal.jsonl").write_text(json.dumps(start) + "\n")
+    (entry,) = RunReader(tmp_path).read()
+    assert entry.settings == start["settings"]
 
 
 def test_a_reader_that_follows_a_file_bears_damage_and_removal(tmp_path: Path) -> None:
