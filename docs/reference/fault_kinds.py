@@ -12,6 +12,13 @@ INTRODUCTION = """
 An injected fault has a `kind`, which says what happens, and may have a `phase`, which says when it
 happens. [Inject faults](faults.md) explains the faults file, `everstep inject` and
 `everstep chaos`.
+
+The arguments in the tables go into the fault's `args`. A fault of a worker process also accepts
+`run: 2`, which makes it fire in the second run of a step that is rerun after a NaN or a loss spike.
+The third run is usually the one on other GPUs.
+
+A guest is a replica on Megatron's loop that has lost a GPU and runs
+[at a reduced TP degree](reduced-tp.md). A guest never reruns a step.
 """
 
 
