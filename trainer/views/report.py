@@ -202,7 +202,7 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         _section("Failures", _kinds(failures, status) + _failures(failures)),
         _section("Script errors", _table(("step", "worker", "error"), (0,), errors)),
         _section("Hangs", _table(("step", "cause", "details"), (0,), hangs)),
-        _section("Slowest GPUs", _table(("GPU", "relative step time", ""), (1,), slowest)),
+        _section("Slowest GPUs", _table(("GPU", "relative compute time", ""), (1,), slowest)),
         _section("Recoveries", _recoveries(figures.time_breakdown.recoveries), NO_WORK),
         _section("Plans", _plans(plans, is_megatrons) + drawings),
         _configuration(run_dir),

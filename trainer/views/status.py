@@ -203,7 +203,8 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         name = f" (iter_{status.checkpoint + 1:07})" if is_megatrons else ""
         yield "checkpoint", f"step {status.checkpoint}{name}, saved {ago} ago"
     if ranked := list(status.slowest_devices.items())[:3]:
-        yield "slowest GPUs", ", ".join(f"{device} {ratio:.2f} x" for device, ratio in ranked)
+        ratios = ", ".join(f"{device} {ratio:.2f} x" for device, ratio in ranked)
+        yield "slowest GPUs", f"{ratios} (compute time relative to peers)"
     for straggler in few(status.stragglers):
         yield "straggler", straggler
     if status.hang is not None:
