@@ -1,10 +1,12 @@
-"""How far the workers of a generation are in adopting its plan.
+"""The progress of a generation's workers in adopting its plan. This module is pure.
 
-Pure. Adopting a plan has three parts (`RecoveryPhase`), which every involved worker finishes in
-order and reports. A part is finished when the last worker has finished it. A worker may lose a
-connection meanwhile or afterwards. In most cases the cause is a failure whose report is under way,
-and announcing a generation for it would cost a second one when the report arrives. So the lost
-connection is kept as a suspicion until a failure explains it or its deadline passes.
+Every involved worker finishes the three phases of `RecoveryPhase` in order, and reports each. A
+phase is finished when the last worker has finished it.
+
+A worker may lose a connection during or after the adoption. The cause is usually a failure whose
+report has not arrived yet, and announcing a generation at once would cost a second generation when
+it arrives. So a lost connection remains a suspicion until a failure explains it or its deadline
+passes.
 """
 
 from __future__ import annotations
@@ -23,23 +25,23 @@ class Adoption:
         self._cause: str | None = None
         self._deadline = math.inf
         self._involved = frozenset(involved)
-        # Empty until the first report: to plan must not take the time to make the sets.
+        # Empty until the first report, so that building the sets does not delay planning.
         self._awaited: dict[RecoveryPhase, set[Member]] = {}
         self._done_at = dict.fromkeys(RecoveryPhase, 0.0)
 
     @property
     def awaited(self) -> Collection[Member]:
-        """The workers that have not finished the part under way; none once all parts are done."""
+        """The workers that have not finished the current phase, or none after the last phase."""
         return next(filter(None, self._awaited.values()), ()) if self._awaited else self._involved
 
     def record_phase(self, done: PhaseDone) -> list[tuple[RecoveryPhase, float]]:
-        """A worker finished a part.
+        """Record that a worker finished a phase.
 
-        Returns the parts that are finished with it, and when the last worker finished each. These
-        include the earlier parts, if a report of one was missed.
+        Returns the phases that all workers have now finished, each with the time of the last
+        worker. They include earlier phases for which a report was missed.
         """
         if not self._awaited:
-            self._awaited = {part: set(self._involved) for part in RecoveryPhase}
+            self._awaited = {phase: set(self._involved) for phase in RecoveryPhase}
         awaited = self._awaited[done.phase]
         if done.member not in awaited:
             return []
@@ -48,16 +50,16 @@ class Adoption:
         if awaited:
             return []
         finished = [done.phase]
-        for part, others in self._awaited.items():
-            if part is done.phase:
+        for phase, others in self._awaited.items():
+            if phase is done.phase:
                 break
             if others:
                 others.clear()
-                finished.insert(-1, part)
-        return [(part, done_at) for part in finished]
+                finished.insert(-1, phase)
+        return [(phase, done_at) for phase in finished]
 
     def suspect(self, cause: str, deadline: float) -> None:
-        """A worker lost a connection; only the first loss counts."""
+        """Record that a worker lost a connection. Only the first loss counts."""
         if self._cause is None:
             self._cause, self._deadline = cause, deadline
 
@@ -66,5 +68,5 @@ class Adoption:
         self._deadline += seconds
 
     def overdue(self, now: float) -> str | None:
-        """The cause of an announcement, once no failure explained a loss before its deadline."""
+        """Return the cause to announce if no failure explained a lost connection in time."""
         return None if now < self._deadline else self._cause

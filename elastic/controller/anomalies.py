@@ -1,8 +1,8 @@
-"""What the workers report of wrong numbers, and what the controller does about it.
+"""The workers' reports of numerical faults, and the controller's response. This module is pure.
 
-Pure. The workers agree among themselves on what an anomaly means (`trainer.rerun`). Where a device
-is at fault, its process is killed, which is an ordinary failure from then on. A device that errs
-now and then is taken out once it did so too often.
+The workers agree among themselves on the diagnosis of an anomaly (`trainer.rerun`). If a GPU is at
+fault, its process is killed, which is then handled as an ordinary failure. A GPU with transient
+errors is removed once it has had too many.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.formatting import duration
 
-_WHAT = {
-    AnomalyKind.NAN: "loss or gradient was nan",
-    AnomalyKind.INF: "loss or gradient was inf",
+_DESCRIPTIONS = {
+    AnomalyKind.NAN: "the loss or a gradient was nan",
+    AnomalyKind.INF: "the loss or a gradient was inf",
     AnomalyKind.SPIKE: "the loss was too large",
     AnomalyKind.GRAD_NORM: "the gradient norm was too large",
-    AnomalyKind.GRAD_SUM: "the replicas had different sums of the gradients",
-    AnomalyKind.WEIGHTS: "the replicas' state was not the same",
+    AnomalyKind.GRAD_SUM: "the replicas had different gradients after the all-reduce",
+    AnomalyKind.WEIGHTS: "the replicas' states differed",
     AnomalyKind.USER_CODE: "user code failed",
 }
 
@@ -41,8 +41,11 @@ class Anomalies:
         self._transients: defaultdict[DeviceId, list[float]] = defaultdict(list)
 
     def record(self, anomaly: Anomaly) -> list[Effect]:
-        """Two ranks report each anomaly; the first report counts. Times are those of the workers'
-        reports, by the job's clock."""
+        """Record an anomaly, and fence the workers that are to blame.
+
+        Two ranks report each anomaly, and only the first report counts. Times come from the
+        reports, and are on the job's clock.
+        """
         if anomaly.id in self._known:
             return []
         self._known.add(anomaly.id)
@@ -53,25 +56,28 @@ class Anomalies:
                 f"computed step {anomaly.step} wrongly: {anomaly.reason}",
             )
             if anomaly.kind is AnomalyKind.USER_CODE:
-                # The GPU is healthy, and a new process opens its files and connections anew.
+                # The GPU is healthy, and a new process reopens its files and connections.
                 kind, evidence = FaultKind.PROCESS_EXIT, anomaly.reason
-            effects += (Send(Fence(each, kind, evidence)) for each in anomaly.suspects)
+            effects += (Send(Fence(member, kind, evidence)) for member in anomaly.suspects)
         elif anomaly.diagnosis is Diagnosis.TRANSIENT:
             for suspect in anomaly.suspects:
                 effects += self._add_transient(suspect, anomaly.at)
         return effects
 
     def record_difference(self, done: StepDone) -> list[Effect]:
-        """The two runs of a step, where each step runs twice. Ranks report it in any order."""
+        """Record how the two runs of a step differ, if every step runs twice.
+
+        Ranks report the difference in any order.
+        """
         if done.difference is None or done.step <= self._newest_difference:
             return []
         self._newest_difference = done.step
         return [RunsComparedEntry(step=done.step, difference=done.difference)]
 
     def may_roll_back(self, step: int) -> bool:
-        """Whether the job may go back because of `step`; counts that it does."""
+        """Return whether the job may roll back because of `step`, and count that rollback."""
         since = step - self.settings.rollback_window_steps
-        if sum(each > since for each in self._rollbacks) >= self.settings.max_rollbacks:
+        if sum(earlier > since for earlier in self._rollbacks) >= self.settings.max_rollbacks:
             return False
         self._rollbacks.append(step)
         return True
@@ -79,7 +85,7 @@ class Anomalies:
     def _add_transient(self, suspect: Member, at: float) -> list[Effect]:
         window = self.settings.transient_window_seconds
         errors = self._transients[suspect.device]
-        errors[:] = [*(each for each in errors if each > at - window), at]
+        errors[:] = [*(earlier for earlier in errors if earlier > at - window), at]
         if len(errors) < self.settings.transients_before_report:
             return []
         evidence = f"{len(errors)} transient errors within {duration(window)}"
@@ -87,12 +93,12 @@ class Anomalies:
 
 
 def describe(anomaly: Anomaly) -> str:
-    """What was wrong, as the beginning of a sentence."""
-    return f"in step {anomaly.step} {_WHAT[anomaly.kind]}"
+    """Describe an anomaly in a clause that can start a reason."""
+    return f"in step {anomaly.step} {_DESCRIPTIONS[anomaly.kind]}"
 
 
 def anomaly_entry(anomaly: Anomaly) -> JournalEntry:
-    """The journal's entry of an anomaly."""
+    """Return the journal entry for an anomaly."""
     suspects = anomaly.suspects
     return AnomalyEntry(
         id=anomaly.id,

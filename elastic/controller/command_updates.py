@@ -1,7 +1,7 @@
-"""Updates of the arguments or the code of a job on Megatron's own loop.
+"""Updates of the arguments or the code of a job on Megatron's loop. This module is pure.
 
-Pure. `elastic.controller.updates` has the course of an update. Here the ranks restart with the new
-command, which may give the job another shape. They delay the commit that ends its trial by
+`elastic.controller.updates` describes the steps of an update. On this loop, the ranks restart with
+the new command, which may change the job's shape. They delay the commit that ends the trial by
 `elastic.protocol.updates.TRIAL_STEPS`.
 """
 
@@ -21,7 +21,7 @@ from everstep.elastic.protocol.updates import Update, UpdateRequested
 
 
 class CommandUpdates(Updates):
-    """The updates of `job`. `plan_with` makes a plan for another shape of it, as a test."""
+    """The command updates of `job`. `plan_with` tests another shape by making a plan for it."""
 
     def __init__(self, job: Job, plan_with: Callable[[JobShape, float], Plan | NoPlan]) -> None:
         super().__init__(job, rules_of(job.shape).update)
@@ -30,12 +30,12 @@ class CommandUpdates(Updates):
         self._shaped_for: Update | None = None
         self._use(self._current)
 
-    def _misfit(self, update: Update, now: float) -> str:
+    def _validation_error(self, update: Update, now: float) -> str:
         job = self._job
         shape = with_command(job.shape, update.shape)
         if shape.steps <= job.step_in_flight():
             return (
-                f"the new command ends after iteration {shape.steps}, and the job has done "
+                f"the new command ends after iteration {shape.steps}, but the job has already done "
                 f"{job.step_in_flight()}; give it more iterations, or stop the job"
             )
         if isinstance(plan := self._plan_with(shape, now), NoPlan):
@@ -43,15 +43,15 @@ class CommandUpdates(Updates):
         return ""
 
     def prepare_plan(self) -> None:
-        """Give the job the shape of the command that the announced generation is to run."""
+        """Give the job the shape of the command that the announced generation will run."""
         self._use(self._next_trial or self._current)
 
     def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
-        """The plan with its command, and the end of a trial that `cause` has interrupted."""
+        """Add the command to `plan`, and end a trial that `cause` has interrupted."""
         return self._with_trial(plan, self._next_trial, cause)
 
     def recall(self, requests: Iterable[UpdateRequested], journaled: Journaled) -> list[Effect]:
-        """Also give the job the shape of the newest plan's command."""
+        """Restore the previous leader's state, including the shape of the latest command."""
         if (plan := self._job.plan) is not None and plan.snapshots is not None:
             self._use(plan.snapshots.command)
         return super().recall(requests, journaled)

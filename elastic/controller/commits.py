@@ -1,7 +1,7 @@
-"""The last committed step of each worker of a generation.
+"""The last committed step of each worker of a generation. This module is pure.
 
-Pure. The newest step of all, and whether the job is complete, are read with every report. So they
-are kept up to date rather than computed: there may be a hundred thousand workers.
+Every report needs the latest step and whether the job is complete. A job may have a hundred
+thousand workers, so both values are updated incrementally.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Commits:
-    """`steps` has the last committed step of each of the `placed` workers, as far as known (-1:
-    none yet); `newest` is the last one of all, or `before` as long as nobody is known to have
-    committed one. The job ends with step `last`."""
+    """The commits of the `placed` workers of a job whose final step is `last`.
+
+    `steps` has each worker's last known committed step, or -1 if it has none. `newest` is the
+    latest of these steps, or `before` until a worker is known to have committed one.
+    """
 
     def __init__(
         self, placed: frozenset[Member], steps: dict[Member, int], last: int, before: int = -1
@@ -31,12 +33,12 @@ class Commits:
         return 0 < len(self._placed) == self._done
 
     @property
-    def behind(self) -> Iterator[Member]:
-        """The placed workers that did not commit the last step yet, lazily."""
+    def unfinished(self) -> Iterator[Member]:
+        """A lazy iterator over the placed workers that have not committed the last step."""
         return (m for m in self._placed if self.steps.get(m, -1) < self._last)
 
     def record_commit(self, member: Member, step: int) -> None:
-        """`member` committed `step`. Ignored for members without a place, and for earlier steps."""
+        """Record that `member` committed `step`. Earlier steps and unplaced workers are ignored."""
         known = self.steps.get(member, -1)
         if step <= known or member not in self._placed:
             return

@@ -1,12 +1,12 @@
-"""The controller: one pure state machine that takes a job from failure to failure.
+"""The controller: a pure state machine that takes a job through its failures.
 
-Events go in with the time, effects come out, and the leader performs them. `TABLE` is the protocol:
-for each phase and event the handler. The job holds its phase, and `elastic.controller.phases` names
-the next one for each of its moves. docs/protocol.md shows both tables.
+The controller receives events with the current time, and returns effects for the leader to perform.
+`TABLE` has the handler for each phase and event, and `elastic.controller.phases` has the
+transitions between phases. docs/protocol.md shows both tables.
 
-A job starts in QUIESCING, as generation 1: all workers are awaited, and none has to stop. Whatever
-the controller decides is in the store before anybody acts on it, so a new leader goes on from what
-is stored, in whatever phase the former one was lost (`begin`).
+A job starts in QUIESCING as generation 1, in which all workers are awaited and none has to stop.
+Every decision is in the store before anyone acts on it. So a new leader can continue from the
+store, whichever phase the previous leader was lost in (`Controller.begin`).
 """
 
 from __future__ import annotations
@@ -99,11 +99,11 @@ from everstep.elastic.protocol.updates import UpdateChecked, UpdateRequested
 from everstep.health.events import DeviceId, FaultKind, Severity
 from everstep.health.formatting import duration
 
-BY_DEFAULT = RerunConfig()
+DEFAULT_RERUNS = RerunConfig()
 
 
 class Controller:
-    """The machine. `begin` comes first, and then `handle`, event by event."""
+    """The state machine of one job. Call `begin` once, and then `handle` for each event."""
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class Controller:
         now: float,
         recorded: JobSnapshot = EMPTY_SNAPSHOT,
         checkpoints: CheckpointConfig = NO_SAVES,
-        reruns: RerunConfig = BY_DEFAULT,
+        reruns: RerunConfig = DEFAULT_RERUNS,
         staging: Staging = NO_STAGING,
     ) -> None:
         self._recorded = recorded
@@ -149,7 +149,7 @@ class Controller:
 
     @property
     def plans(self) -> Mapping[int, Plan]:
-        """The plans of the last generations, by generation; always the same object."""
+        """The plans of the latest generations, by generation. This is always the same object."""
         return self._job.plans
 
     @property
@@ -158,9 +158,10 @@ class Controller:
         return self._job.plan
 
     def begin(self, journaled: Journaled, now: float) -> list[Effect]:
-        """Go on from what is stored, before the first event.
+        """Continue from the stored state, before the first event.
 
-        `journaled` identifies the entries that the journal has; they are not written again.
+        `journaled` identifies the entries that the journal already has, which are not written
+        again.
         """
         return [
             effect
@@ -169,13 +170,15 @@ class Controller:
         ]
 
     def handle(self, event: Event | TakeOver, now: float) -> list[Effect]:
-        """Handle one event; returns the effects in the order in which they must be performed.
+        """Handle one event, and return its effects in the order in which to perform them.
 
-        Raises ProtocolError if the table does not allow the event in this phase.
+        Raises ProtocolError if the table does not allow the event in the current phase.
         """
         handler = TABLE[self.phase].get(type(event))
         if handler is None:
-            raise ProtocolError(f"{type(event).__name__} in phase {self.phase}")
+            raise ProtocolError(
+                f"The event {type(event).__name__} is not allowed in phase {self.phase}."
+            )
         self._job.phases.begin_event()
         effects = handler(self, event, now)
         if self.phase not in OVER:
@@ -190,42 +193,42 @@ class Controller:
         return []
 
     def _take_over(self, event: TakeOver, now: float) -> list[Effect]:
-        """Go on from what the store says."""
+        """Continue from the state in the store."""
         result = self._updates.recall(event.recorded.update_requests, event.journaled)
         result += take_over(self._job, event, now)
         return result + self._draining.improve(now) if self.phase is Phase.RUNNING else result
 
     def _agent_record(self, event: AgentRecord, now: float) -> list[Effect]:
-        """Add the ready workers; announce if the agent began anew and former workers are needed."""
+        """Add ready workers. Announce a generation if needed workers died with an earlier agent."""
         job = self._job
-        saved = job.tiers[Tier.LOCAL].record_parts(event.parts)
+        saved = job.tiers[Tier.LOCAL].record_local_checkpoints(event.parts)
         if event.life > (job.members.life(event.node) or 0):
             job.quiescence.forget_memory(event.node)
         ended = job.members.add_record(event)
         for device in filter(job.members.is_ready, event.devices):
             job.quarantine.record_return(device, now)
-        # The former agent was lost and nobody observed when.
-        evidence = "its agent was gone, and another one is there"
+        # The previous agent was lost at an unknown time.
+        evidence = "its agent was lost, and a new agent has started"
         result: list[Effect] = [*saved, *job.record_losses(ended, evidence, now)]
         if ended & job.involved():
             names = ", ".join(str(member.device) for member in sorted(ended))
-            result += job.announce(f"the agent of {names} began anew", True, now)
+            result += job.announce(f"the agent of {names} restarted", True, now)
         return result
 
     def _agent_record_quiescing(self, event: AgentRecord, now: float) -> list[Effect]:
-        """Add the ready workers; announce if the agent began anew; plan if no worker is awaited."""
+        """Add ready workers. Announce if the agent restarted, and plan if no worker is awaited."""
         result = self._agent_record(event, now)
         return (
             result if self._job.phases.is_interrupted else result + self._job.plan_if_quiesced(now)
         )
 
     def _agent_record_running(self, event: AgentRecord, now: float) -> list[Effect]:
-        """Add the ready workers; announce if the agent began anew, or a better plan is possible."""
+        """Add ready workers. Announce if the agent restarted or a better plan is possible."""
         result = self._agent_record(event, now)
         return result if self._job.phases.is_interrupted else result + self._draining.improve(now)
 
     def _failed(self, event: Failed, now: float) -> list[Effect]:
-        """Record the failure; announce if the worker is needed."""
+        """Record the failure, and announce a generation if the job needs that worker."""
         job, member = self._job, event.member
         if not job.record_incident(event):
             return []
@@ -235,7 +238,7 @@ class Controller:
         job.quiescence.record_lost(member)
         result: list[Effect] = [job.failure_entry(event)]
         step = job.step_in_flight()
-        # An update may crash or run out of memory on any GPU, and the old command takes its place.
+        # An update may crash or run out of memory on any GPU, and the old command then returns.
         is_trial = self._updates.is_on_trial(max(job.plans or [0]))
         is_excused = is_trial and event.failure.severity is Severity.TRANSIENT
         is_real = involved and job.plans and event.fault is None and not is_excused
@@ -252,7 +255,7 @@ class Controller:
         return result
 
     def _node_lost(self, event: NodeLost, now: float) -> list[Effect]:
-        """Record the loss of the node's workers; announce if one of them is needed."""
+        """Record the loss of the node's workers, and announce a generation if one is needed."""
         job = self._job
         lost = job.members.remove_node(event.node)
         needed = lost & job.involved() if job.plans else set()
@@ -262,10 +265,10 @@ class Controller:
         return result
 
     def _agent_gone(self, event: AgentGone, now: float) -> list[Effect]:
-        """If it is the node's present agent, delete its record and handle the loss of the node."""
+        """Delete the node's record and handle its loss, unless it already has a newer agent."""
         if self._job.members.life(event.node) != event.life:
             return []
-        lost = NodeLost(event.node, "its agent's connections closed, and nobody listens there")
+        lost = NodeLost(event.node, "its agent's connections closed, and its host refuses new ones")
         return [ForgetNode(event.node), *self._node_lost(lost, now)]
 
     def _component_fault(self, event: ComponentFault, now: float) -> list[Effect]:
@@ -280,7 +283,7 @@ class Controller:
         return []
 
     def _node_report(self, event: NodeReport, now: float) -> list[Effect]:
-        """Record where the node's workers stopped; plan if no worker is awaited."""
+        """Record where the node's workers stopped, and plan if no worker is awaited."""
         if event.generation != self._job.generation:
             return []
         self._job.quiescence.add_report(event)
@@ -311,7 +314,7 @@ class Controller:
                         result.append(CallbackOutputEntry(step=note.step, text=note.printed))
                 case UserCodeSlow():
                     result += job.slow_user_code.record(note)
-                    # It cannot stop before it is done, nor can the ranks that wait for it.
+                    # This worker cannot stop until its code returns, nor can ranks that await it.
                     job.quiescence.extend(now, job.quiescence.timeout_seconds)
                 case ProfileProgress():
                     self._profiles.record(note, now)
@@ -364,13 +367,13 @@ class Controller:
         job.stalls.record_stall(event.node, event.stall)
         if isinstance(job, MegatronJob):
             return result
-        # First, so that no checkpoint of an update is sealed before the journal has it.
+        # An update must be in the journal before a checkpoint of that update is finalized.
         return self._updates.record_commit(job.commits.newest) + result
 
     def _node_progress_adopting(self, event: NodeProgress, now: float) -> list[Effect]:
-        """Record commits, saves, stalls and parts of adoption; complete after the last step.
+        """Record commits, saves, stalls and recovery phases. Complete after the last step.
 
-        Announce if a worker cannot go on from the plan's checkpoint.
+        Announce a generation if a worker cannot resume from the plan's checkpoint.
         """
         result = self._node_progress(event, now)
         if self._job.phases.is_interrupted:
@@ -380,7 +383,7 @@ class Controller:
         return result + self._job.complete_if_done(now)
 
     def _node_progress_running(self, event: NodeProgress, now: float) -> list[Effect]:
-        """Record commits, saves, stalls; end what is done or diverged; announce a better plan."""
+        """Record commits, saves and stalls. End a finished or diverged job, or improve its plan."""
         result = self._node_progress(event, now)
         if self._job.phases.is_interrupted:
             return result
@@ -393,11 +396,11 @@ class Controller:
         return self._draining.improve(now)
 
     def _checkpoints_found(self, event: CheckpointsFound, now: float) -> list[Effect]:
-        """Record which checkpoints there are."""
+        """Record which checkpoints exist."""
         return self._job.saves.record_found(event)
 
     def _checkpoints_found_quiescing(self, event: CheckpointsFound, now: float) -> list[Effect]:
-        """Record which checkpoints there are; plan if no worker is awaited."""
+        """Record which checkpoints exist, and plan if no worker is awaited."""
         return self._checkpoints_found(event, now) + self._job.plan_if_quiesced(now)
 
     def _location_failed(self, event: LocationFailed, now: float) -> list[Effect]:
@@ -405,9 +408,9 @@ class Controller:
         return self._job.saves.record_problem(event.problem)
 
     def _tick_quiescing(self, event: Tick, now: float) -> list[Effect]:
-        """Announce if agents are silent or all awaited workers are stalled; fence late workers.
+        """Announce if agents are silent or all awaited workers are stalled. Fence late workers.
 
-        Before the first plan, start without late workers if spares can take their places.
+        Before the first plan, start without the late workers if spares can replace them.
         """
         job, limits = self._job, self._job.limits
         job.await_first_agent(now)
@@ -416,13 +419,13 @@ class Controller:
             return result
         for node in job.quiescence.silent_nodes(now):
             waited = limits.agent_timeout_seconds
-            evidence = f"its agent did not answer for {duration(waited)} when all were asked"
+            evidence = f"its agent did not answer the controller within {duration(waited)}"
             result += [ForgetNode(node), *self._node_lost(NodeLost(node, evidence), now)]
             if self.phase in OVER:
                 break
         result = result or job.break_stall(job.quiescence.awaited, now)
         if not result and job.plans and not job.quiescence.awaited:
-            # There was no plan yet, as workers or the list of checkpoints had to come first.
+            # Planning had to wait for workers or for the list of checkpoints.
             return job.plan_if_quiesced(now)
         if self._profiles.blocks_any(job.quiescence.awaited, now):
             job.quiescence.extend(now, job.quiescence.timeout_seconds)
@@ -443,15 +446,15 @@ class Controller:
         return self._check_waits(self._job.adoption.awaited, now)
 
     def _tick_running(self, event: Tick, now: float) -> list[Effect]:
-        """Announce as while adopting, or if a better plan is possible; ask for a due save."""
+        """Announce for a lost connection, a stall or a better plan. Request a save that is due."""
         job = self._job
-        result = self._check_waits(job.commits.behind, now)
+        result = self._check_waits(job.commits.unfinished, now)
         by_choice = (
             self._draining.improve,
             self._draining.mitigate_stragglers,
             self._draining.end_before_drain,
         )
-        tuning = self._tuning.gather, self._calibrate, self._updates.advance
+        tuning = self._tuning.consolidate, self._calibrate, self._updates.advance
         for check in (self._draining.rescale, *by_choice, *tuning, job.save_if_due):
             result = result if self._job.phases.is_interrupted else result + check(now)
         return result
@@ -479,17 +482,17 @@ class Controller:
         return [PodTroubleEntry(node=event.node, reason=event.reason)]
 
     def _drain_requested(self, event: DrainRequested, now: float) -> list[Effect]:
-        """Record which node is to hand its work over, or not any more."""
+        """Record that a node's drain was requested or canceled."""
         if not self._job.members.ask_to_leave(event.node, event.reason):
             return []
         return [DrainRequestedEntry(node=event.node, reason=event.reason)]
 
     def _update_requested(self, event: UpdateRequested, now: float) -> list[Effect]:
-        """Record the new settings, arguments or code that the job is to run."""
+        """Record a request to run new settings, arguments or code."""
         return self._updates.record_request(event)
 
     def _scale_requested(self, event: ScaleRequested, now: float) -> list[Effect]:
-        """Record the size that the job is to have, or why it cannot."""
+        """Record the requested size of the job, or the reason why that size is impossible."""
         return self._job.scaling.record_request(event)
 
     def _heal_requested(self, event: HealRequested, now: float) -> list[Effect]:
@@ -497,7 +500,7 @@ class Controller:
         return [FaultHealedEntry(fault=event.fault)]
 
     def _stop_requested(self, event: StopRequested, now: float) -> list[Effect]:
-        """End the job, if asked for it with a checkpoint of the step in flight."""
+        """End the job. If the request says so, first save a checkpoint of the current step."""
         if event.save:
             return self._job.stop_saved(event.outcome, event.reason, now)
         return end(self._job.phases, event.outcome, event.reason)
@@ -553,4 +556,5 @@ TABLE: Mapping[Phase, _Handlers] = {
     },
     **{phase: dict.fromkeys(get_args(Event), Controller._ignore) for phase in OVER},
 }
-"""By phase and kind of event. A new leader passes the phases that its predecessor passed."""
+"""The handlers, by phase and event type. A new leader passes through the same phases as its
+predecessor."""

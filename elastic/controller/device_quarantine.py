@@ -1,10 +1,9 @@
-"""Which devices are quarantined for failing too often, and the journal's entries about it.
+"""The quarantine of GPUs that fail too often, and its journal entries. This module is pure.
 
-Pure. `health.quarantine` judges a device by its failures and its returns. A leader counts from when
-it learns of them, by its own clock. The failures are in the store, so a new leader judges by the
-same ones, at the times that their hosts gave them: a quarantine goes on for as long as was left of
-it, give or take what the hosts' clocks differ by. Returns of a device and losses of a node are not
-stored.
+`health.quarantine` judges a GPU by its failures and its returns, which a leader times with its own
+clock. The failures are in the store, so a new leader judges by the same failures, with the times
+that their hosts recorded. A quarantine therefore keeps its remaining time, apart from the skew
+between the hosts' clocks. Returns of GPUs and losses of nodes are not stored.
 """
 
 from __future__ import annotations
@@ -27,11 +26,11 @@ class DeviceQuarantine:
         self._journaled: frozenset[DeviceId] = frozenset()
 
     def held(self, now: float) -> frozenset[DeviceId]:
-        """The devices that are quarantined."""
+        """Return the quarantined devices."""
         return self._quarantine.held(now)
 
     def record_failure(self, failure: FailureEvent, now: float) -> list[Effect]:
-        """A device, or the process on it, failed."""
+        """Record the failure of a device or its process, which may quarantine the device."""
         device, quarantine = failure.device, self._quarantine
         quarantine.failed(device, failure.severity, now)
         if quarantine.allowed(device, now):
@@ -48,18 +47,18 @@ class DeviceQuarantine:
         ]
 
     def record_return(self, device: DeviceId, now: float) -> None:
-        """A process on the device is ready."""
+        """Record that a new process on the device is ready."""
         self._quarantine.returned(device, now)
 
     def take_over(
         self, failures: Sequence[Failed], is_ready: Callable[[DeviceId], bool], now: float
     ) -> None:
-        """Learn what a former leader knew, from the stored `failures`, in any order.
+        """Restore the previous leader's state from the stored `failures`, given in any order.
 
-        Each device is taken to have returned at once, so its quarantine ends a little earlier than
-        with a leader that saw it return.
+        Each device is assumed to have returned at once, so its quarantine ends a little earlier
+        than under a leader that saw it return.
         """
-        # A host that booted anew may give earlier times than before, but no earlier incarnations.
+        # A rebooted host may report earlier times than before, but never earlier incarnations.
         in_order = sorted(failures, key=lambda failed: failed.failure.incarnation)
         newest = {failed.failure.device: failed.failure.id for failed in in_order}
         for failed in in_order:

@@ -1,8 +1,8 @@
-"""Generations that no failure forces: nodes drain, ready workers take places, slow ones do less.
+"""Generations that no failure forces, and that begin after the current step. This module is pure.
 
-Pure. The job may also change its size (`elastic.controller.scaling`). Such a generation begins
-after the step in flight. A node that drains may leave once no plan needs it; if nobody comes who
-could replace it, the job saves a checkpoint first.
+Such a generation drains a node, adds ready workers, mitigates stragglers, or changes the job's size
+(`elastic.controller.scaling`). A draining node may leave once no plan needs it. If no replacement
+arrives for a needed node, the job saves a checkpoint first.
 """
 
 from __future__ import annotations
@@ -27,32 +27,31 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
 
 _Available = tuple[int, frozenset[DeviceId]]
-"""Which workers are available: how often that changed, and which devices are quarantined."""
+"""A key for the available workers: the number of their changes, and the quarantined GPUs."""
 
 
 class Draining:
-    """What was considered for `job` already, and how long a node that drains is kept waiting."""
+    """The voluntary changes already considered for `job`, and the deadline of draining nodes."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
         self._considered: tuple[int, _Available] = (0, (0, frozenset()))
         self._drain_considered = self._considered[1]
-        self._relieved: object = None
+        self._mitigated: object = None
         self._drain_waits_until = math.inf
-        # By the node and the life of its agent.
+        # By node and the life number of its agent.
         self._drains_since: dict[tuple[int, int | None], float] = {}
         self._in_use: tuple[tuple[int, int], frozenset[int]] = ((0, 0), frozenset())
 
     def record_drains(self, now: float) -> None:
-        """Record when agents began to drain: their timeouts also run while the job recovers."""
+        """Record when agents began to drain. Their timeouts also run during a recovery."""
         for agent in self._job.members.draining:
             self._drains_since.setdefault((agent.node, agent.life), now)
 
     def improve(self, now: float) -> list[Effect]:
-        """Announce the next generation if it can do without a node that drains, or if ready workers
-        could take a place."""
+        """Announce a generation if it can release a draining node or use idle workers."""
         job, plan = self._job, self._job.plan
-        # A plan that does not want the available workers does not want them until they change.
+        # If a plan has no use for the available workers, that holds until they change.
         available = (job.members.changes, job.quarantine.held(now))
         considered = (job.generation, available)
         is_last = job.step_in_flight() >= job.shape.steps - 1
@@ -61,7 +60,7 @@ class Draining:
         self._considered = considered
         situation = job.situation(now)
         waits: list[Effect] = []
-        # Once for the available workers: if no plan is possible without the node, none will be.
+        # Checked once for each set of available workers, since nothing else changes the answer.
         if available != self._drain_considered:
             self._drain_considered = available
             waits = self._give_up_draining(situation.with_degraded(), plan, now)
@@ -70,15 +69,15 @@ class Draining:
         impaired = sorted(m.device for m in job.placed if m.device in situation.degraded)
         if impaired and can_replace(job.shape, situation, plan):
             names = ", ".join(map(str, impaired))
-            return [*waits, *job.announce(f"others can take the place of {names}", False, now)]
+            return [*waits, *job.announce(f"other GPUs can replace {names}", False, now)]
         wanted = newcomers(job.shape, situation, plan)
         if not wanted:
             return waits
         names = ", ".join(str(member.device) for member in wanted)
-        return [*waits, *job.announce(f"{names} can take a place", False, now)]
+        return [*waits, *job.announce(f"{names} can join the job", False, now)]
 
     def rescale(self, now: float) -> list[Effect]:
-        """Announce the next generation if the job is to have another size, or fewer nodes."""
+        """Announce a generation if the job should have another size or use fewer nodes."""
         job, effects = self._job, list[Effect]()
         if job.scaling.may_change:
             effects = job.scaling.announce_if_due(now)
@@ -87,11 +86,10 @@ class Draining:
         return effects if job.phases.is_interrupted else effects + job.scaling.settle()
 
     def mitigate_stragglers(self, now: float) -> list[Effect]:
-        """Announce the next generation if the job is faster without slow devices, or with other
-        shares of the batch."""
+        """Announce a generation if excluding slow GPUs or rebalancing the batch is faster."""
         job, plan, slow = self._job, self._job.plan, self._job.slow
         if (
-            not slow.sets_shares
+            not slow.sets_batch_split
             or not plan
             or job.ending
             or job.step_in_flight() >= job.shape.steps - 1
@@ -101,11 +99,11 @@ class Draining:
             job.members.changes += 1
             return released
         overdue = slow.overdue(now)
-        # Once for what is known, so that no plan that gains less than was expected is repeated.
-        if self._relieved == (known := (slow.changes, job.members.changes, overdue)):
-            slow.sets_shares = bool(slow.slowness or slow.left_out)
+        # Tried once for each situation, so that a plan that gains too little is not repeated.
+        if self._mitigated == (known := (slow.changes, job.members.changes, overdue)):
+            slow.sets_batch_split = bool(slow.slowness or slow.left_out)
             return []
-        self._relieved, least = known, job.shape.rules.least_gain
+        self._mitigated, least = known, job.shape.rules.least_gain
         placed = [member.device for member in job.placed if member.device in overdue]
         devices, gain = best_left_out(job.shape, job.situation(now), plan, slow.slowness, placed)
         if gain > least:
@@ -113,12 +111,11 @@ class Draining:
             names = ", ".join(few(map(str, devices)))
             return job.announce(f"the job is {gain:.0%} faster without {names}", False, now)
         if (gain := gain_of_new_shares(job.shape, plan, slow.slowness)) > least:
-            return job.announce(f"the job is {gain:.0%} faster with other shares", False, now)
+            return job.announce(f"the job is {gain:.0%} faster with a rebalanced batch", False, now)
         return []
 
     def _give_up_draining(self, situation: Situation, plan: Plan, now: float) -> list[Effect]:
-        """Announce the next generation if it can do without nodes that are to leave, or without
-        those of them that cannot wait."""
+        """Announce a generation without all leaving nodes, or else without the urgent ones."""
         waits: list[Effect] = []
         while nodes := self._placed_nodes(situation.leaving):
             needed = still_needed(self._job.shape, situation, plan)
@@ -127,7 +124,7 @@ class Draining:
                 return [*waits, *self._job.announce(names, False, now)]
             waits.append(DrainWaitsEntry(nodes=nodes, reason=needed))
             if not situation.asked:
-                # Half of the time is for others to come, and half for a checkpoint.
+                # Half of the timeout is for replacements to arrive, and half is for a checkpoint.
                 life = self._job.members.life
                 since = min(self._drains_since.get((node, life(node)), now) for node in nodes)
                 waits_until = since + self._job.limits.drain_timeout_seconds / 2
@@ -137,11 +134,11 @@ class Draining:
         return waits
 
     def _placed_nodes(self, devices: Collection[DeviceId]) -> list[int]:
-        """The nodes of those `devices` that the newest plan uses."""
+        """Return the nodes of those `devices` that the latest plan uses."""
         return sorted({m.device.node for m in self._job.placed if m.device in devices})
 
     def end_before_drain(self, now: float) -> list[Effect]:
-        """End the job with a checkpoint if nobody came who could replace a node that drains."""
+        """End the job with a checkpoint if no replacement for a draining node has arrived."""
         job, plan = self._job, self._job.plan
         if now < self._drain_waits_until or plan is None or not job.saves.is_on or job.ending:
             return []
@@ -152,29 +149,29 @@ class Draining:
         if needed is None:
             return []
         if job.shape.return_seconds is not None:
-            # The job goes on from there when somebody comes.
-            reason = f"{needed}, and the nodes that it needs drain"
+            # The job resumes from this checkpoint when new nodes arrive.
+            reason = f"{needed}, and nodes that the job needs are draining"
             return (
                 [] if job.saves.is_under_way else [job.saves.ask(job.commits.newest, reason, now)]
             )
         names = ", ".join(f"node{node}" for node in nodes)
         are = "is" if len(nodes) == 1 else "are"
-        reason = f"the job cannot go on without {names}, which {are} to leave: {needed}"
+        reason = f"the job cannot continue without {names}, which {are} leaving: {needed}"
         return job.stop_saved("interrupted", reason, now)
 
     def dismiss(self) -> list[Effect]:
-        """Let the agents leave that drain and whose nodes are not in use any more."""
+        """Let the draining agents leave whose nodes are not in use."""
         job, draining = self._job, self._job.members.draining
         if not draining:
             return []
-        # Called with every event; the same until there is another plan or the newest one runs.
+        # This runs for every event. The nodes change only when a plan is made or starts to run.
         known = (max(job.plans, default=0), job.ran)
         if known != self._in_use[0]:
             self._in_use = known, job.nodes_in_use()
-        meeting_at = job.plan.rendezvous if job.plan and known[0] != job.ran else None
+        rendezvous = job.plan.rendezvous if job.plan and known[0] != job.ran else None
         effects: list[Effect] = []
         for agent in draining:
-            if agent.node not in self._in_use[1] and agent.rendezvous != meeting_at:
+            if agent.node not in self._in_use[1] and agent.rendezvous != rendezvous:
                 job.members.dismiss(agent.node, agent.life)
                 effects.append(Send(Leave(agent.node, agent.life)))
                 effects.append(drained_entry(agent.node, agent.life))

@@ -1,9 +1,9 @@
-"""The end of a job, which waits for a checkpoint of its last step.
+"""The end of a job, which waits for a checkpoint of its last step. This module is pure.
 
-Pure. A job that has all its steps, or is asked to stop, ends as soon as a checkpoint has its state.
-It ends without one if that cannot be saved, or takes too long; then it is not completed, and may go
-on from an older one. Whatever interrupts the save is recovered from first, as the state would be
-lost with the job.
+A job that has finished its steps or is asked to stop ends as soon as a checkpoint has its state. If
+saving fails or takes too long, the job ends without that checkpoint. It then does not count as
+completed, and can resume from an older checkpoint. The job first recovers from any failure that
+interrupts the save, because its state would otherwise be lost.
 """
 
 from __future__ import annotations
@@ -17,28 +17,28 @@ from everstep.elastic.controller.saves import Saves
 from everstep.elastic.protocol.journal.job import LastCheckpointAwaitedEntry
 from everstep.elastic.protocol.messages import Stop
 
-SAYS_MORE = ("halted", "resume_to_disambiguate", "failed_on_result_validation")
-"""Outcomes that a job has with or without a last checkpoint."""
+FINAL_OUTCOMES = ("halted", "resume_to_disambiguate", "failed_on_result_validation")
+"""The outcomes that a job keeps whether or not its last checkpoint is saved."""
 AWAITED_SECONDS = 5.0
-"""After so long the journal says that a job only waits for its last checkpoint."""
+"""The wait after which the journal says that a job is only waiting for its last checkpoint."""
 
 
 @dataclass(slots=True)
 class Ending:
-    """The job is to end, with a checkpoint of a step behind `after`; at `deadline` without it.
-
-    `asked_in` is the newest generation whose workers were asked for it, at `asked_at`; `is_noted`:
-    the journal says that the job waits for it. Times are those of the job's clock, in seconds.
-    """
+    """The pending end of a job. Times are in seconds on the job's clock."""
 
     phases: Phases
     outcome: str
     reason: str
     after: int
+    """The last checkpoint must be of a later step than this one."""
     deadline: float
+    """The time at which the job ends even without that checkpoint."""
     asked_in: int = 0
+    """The latest generation whose workers were asked for the checkpoint, at `asked_at`."""
     asked_at: float = math.inf
     is_noted: bool = False
+    """Whether the journal says that the job is waiting for the checkpoint."""
 
     def advance(
         self,
@@ -48,21 +48,22 @@ class Ending:
         timeout_seconds: float,
         now: float,
     ) -> list[Effect]:
-        """Ask for the checkpoint, and end the job when it is complete, or cannot be.
+        """Request the last checkpoint, and end the job when it is complete or impossible.
 
-        `committed` is the newest committed step, and `running` the generation that all workers run;
-        None while they recover. Without a deadline they have `timeout_seconds` for the save.
+        `committed` is the latest committed step. `running` is the generation that all workers run,
+        or None during a recovery. Without a deadline, the workers have `timeout_seconds` for the
+        save.
         """
         if saves.holds(self.after) and not saves.holds(committed - 1):
-            # That save had begun before the workers were asked for one, so they went on.
+            # That save began before the request, so the workers continued to train.
             self.after, self.asked_in = committed - 1, 0
         if not saves.is_on or saves.holds(self.after):
             return self.end(saves)
-        # How long a recovery may take has its own limits.
+        # A recovery has its own time limits.
         is_asked = running == self.asked_in
         waited = now - self.asked_at if is_asked else 0.0
         if now >= self.deadline or (waited >= timeout_seconds and self.deadline == math.inf):
-            return self.end(saves, "that took too long")
+            return self.end(saves, "saving took too long")
         failure = saves.failure(self.after)
         if failure is not None and saves.fails_often:
             return self.end(saves, failure)
@@ -78,14 +79,14 @@ class Ending:
         return [saves.ask(self.after, self.reason, now, last=True)]
 
     def end(self, saves: Saves, problem: str | None = None) -> list[Effect]:
-        """End the job; `problem`: why its last checkpoint is not complete."""
+        """End the job. `problem` says why its last checkpoint is not complete."""
         outcome, reason = self.outcome, self.reason
         if problem is not None:
             reason += f"; its last checkpoint could not be saved: {problem}"
             if outcome == "completed":
                 # The last steps are lost with the processes.
                 outcome = "halted"
-        elif saves.holds(self.after) and outcome not in ("completed", *SAYS_MORE):
+        elif saves.holds(self.after) and outcome not in ("completed", *FINAL_OUTCOMES):
             outcome = "saved"
         return end(self.phases, outcome, reason)
 

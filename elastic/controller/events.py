@@ -1,7 +1,7 @@
-"""Events and effects of the controller, as values.
+"""The events and effects of the controller, as values. This module is pure.
 
-Pure. An event is a message from the store, the loss of a node, or the passing of time. An effect is
-what the leader must do: write to the store, write to the journal, end the job.
+An event is a message from the store, the loss of a node, or the passing of time. An effect tells
+the leader to write to the store, write to the journal, or end the job.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from everstep.elastic.protocol.messages import Order, Reported, Requested
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Time passed."""
+    """The event that time has passed, so that deadlines must be checked."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeLost:
-    """The agent of a node is gone: its lease ended. `evidence` explains it to a reader."""
+    """The event that the lease of a node's agent ended. `evidence` explains the loss to users."""
 
     node: int
     evidence: str
@@ -29,7 +29,7 @@ class NodeLost:
 
 @dataclass(frozen=True, slots=True)
 class AgentGone:
-    """The port of the agent of `node`, in its life number `life`, is closed."""
+    """The event that the port of a node's agent is closed. `life` is that agent's life number."""
 
     node: int
     life: int
@@ -37,34 +37,35 @@ class AgentGone:
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """The store did not answer for `seconds`, and answers now."""
+    """The event that the store answers again after `seconds` without an answer."""
 
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointsFound:
-    """The location of checkpoints was read: the size in bytes of each `complete` one, and the
-    folders of `other` saves, which were given up or are under way. Those that are `damaged` had a
-    manifest that cannot be used any more, and why. `next_samples` are those of the manifests that
-    have one."""
+    """The event that the checkpoint location has been listed."""
 
     complete: Mapping[CheckpointId, int]
+    """The size in bytes of each complete checkpoint."""
     other: frozenset[CheckpointId]
+    """The directories of saves that were abandoned or are in progress."""
     damaged: Mapping[CheckpointId, str] = field(default_factory=dict)
+    """The checkpoints whose manifest has become unusable, each with the reason."""
     next_samples: Mapping[CheckpointId, int] = field(default_factory=dict)
+    """The first sample after each checkpoint whose manifest records one."""
 
 
 @dataclass(frozen=True, slots=True)
 class LocationFailed:
-    """The location of checkpoints could not be read, or not be cleaned: `problem` says why."""
+    """The event that the checkpoint location could not be listed or cleaned."""
 
     problem: str
 
 
 @dataclass(frozen=True, slots=True)
 class PodTrouble:
-    """The pod of a `node` without an agent does not work: `reason` is what Kubernetes says."""
+    """The event that the pod of a node without an agent fails. `reason` comes from Kubernetes."""
 
     node: int
     reason: str
@@ -106,9 +107,9 @@ class ForgetPlan:
 
 @dataclass(frozen=True, slots=True)
 class CleanCheckpoints:
-    """Effect: remove the `surplus` checkpoints, and what is left of saves older than `before`.
+    """Effect: remove the `surplus` checkpoints, and the remains of saves older than `before`.
 
-    `kept` are all others that the controller knows to be complete.
+    `kept` has all other checkpoints that the controller knows to be complete.
     """
 
     kept: frozenset[CheckpointId]
@@ -125,4 +126,4 @@ class Finish:
 
 
 Effect = JournalEntry | Send | ForgetNode | ForgetPlan | CleanCheckpoints | Finish
-"""An effect of the controller. An entry as an effect is appended to the journal."""
+"""An effect of the controller. A `JournalEntry` is appended to the journal."""

@@ -1,7 +1,7 @@
-"""What a controller knows of its job, and how the job goes from one generation to the next.
+"""The controller's state of a job, and its steps from one generation to the next.
 
-Pure. A generation is announced, its workers stop (quiesce), it is planned, and its workers adopt
-the plan. Each method returns its effects, and moves the job's phase. The table in
+This module is pure. A generation is announced, its workers stop (quiesce), it is planned, and its
+workers adopt the plan. Each method returns its effects and advances the job's phase. The table in
 `elastic.controller.controller` has the handler of each event.
 """
 
@@ -92,14 +92,17 @@ from everstep.health.events import DeviceId, FailureEvent
 from everstep.health.formatting import duration
 
 NEVER = -2
-"""Stands for a step that nobody can have committed last."""
+"""A step number that differs from every last committed step."""
 
 Incident = Failed | FaultFired | ForkServerLost | DeviceNotice
-"""What counts as often as it happens, however often it is reported."""
+"""An event that counts once, however often it is reported."""
 
 
 class Job:
-    """The job, beginning with what is known of it. `plans` are those of the last generations."""
+    """A job on everstep's loop, built from its stored state, and the base class of `MegatronJob`.
+
+    `plans` has the plans of the latest generations.
+    """
 
     def __init__(
         self,
@@ -121,9 +124,9 @@ class Job:
         self.plans: dict[int, Plan] = dict(plans)
         plan = self.plan
         self.phases = Phases()
-        # The workers that the newest plan places, and these with its donors.
+        # The workers that the latest plan places, and the same workers with the plan's donors.
         self.placed, self._participants = _members(plan)
-        # The newest generation that went back to a checkpoint: steps of earlier ones do not count.
+        # The latest generation that rolled back. Steps of earlier generations do not count.
         self.history_since = newest_return(self.plans)
         self._first_generation = min(self.plans, default=self.generation)
         self.members = Membership(devices, home_devices(shape, devices))
@@ -145,23 +148,23 @@ class Job:
         self.ending: Ending | None = None
         self.tiers = Tiers(checkpoints, shape.workers, self.members, now)
         self.saves = self.tiers[Tier.SHARED]
-        # By the node and the life of the agent in which it was injected.
+        # By node and the life number of the agent into which the fault was injected.
         self._agent_faults: dict[tuple[int, int | None], ComponentFault] = {}
         # The newest announcement, until its plan is made.
         self._announced: Quiesce | None = None
         self._unsound: tuple[Member, ...] = ()
         self._fruitless = 0
-        # Since the job ran last.
+        # The first failure since the job last ran.
         self._first_failure: FailureEvent | None = None
         self._newest_at_announcement = -1
-        # Since when too few workers are left to go on, until there is a plan for others.
+        # The time since which too few workers are left, until the next plan.
         self._short_since: float | None = None
         # The newest generation that ran.
         self.ran = 0
         self.running_since = self.planned_at = now
-        # From the newest plan that took the state from peers until all workers ran it.
+        # The time from the latest plan that took its state from peers until all workers ran it.
         self.change_seconds = 0.0
-        self._gathers = False
+        self._consolidates = False
         self._last_step = shape.steps - 1
         self.updates: Updates = StageUpdates(self, staging)
         self._prepare(checkpoints, now)
@@ -171,17 +174,19 @@ class Job:
         self.commits = Commits(self.placed, known, self._last_step, before)
 
     def _prepare(self, checkpoints: CheckpointConfig, now: float) -> None:
-        """Set up what a subclass adds or replaces."""
+        """Set up the state that a subclass adds or replaces."""
 
     def recall(
         self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
     ) -> list[Effect]:
-        """Learn what a subclass needs to know beyond `elastic.controller.takeover`."""
+        """Restore the state that a subclass needs in addition to `elastic.controller.takeover`."""
         return []
 
     def record_incident(self, incident: Incident) -> bool:
-        """Returns whether that is news: an agent writes a report again if the store does not
-        confirm it."""
+        """Record an incident, and return whether it is new.
+
+        An agent repeats a report if the store does not confirm it.
+        """
         is_new = incident not in self._incidents
         self._incidents.add(incident)
         return is_new
@@ -202,35 +207,37 @@ class Job:
         return True
 
     def involved(self) -> frozenset[Member]:
-        """The workers that the newest plan needs: until it runs, its donors too."""
+        """Return the workers that the latest plan needs, which include its donors until it runs."""
         plan = self.plan
         return self.placed if plan and plan.generation == self.ran else self._participants
 
     def nodes_in_use(self) -> frozenset[int]:
-        """The nodes that may not leave."""
+        """Return the nodes that may not leave."""
         return frozenset(member.device.node for member in self.involved())
 
     def suspect(self, member: Member, now: float, building: str = "") -> None:
-        """`member` lost a connection in this generation; `building`: with which error, if that was
-        while groups were built."""
+        """Record that `member` lost a connection in this generation.
+
+        `building` is the error, if the loss occurred while process groups were being created.
+        """
         cause = f"{member} lost a connection that no failure explains"
         if slow := self.slow_user_code.reason:
-            cause = f"{member} timed out in a collective, as {slow}"
+            cause = f"{member} timed out in a collective, because {slow}"
         elif building:
             cause += (
-                f" while groups were built ({building[-200:]}; each agent's --host must be an "
-                "address at which all other nodes reach it, on any port)"
+                f" while creating process groups ({building[-200:]}; each agent's --host must be "
+                "an address at which all other nodes reach it, on any port)"
             )
         self.adoption.suspect(cause, now + self.limits.corroboration_seconds)
 
     def watch_stalls(self) -> None:
-        """All workers have the groups of the newest plan, and may come to wait in them."""
+        """Start to watch for deadlocks, once all workers have the latest plan's process groups."""
         self.stalls.watch(max(self.plans))
 
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
         """Announce the next generation if the `awaited` workers all wait for each other."""
         known = self.stalls.hang
-        # Behind a failure they wait for what is named already.
+        # After a failure, the workers wait for a culprit that is already known.
         names = self._announced is None or not self._announced.urgent
         cause = self.stalls.cause(awaited, now, self.limits.corroboration_seconds, names)
         if cause is None:
@@ -241,8 +248,11 @@ class Job:
         return [entry, *self.announce(cause, True, now, ask_agents=True, abort_all=True)]
 
     def _reported(self, plan: Plan) -> int:
-        """The last step that a live worker committed, if `plan` begins before its end; that of any
-        worker, if the plan goes back to a checkpoint."""
+        """Return the last committed step, from which the steps that `plan` loses are counted.
+
+        If `plan` repeats a committed step without a rollback, only the commits of live workers
+        count.
+        """
         if self.commits.newest < plan.resume_step or plan.rolls_back:
             return self.commits.newest
         alive, steps = self.members.alive(), self.commits.steps
@@ -256,17 +266,17 @@ class Job:
         *,
         ask_agents: bool = False,
         abort_all: bool = False,
-        gathers: bool = False,
+        consolidates: bool = False,
     ) -> list[Effect]:
-        """Begin the next generation: all involved workers that are alive stop. If none has to, the
-        generation is planned at once.
+        """Begin the next generation by stopping all involved workers that are alive.
 
-        `ask_agents`: it is not known which worker is gone, so all agents are asked to answer.
-        `abort_all`: nor which group is at fault, so no group is kept. `gathers`: its plan is to
-        gather the damage.
+        If no worker has to stop, the generation is planned at once. `ask_agents` makes all agents
+        answer, because it is unknown which worker is gone. `abort_all` discards all process groups,
+        because it is unknown which one is at fault. `consolidates` makes the plan consolidate
+        failures.
         """
         self.generation += 1
-        self._gathers = gathers
+        self._consolidates = consolidates
         if (exhausted := self._exhausted(cause, urgent)) is not None:
             return self.halt(exhausted, now)
         reverted = self.scaling.record_failure(cause) if urgent else []
@@ -275,7 +285,7 @@ class Job:
             # Not every agent may have received the announcement that this one replaces.
             ask_agents |= self._announced.ask_agents
             abort_all |= self._announced.abort_all
-        reason = f"{cause}: {'stop at once' if urgent else 'stop after the step in flight'}"
+        reason = f"{cause}: {'stop at once' if urgent else 'stop after the current step'}"
         lost = tuple(sorted(self.involved() - self.members.alive()))
         quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, abort_all)
         entry = self.quiesce(quiesce, now)
@@ -283,13 +293,13 @@ class Job:
         return [*reverted, Send(quiesce), entry, *self.plan_if_quiesced(now)]
 
     def _exhausted(self, cause: str, urgent: bool) -> str | None:
-        """Count the recovery that begins; returns why the job halts, if it is one too many."""
+        """Count a new recovery, and return the reason to halt if it exceeds a limit."""
         if self.generation - self._first_generation > self.limits.max_recoveries:
             return (
                 f"{cause}, after {self.limits.max_recoveries} recoveries; "
-                "raise health.max_recoveries to go on"
+                "raise health.max_recoveries to continue"
             )
-        # Many may fail at once. An announcement that replaces one without a plan recovers the same.
+        # An announcement that replaces an unplanned one belongs to the same recovery.
         if self._announced is None:
             newest = self.commits.newest
             stuck = urgent and newest == self._newest_at_announcement
@@ -301,12 +311,12 @@ class Job:
         if self._fruitless > self.limits.max_fruitless_recoveries:
             return (
                 f"{cause}, after {self.limits.max_fruitless_recoveries} recoveries in a row "
-                "without a committed step; the journal and the workers' logs say what fails again"
+                "without a committed step; see the journal and the workers' logs for the cause"
             )
         return None
 
     def _forget_fruitless(self) -> None:
-        """What is tried next has not failed before."""
+        """Reset the count of recoveries without progress, because the next attempt differs."""
         self._fruitless, self._newest_at_announcement = 0, NEVER
 
     def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
@@ -326,11 +336,11 @@ class Job:
         return quiesce_entry(quiesce, len(self.quiescence.awaited))
 
     def plan_if_quiesced(self, now: float) -> list[Effect]:
-        """Plan the announced generation if no worker is awaited any more.
+        """Plan the announced generation if no worker is awaited.
 
-        The first one also waits for the list of checkpoints, as the job may go on from one, and for
-        spare devices, if others are under suspicion. It does not wait for a device that gets no
-        worker any more, if there is a spare one.
+        The first generation also waits for the list of checkpoints, because the job may resume from
+        one, and for spares if some GPUs are suspects. It does not wait for a GPU that will get no
+        new worker, if a spare is ready.
         """
         if not self.plans:
             if self.members.may_grow:
@@ -343,17 +353,17 @@ class Job:
         return self._plan_now(now) if is_due else []
 
     def _awaits_workers(self, now: float) -> bool:
-        """Whether all workers of the job are gone, and others are soon there."""
+        """Return whether all of the job's workers are gone and others will be ready soon."""
         alive = self.members.alive()
         if self.involved() & alive:
             return False
         return self._may_get_workers(now, 0.0 if alive else self.limits.corroboration_seconds)
 
     def _may_get_workers(self, now: float, unannounced_seconds: float) -> bool:
-        """Whether more workers are soon ready for the job, which can go on from a checkpoint then.
+        """Return whether to wait for more workers, with which the job can resume from disk.
 
-        A failure may be known before it is that its device gets another worker. It is waited
-        `unannounced_seconds` for that.
+        A failure may be reported before it is known that its GPU gets a new worker. The job waits
+        `unannounced_seconds` for that news.
         """
         if not self.saves.is_on or self.members.complete:
             return False
@@ -365,48 +375,50 @@ class Job:
         return now < self._short_since + waits
 
     def start_without_late_workers(self, now: float) -> list[Effect]:
-        """Some preferred devices are not ready in time.
+        """Start or halt a job whose preferred GPUs were not all ready in time.
 
-        The job begins if spares fill all places, or if it may begin with fewer workers; from a
-        checkpoint it goes on with what is there.
+        The job starts if spares fill all positions, or if it may start with fewer workers. A job
+        with a checkpoint resumes with the workers that it has.
         """
         if not self.saves.is_listed:
             return self.halt(
-                f"{self.saves.location_fails}, and the job may have to go on from one of them", now
+                f"{self.saves.location_fails}; the job cannot start, because it may have to "
+                "resume from a checkpoint there",
+                now,
             )
         missing = ", ".join(map(str, self.members.missing()))
         waited = duration(self._start_seconds)
         late = f"workers on {missing} were not ready {waited} after the start"
         staying = self._staying()
-        there = f"{staying} of the {len(self.members.homes)} that are needed"
+        there = f"{staying} of the {len(self.members.homes)} required workers"
         if staying >= len(self.members.homes):
-            remedy = "spares take their places"
+            remedy = "spares replace them"
         elif staying and self.tiers.newest() not in (None, INITIAL):
-            remedy = f"the job goes on with {there}"
+            remedy = f"the job resumes with {there}"
         elif staying and self.shape.start_seconds is not None:
-            remedy = f"the job begins with {there}"
+            remedy = f"the job starts with {there}"
         else:
             remedy = "see their logs, or raise cluster.start_timeout_seconds"
             if self.shape.start_seconds is None:
                 remedy = (
                     "see their logs, raise health.spawn_timeout_seconds, or set "
-                    "cluster.start_timeout_seconds to begin with fewer"
+                    "cluster.start_timeout_seconds to start with fewer"
                 )
-            return self.halt(f"{late}, {there} were; {remedy}", now)
+            return self.halt(f"{late}, and only {there} were ready; {remedy}", now)
         return [LateStartEntry(reason=f"{late}; {remedy}"), *self._plan_now(now)]
 
     def await_first_agent(self, now: float) -> None:
-        """Workers are not late before there is an agent that could start one."""
+        """Extend the start deadline as long as there is no agent that could start a worker."""
         if not self.plans and not self.members.has_agent:
             self.quiescence.extend(now, self._start_seconds)
 
     def _staying(self) -> int:
-        """The number of ready workers whose nodes do not drain."""
+        """Return the number of ready workers whose nodes are not draining."""
         return len(self.members.workers().keys() - self.members.leaving())
 
     def _plan_now(self, now: float) -> list[Effect]:
         if not self.plans:
-            # No checkpoint of an earlier run, whole or not, has a name that this one will use.
+            # This run must not reuse the name of an earlier run's checkpoint, complete or not.
             on_disks = (part.checkpoint.generation for part in self.tiers.parts())
             self.begin_after(max((self.saves.newest_generation, *on_disks)))
         plan = plan_generation(self.shape, self.situation(now))
@@ -425,7 +437,7 @@ class Job:
         return self._publish(plan, now)
 
     def _publish(self, plan: Plan, now: float) -> list[Effect]:
-        """Make `plan` the newest one, which the workers are to adopt."""
+        """Make `plan` the latest plan, and send it to the workers."""
         answers = self.quiescence.answers
         self._short_since, self.planned_at = None, now
         cause = self._announced.reason.rpartition(": ")[0] if self._announced else ""
@@ -438,9 +450,9 @@ class Job:
         self.placed, self._participants = _members(plan)
         self._announced, self._unsound = None, ()
         self.adoption = Adoption(self.involved())
-        # Building groups has its own limit, and not every worker has begun.
+        # Creating process groups has its own timeout, and not every worker has begun.
         self.stalls.watch(0)
-        # The answers' steps are not needed again, so `commits` goes on with the same mapping.
+        # The answers' steps are not needed again, so `commits` reuses their mapping.
         held = answers.committed if plan.source_layout else {}
         for member in (took_part - self.placed).union(plan.newcomers):
             held.pop(member, None)
@@ -449,7 +461,7 @@ class Job:
             self.history_since = plan.generation
             self.skipped.discard_steps(plan.resume_step)
             self.tiers.discard_steps(plan.generation, plan.resume_step)
-            self._go_on_after(plan.resume_step - 1)
+            self._rewind_ending(plan.resume_step - 1)
         self.tiers.follow(self.plans, self.placed)
         entries = plan_entries(plan, before, self.shape.sizes, answers, lost_steps)
         self.phases.move(Transition.PLAN)
@@ -476,7 +488,7 @@ class Job:
             asked=asked - leaving,
             checkpoint=checkpoint,
             checkpoint_sample=self.tiers.next_sample(checkpoint),
-            gathers=self._gathers,
+            gathers=self._consolidates,
             left_out=self.pending_reruns.left_out,
             rollback=self.pending_reruns.rollback[1] if self.pending_reruns.rollback else None,
             silent=self.quiescence.lost,
@@ -484,24 +496,30 @@ class Job:
         )
 
     def _replica_speeds(self) -> Mapping[int, ReplicaSpeed]:
-        """While a device is slow, what is known of devices counts: it has no noise and no lag."""
+        """Return the speed of each replica, for dividing the global batch.
+
+        While a GPU is slow, the speeds are derived from those of the GPUs, which have no noise and
+        no delay.
+        """
         plan = self.plan
         if (
-            not self.slow.sets_shares
+            not self.slow.sets_batch_split
             or not plan
             or self.shape.split_batch_by is not SplitBatchBy.SPEED
         ):
             return self.speeds.by_replica
-        slowness = {d: each for d, each in self.slow.slowness.items() if self.members.is_ready(d)}
+        slowness = {
+            d: factor for d, factor in self.slow.slowness.items() if self.members.is_ready(d)
+        }
         return speeds_by_devices(self.shape, plan.layout, plan.rows, slowness)
 
     def _await_disks(self, resume_step: int, now: float) -> list[Effect] | None:
-        """Wait for a node if its disk has a part of a checkpoint behind `resume_step`; None: none
-        is awaited, or not any more.
+        """Wait for a missing node whose disk may complete a checkpoint after `resume_step`.
 
-        Nobody knows whether a node comes back. It is awaited for as long as the steps take that
-        would be taken again without it, so that at most twice as much time is lost as by whoever
-        knows (the ski-rental rule: A. R. Karlin et al., "Competitive snoopy caching", 1988).
+        Returns None if the job should not wait. Nobody knows whether a node will return, so the job
+        waits for as long as it would take to repeat the steps. That loses at most twice as much
+        time as the best choice in hindsight (the ski-rental rule: A. R. Karlin et al., "Competitive
+        snoopy caching", 1988).
         """
         newest = self.tiers[Tier.LOCAL].newest
         if newest is None or newest.step < resume_step or not self.members.lacks_agent:
@@ -514,25 +532,27 @@ class Job:
         return [] if now < self._short_since + seconds else None
 
     def begin_after(self, generation: int) -> None:
-        """Begin with a generation after this one, which an earlier run of the job had."""
+        """Start with a generation after `generation`, which an earlier run of the job used."""
         self.generation = self._first_generation = max(self.generation, generation + 1)
 
     def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
-        """A worker cannot go on from a checkpoint: the next generation goes back to an older one.
+        """Roll back to an older checkpoint, because a worker cannot load this one.
 
-        No device is to blame for that.
+        No GPU is blamed.
         """
         result: list[Effect] = self.tiers.exclude(refused)
         if refused.generation != self.generation or self._announced is not None:
-            # Another worker said so before, or another generation is announced already.
+            # Another worker has reported this, or another generation is already announced.
             return result
         self._forget_fruitless()
-        cause = f"step {refused.checkpoint.step} cannot be restored"
+        cause = f"the checkpoint of step {refused.checkpoint.step} cannot be loaded"
         return result + self.announce(cause, True, now)
 
     def _quarantined(self, now: float) -> frozenset[DeviceId]:
-        """The quarantined devices without an involved worker: a worker that runs is not removed for
-        a quarantine, and the first plan uses all devices."""
+        """Return the quarantined GPUs that have no involved worker.
+
+        A quarantine never removes a running worker, and the first plan uses all GPUs.
+        """
         held = self.quarantine.held(now)
         if not held or not self.plans:
             return frozenset()
@@ -540,23 +560,23 @@ class Job:
         return held - {member.device for member in self.involved() if member in alive}
 
     def record_phase(self, done: PhaseDone) -> list[Effect]:
-        """A worker finished a part of adopting the newest plan."""
+        """Record that a worker finished a phase of adopting the latest plan."""
         plan = self.plan
-        # A guest may be ready before the whole replicas have committed the state that they loaded.
+        # A guest may be ready before the full replicas have committed the state that they loaded.
         if done.phase is RecoveryPhase.RESUME and plan and done.member not in plan.guest_members:
             self.commits.record_commit(done.member, plan.resume_step - 1)
         result: list[Effect] = []
-        for part, done_at in self.adoption.record_phase(done):
-            self.phases.move(Transition(part))
-            result.append(PhaseDoneEntry(generation=done.generation, phase=part, done_at=done_at))
-            if part is RecoveryPhase.REBUILD:
+        for phase, done_at in self.adoption.record_phase(done):
+            self.phases.move(Transition(phase))
+            result.append(PhaseDoneEntry(generation=done.generation, phase=phase, done_at=done_at))
+            if phase is RecoveryPhase.REBUILD:
                 self.watch_stalls()
-            if part is RecoveryPhase.RESUME:
+            if phase is RecoveryPhase.RESUME:
                 self.ran, self.running_since = done.generation, done_at
                 if self.plan and self.plan.source_generation:
                     self.change_seconds = max(0.0, done_at - self.planned_at)
                 self._first_failure = None
-                # The answers are not needed any more, and to free so many takes its time.
+                # Freeing so many answers takes time, so it is done now and not in a recovery.
                 self.quiescence = Quiescence((), 0.0, 0.0)
                 result.append(RunningEntry(generation=done.generation))
                 if self.plan and self.plan.rolls_back:
@@ -566,29 +586,29 @@ class Job:
         return result
 
     def save_if_due(self, now: float) -> list[Effect]:
-        """Ask for a save if one is due that does not follow from the step; give up a late one."""
+        """Request a save that is due by time or must be retried, and abandon a late save."""
         if self.ending is not None:
-            # A job that ends asks for its last one by itself.
+            # An ending job requests its last save separately.
             return []
         checks = (saves.check(self.commits.newest, now) for saves in self.tiers.values())
         return [effect for effects in checks for effect in effects]
 
     def clean_after(self, report: SaveReport) -> list[Effect]:
-        """Have removed what is left of a save that was given up, if `report` is the last of it."""
+        """Remove the remains of an abandoned save, if `report` is the last report about it."""
         if not isinstance(report, ShardWritten | SaveFailed):
             return []
         if self.ending is not None or report.checkpoint.step == self.shape.steps - 1:
-            # The step behind which a job ends is saved again.
+            # The job's last step is saved again.
             return []
         return self.tiers[report.tier].clean_after(report.checkpoint, report.member)
 
     def forget_plans(self) -> list[Effect]:
-        """Delete the oldest plans if they are too many; all workers run the newest plan."""
+        """Delete the oldest plans if there are too many. All workers must run the latest plan."""
         plan = self.plan
         if len(self.plans) < 2 * KEPT_PLANS or plan is None:
             return []
         # The run's files may lack steps until the first and the last rank report a later one
-        # (`elastic.run_files.steps`). Who takes over before that needs the plans of those steps.
+        # (`elastic.run_files.steps`). Until then, a new leader needs the plans of those steps.
         steps = self.commits.steps
         ends = (plan.whole_placement[0].member, plan.whole_placement[-1].member)
         if min(steps.get(member, -1) for member in ends) <= plan.resume_step:
@@ -601,17 +621,20 @@ class Job:
         return effects
 
     def complete_if_done(self, now: float) -> list[Effect]:
-        """End the job if all workers committed the last step, and that is saved."""
+        """End the job once all workers have committed the last step and that step is saved."""
         if self.commits.complete and (self.ending is None or self.ending.outcome != "completed"):
             reason = f"all {self.shape.steps} steps are committed"
-            # A job that was to end anyway keeps its deadline.
+            # A job that was already ending keeps its deadline.
             deadline = math.inf if self.ending is None else self.ending.deadline
             self.ending = Ending(self.phases, "completed", reason, self.shape.steps - 2, deadline)
         return self.end_if_saved(now)
 
     def stop_saved(self, outcome: str, reason: str, now: float) -> list[Effect]:
-        """End the job with a checkpoint of the step in flight: as ``saved`` if that is complete in
-        time, else with `outcome`. A job that ends with one already does so, but in that time."""
+        """End the job with a checkpoint of the current step.
+
+        The outcome is ``saved`` if the checkpoint is complete within the grace period, and
+        otherwise `outcome`. A job that is already ending only gets that deadline.
+        """
         deadline = now + self._checkpoints.grace_seconds
         if self.ending is None:
             # No step follows the last one.
@@ -620,25 +643,30 @@ class Job:
         self.ending.deadline = min(self.ending.deadline, deadline)
         return self.end_if_saved(now)
 
-    def go_on_ending(self, request: SaveRequested | None) -> None:
-        """Another leader asked for a checkpoint with which the job is to end, unless that was
-        because all steps are committed."""
+    def resume_ending(self, request: SaveRequested | None) -> None:
+        """Continue an end that the previous leader began by requesting a last checkpoint.
+
+        A request that was made because all steps are committed is ignored.
+        """
         if request is not None and request.last and request.after < self.shape.steps - 2:
             deadline = request.at + self._checkpoints.grace_seconds
             has_gone_back = request.generation < self.history_since
             after = self.commits.newest if has_gone_back else request.after
             self.ending = Ending(self.phases, "interrupted", request.reason, after, deadline)
 
-    def _go_on_after(self, step: int) -> None:
-        """The job went back to `step`. One that was completed lost its last steps before they were
-        saved, and takes them again; one that is to end does so behind this step."""
+    def _rewind_ending(self, step: int) -> None:
+        """Adjust a pending end after a rollback to `step`.
+
+        A job that had finished lost its last steps before they were saved, and repeats them. A job
+        that was asked to stop ends after `step`.
+        """
         if self.ending is not None and self.ending.outcome == "completed":
             self.ending = None
         elif self.ending is not None:
             self.ending.after = min(self.ending.after, step)
 
     def end_if_saved(self, now: float) -> list[Effect]:
-        """End the job if it is to end and its last checkpoint is complete, or cannot be."""
+        """End an ending job once its last checkpoint is complete or impossible."""
         if self.ending is None:
             return []
         if not self.plans:
@@ -648,7 +676,10 @@ class Job:
         return self.ending.advance(self.saves, self.commits.newest, running, timeout, now)
 
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
-        """A step had a NaN, a spike, corrupted state or an error in user code; all agree on why."""
+        """Handle a NaN, a loss spike, corrupted state or an error in user code.
+
+        The workers have already agreed on the diagnosis.
+        """
         result = self.anomalies.record(anomaly)
         is_current = anomaly.generation == self.generation and self._announced is None
         if not result or not is_current:
@@ -667,19 +698,19 @@ class Job:
         if anomaly.remedy is not Remedy.HALT:
             return result
         if anomaly.kind is AnomalyKind.USER_CODE:
-            return result + self._stop_behind(anomaly.step - 1, "halted", anomaly.reason, now)
+            return result + self._stop_after(anomaly.step - 1, "halted", anomaly.reason, now)
         undecided = anomaly.diagnosis is Diagnosis.UNDECIDED
         outcome = "resume_to_disambiguate" if undecided else "failed_on_result_validation"
         if undecided:
             devices = tuple(member.device for member in anomaly.suspects)
-            self.saves.unsettled = PendingRerunRecord(anomaly.step, anomaly.kind, devices)
-        return result + self._stop_behind(anomaly.step - 1, outcome, cause, now)
+            self.saves.pending_rerun = PendingRerunRecord(anomaly.step, anomaly.kind, devices)
+        return result + self._stop_after(anomaly.step - 1, outcome, cause, now)
 
     def _roll_back(self, anomaly: Anomaly, cause: str, now: float) -> list[Effect]:
-        """Go back to a checkpoint of sound state."""
+        """Roll back to a checkpoint from before the anomaly, or halt if that is impossible."""
         settings = self.anomalies.settings
         if not self.saves.is_on:
-            return self.halt(f"{cause}, and no checkpoints are saved to go back to", now)
+            return self.halt(f"{cause}, and the job saves no checkpoints to roll back to", now)
         if not self.saves.is_listed:
             return self.halt(f"{cause}, and {self.saves.location_fails}", now)
         if not self.anomalies.may_roll_back(anomaly.step):
@@ -691,23 +722,25 @@ class Job:
             )
         checkpoint = self.saves.newest_before(anomaly.sound_before) or INITIAL
         entries = self.pending_reruns.roll_back(
-            checkpoint, anomaly, cause, self._harmful(checkpoint, anomaly)
+            checkpoint, anomaly, cause, self._steps_to_skip(checkpoint, anomaly)
         )
         return entries + self.announce(cause, True, now)
 
-    def _harmful(self, checkpoint: CheckpointId, anomaly: Anomaly) -> tuple[int, int]:
-        """As many steps of full batches, the first and the last, as make the job go on behind all
-        samples that were taken since `checkpoint`."""
+    def _steps_to_skip(self, checkpoint: CheckpointId, anomaly: Anomaly) -> tuple[int, int]:
+        """Return the first and the last data step to skip, counted in full batches.
+
+        The range covers all samples that were consumed since `checkpoint`.
+        """
         shape, first = self.shape, self.tiers.next_sample(checkpoint)
-        behind = self.plans[anomaly.generation].first_of(anomaly.step + 1)
-        if behind is None:
+        next_sample = self.plans[anomaly.generation].first_of(anomaly.step + 1)
+        if next_sample is None:
             return checkpoint.step + 1, anomaly.step
         first = shape.first_sample(checkpoint.step + 1) if first is None else first
         step = shape.full_step_of(first)
-        return step, step + (behind - first - 1) // shape.global_batch_size
+        return step, step + (next_sample - first - 1) // shape.global_batch_size
 
-    def _stop_behind(self, step: int, outcome: str, reason: str, now: float) -> list[Effect]:
-        """End the job with a checkpoint of `step`, behind which all workers wait."""
+    def _stop_after(self, step: int, outcome: str, reason: str, now: float) -> list[Effect]:
+        """End the job with a checkpoint of `step`, after which all workers are waiting."""
         if step < 0:
             return end(self.phases, outcome, reason)
         deadline = now + self._checkpoints.grace_seconds
@@ -721,38 +754,38 @@ class Job:
             return []
         return self.halt(
             f"{len(steps)} updates in a row (steps {steps[0]} to {steps[-1]}) were skipped, "
-            "because loss or gradients were not finite; lower train.learning_rate, or raise "
+            "because the loss or gradients were not finite; lower train.learning_rate, or raise "
             "train.max_skipped_updates",
             now,
         )
 
     def halt(self, reason: str, now: float) -> list[Effect]:
-        """End the job, because it cannot go on; the reason ends with what failed first."""
+        """End a job that cannot continue, and add its first failure to the reason."""
         if self.ending is not None:
             return self.ending.end(self.saves, reason)
         reason = self.with_first_failure(reason)
         return [HaltEntry(reason=reason), *end(self.phases, "halted", reason)]
 
     def halt_for_crashes(self, reason: str, now: float) -> list[Effect]:
-        """End the job, because a step crashes whichever workers take it."""
+        """End the job because a step crashes on whichever workers run it."""
         return self.halt(f"{reason}, so replacing workers does not help", now)
 
     def with_first_failure(self, reason: str) -> str:
-        """The reason of a halt, followed by what failed first since the job ran."""
+        """Return `reason`, followed by the first failure since the job last ran."""
         first = self._first_failure
         return reason if first is None else f"{reason}; {describe_first(first)}"
 
     def step_in_flight(self) -> int:
-        """The step after the last one known to be committed."""
+        """Return the step after the last one that is known to be committed."""
         return self.commits.newest + 1
 
     def record_component_fault(self, fault: ComponentFault) -> None:
-        """A fault was injected into a component; it may be the reason why an agent is lost."""
+        """Record a fault that was injected into a component, which may explain a lost agent."""
         if fault.node is not None:
             self._agent_faults[fault.node, fault.life] = fault
 
     def record_losses(self, lost: Collection[Member], evidence: str, now: float) -> list[Effect]:
-        """These workers are gone with the agents of their nodes, so no agent reports them."""
+        """Record workers that were lost with their agents, so that no agent reports them."""
         effects: list[Effect] = []
         for member in sorted(lost):
             self.members.remove(member)
@@ -764,12 +797,12 @@ class Job:
             effects.append(self.failure_entry(Failed(failure, *cause)))
             effects += self.quarantine.record_failure(failure, now)
             if self.members.is_ready(member.device):
-                # The next life of its agent has a new worker there already.
+                # The node's next agent already has a new worker on this GPU.
                 self.quarantine.record_return(member.device, now)
         return effects
 
     def failure_entry(self, failed: Failed | DeviceNotice) -> JournalEntry:
-        """The journal's entry of a failure that the newest event reported."""
+        """Return the journal entry for a failure that the current event reports."""
         placed = failed.member in self.involved() or not self.plans
         if isinstance(failed, DeviceNotice):
             placed = False
@@ -785,7 +818,7 @@ class Job:
 
 
 def _members(plan: Plan | None) -> tuple[frozenset[Member], frozenset[Member]]:
-    """The workers that `plan` places, and these with its donors."""
+    """Return the workers that `plan` places, and the same workers with the plan's donors."""
     if plan is None:
         return frozenset(), frozenset()
     if not plan.donors:

@@ -1,11 +1,11 @@
-"""Corrects the estimated pace of guests by the step times that are measured. Pure.
+"""The correction of the guests' estimated speed by measured step times. This module is pure.
 
-All replicas wait for a guest that is slower than `elastic.planning.guest_costs` says. No rank
-measures that wait, so a generation with guests is compared with an earlier one without. That is
-done once in each generation, so only a restart can lead to another correction.
+All replicas wait for a guest that is slower than `elastic.planning.guest_costs` predicts. No rank
+measures that wait, so a generation with guests is compared with an earlier one without guests. Each
+generation is compared once, so only a restart can lead to another correction.
 
-Slow data loading or a slow GPU would make the steps longer too. So the restart is also the test:
-if less work for the guests does not shorten the step, the correction is withdrawn.
+Slow data loading or a slow GPU would also make steps longer, so the restart serves as a test. If
+less work for the guests does not shorten the step, the correction is withdrawn.
 """
 
 from __future__ import annotations
@@ -30,17 +30,21 @@ from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.plan import NoPlan, Plan
 
 COLD_STEPS = 5
-"""New processes compile kernels and fill caches in their first steps, which are not counted."""
+"""The number of first steps that are ignored, because new processes compile kernels in them and
+fill caches."""
 KEPT_STEPS = 100
-"""The median is that of at most so many of the newest steps."""
-FURTHER_GAIN = 1.01
-"""A first correction must make steps `NOISE` times as fast. Once it has, the guests are known to be
-slow, and this is enough for the next: slow transfers do not shrink with fewer microbatches."""
+"""The largest number of recent steps from which the median is taken."""
+LATER_GAIN = 1.01
+"""The speedup that a correction after the first must achieve. The first must achieve `NOISE`, which
+proves that the guests are slow. Later ones need less, because slow transfers do not shrink with
+fewer microbatches."""
 
 
 class _Uncorrected(NamedTuple):
-    """The `seconds` of a step and the guests' `slowdown` before a correction. The correction has
-    helped if a step is as long as expected, or shorter than `to_beat`."""
+    """The step time in `seconds` and the guests' `slowdown` before a correction.
+
+    The correction has helped if a step takes the expected time, or less than `to_beat`.
+    """
 
     seconds: float
     slowdown: float
@@ -48,7 +52,7 @@ class _Uncorrected(NamedTuple):
 
 
 class GuestCalibration:
-    """What `job` has measured. Each plan carries the results, for the next leader."""
+    """The measured step times of `job`. Each plan carries the results for the next leader."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -57,15 +61,15 @@ class GuestCalibration:
         self._judged = 0
         self._uncorrected: _Uncorrected | None = None
         self._finding = ""
-        """What the next plan adds to its reason."""
+        """The clause that the next plan adds to its reason."""
         self._full_seconds = 0.0
-        """The reference: what a step would take at full strength; 0 if that is not known."""
+        """The reference time of a step with all GPUs, or 0 if it is unknown."""
         if job.plan is not None and job.plan.snapshots is not None:
             self._full_seconds = job.plan.snapshots.full_step_seconds
             self._set_slowdown(job.plan.snapshots.guest_slowdown)
 
     def record(self, report: StepDone) -> None:
-        """Keep the time of a step, which includes neither evaluations nor saves."""
+        """Record the time of a step, which includes neither evaluations nor saves."""
         job = self._job
         if not report.awaited or report.step <= self._newest_step:
             return
@@ -74,13 +78,13 @@ class GuestCalibration:
         self._newest_step = report.step
         is_warm = report.step >= plan.resume_step + COLD_STEPS
         if job.slow.slowness:
-            # The steps before a straggler is named have waited for it too.
+            # The steps before a straggler was detected have also waited for it.
             self._seconds.clear()
         elif is_warm and report.figures.samples == job.shape.global_batch_size:
             self._seconds.append(report.compute_seconds)
 
     def hand_to(self, plan: Plan) -> Plan:
-        """The next `plan`, with what has been measured until now."""
+        """Return the next `plan` with the measurements so far."""
         before, finding = self._job.plan, self._finding
         if before is not None and not before.guests and len(self._seconds) >= MEASURED_STEPS:
             self._full_seconds = median(self._seconds) * before.throughput
@@ -98,12 +102,14 @@ class GuestCalibration:
             plan.snapshots, guest_slowdown=self._slowdown, full_step_seconds=self._full_seconds
         )
         if not finding and self._slowdown > 1:
-            finding = f"guests were measured to take {self._slowdown:.2f} times their estimate"
+            finding = (
+                f"guests were measured to take {self._slowdown:.2f} times their estimated time"
+            )
         reason = f"{plan.reason}; {finding}" if finding else plan.reason
         return replace(plan, snapshots=snapshots, reason=reason)
 
     def calibrate(self, now: float) -> list[Effect]:
-        """Judge the newest plan, once; announce if another one is faster by what that shows."""
+        """Check the latest plan's speed once, and announce a generation if another is faster."""
         job, plan = self._job, self._job.plan
         if (
             plan is None
@@ -123,20 +129,20 @@ class GuestCalibration:
             return []
         if before is not None and seconds >= before.to_beat:
             return self._withdraw(plan, seconds, expected, before, now)
-        to_beat = seconds / (FURTHER_GAIN if before else NOISE)
+        to_beat = seconds / (LATER_GAIN if before else NOISE)
         before = _Uncorrected(seconds, self._slowdown, to_beat)
         return self._correct(plan, expected, before, now) if plan.guests else []
 
     def _correct(
         self, plan: Plan, expected: float, before: _Uncorrected, now: float
     ) -> list[Effect]:
-        """Take the slowest guest to need the whole step."""
+        """Correct the estimate by assuming that the slowest guest needs the whole step time."""
         seconds = before.seconds
         estimated = max(running_step(self._job.shape, plan).guest_times) * self._full_seconds
         self._set_slowdown(self._slowdown * seconds / estimated)
         finding = (
-            f"a step with guests took {seconds:.3g} s where {expected:.3g} s were expected, so "
-            f"guests take {self._slowdown:.2f} times their estimate"
+            f"a step with guests took {seconds:.3g} s instead of the expected {expected:.3g} s, so "
+            f"guests take {self._slowdown:.2f} times their estimated time"
         )
         entry = self._entry(plan, seconds, expected, finding)
         if restart := self._restart(plan, seconds, finding, now):
@@ -146,13 +152,13 @@ class GuestCalibration:
     def _withdraw(
         self, plan: Plan, seconds: float, expected: float, before: _Uncorrected, now: float
     ) -> list[Effect]:
-        """The whole replicas have become slower, so they are the new reference."""
+        """Withdraw the last correction, and use the slower full replicas as the new reference."""
         job = self._job
         self._full_seconds = seconds * plan.throughput
         self._set_slowdown(before.slowdown)
         finding = (
             f"a step took {before.seconds:.3g} s, and {seconds:.3g} s with less work for guests, "
-            "so the last correction of their pace is withdrawn"
+            "so the last correction of their speed is withdrawn"
         )
         result: list[Effect] = [self._entry(plan, seconds, expected, finding)]
         if seconds > before.seconds * (1 + job.shape.rules.least_gain):

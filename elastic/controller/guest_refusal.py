@@ -1,8 +1,8 @@
-"""Whether a job on Megatron's own loop has turned out to be unable to run guests, and why.
+"""The reason why a job on Megatron's loop cannot run guests, if any. This module is pure.
 
-Pure. A refusal holds until the job is started again, perhaps with other flags. Each later plan
-carries its reason. Until there is one, a new leader finds it in the workers' statuses or in the
-journal.
+A refusal holds until the job is started again, perhaps with other flags. Every later plan carries
+the reason. Until such a plan exists, a new leader finds the reason in the workers' statuses or in
+the journal.
 """
 
 from __future__ import annotations
@@ -17,24 +17,27 @@ from everstep.elastic.protocol.plan import Plan
 
 
 class GuestRefusal:
-    """`reason` is why damaged replicas are dropped, as a clause; empty: they may run as guests. It
-    begins as what the job's flags say."""
+    """The refusal of guests, which starts with the reason that the job's flags give.
+
+    `reason` is a clause that says why replicas that lost a GPU are dropped. If it is empty, they
+    may run as guests.
+    """
 
     def __init__(self, reason: str) -> None:
         self.reason = self._of_flags = reason
 
     def follow_flags(self, reason: str) -> None:
-        """An update has changed what the flags say. What the ranks have found out still holds."""
+        """Apply the reason from updated flags. A refusal that the ranks reported still holds."""
         if self.reason == self._of_flags:
             self.reason = reason
         self._of_flags = reason
 
     def record(self, refused: GuestsRefused) -> list[Effect]:
-        """A rank has refused guests."""
+        """Record that a rank has refused guests."""
         return self.refuse(refused.generation, refused.reason, str(refused.member))
 
     def refuse(self, generation: int, reason: str, member: str | None = None) -> list[Effect]:
-        """Run no more guests. The first reason stays, and the journal gets it once."""
+        """Stop running guests. Only the first reason is kept and written to the journal."""
         if self.reason:
             return []
         self.reason = reason
@@ -46,7 +49,7 @@ class GuestRefusal:
         statuses: Collection[WorkerStatus],
         journaled: Journaled,
     ) -> list[Effect]:
-        """Learn what an earlier leader knew; returns the entry that it may have failed to write."""
+        """Restore the previous leader's refusal, and return the entry that it may have missed."""
         newest = plans[max(plans)]
         planned = newest.snapshots.why_no_guests if newest.snapshots else ""
         for entry in journaled.of(GuestsRefusedEntry):

@@ -1,6 +1,6 @@
-"""Entries of the journal with many fields: failures, injected faults, announcements and plans.
+"""Builders of the larger journal entries: failures, injected faults, announcements and plans.
 
-Pure. The entries themselves are defined in `elastic.protocol.journal`.
+This module is pure. The entries are defined in `elastic.protocol.journal`.
 """
 
 from __future__ import annotations
@@ -65,7 +65,8 @@ def failure_entry(
     placed: bool,
     generation: int,
 ) -> JournalEntry:
-    """A failure that was reported in `phase`; `generation` is that of the newest plan (0: none)."""
+    """Return the entry for a failure reported in `phase`. `generation` is the latest plan's, or
+    0."""
     failure = event.failure
     return FailureEntry(
         id=failure.id,
@@ -90,30 +91,30 @@ def failure_entry(
 
 
 def hang_entry(hang: Hang, step: int) -> JournalEntry:
-    """Who holds the job up, and where they and some others stand."""
+    """Return the entry for a hang, with the stacks of the culprits and of some other workers."""
     workers = {
-        str(each.device): WorkerStack(
-            waits_in=str(each.wait) if each.wait else None, stack=each.stack
+        str(worker.device): WorkerStack(
+            waits_in=str(worker.wait) if worker.wait else None, stack=worker.stack
         )
-        for each in (*hang.named, *hang.others)
+        for worker in (*hang.named, *hang.others)
     }
-    steps = (each.step for each in (*hang.named, *hang.others) if each.step is not None)
+    steps = (worker.step for worker in (*hang.named, *hang.others) if worker.step is not None)
     step = next(steps, step)
-    devices = [str(each.device) for each in hang.named]
+    devices = [str(worker.device) for worker in hang.named]
     return HangEntry(
         cause=hang.cause, devices=devices, step=step, reason=str(hang), workers=workers
     )
 
 
 def probe_entry(change: ProbeChanged) -> JournalEntry:
-    """A probe of a node's hardware works, fails, or has nothing to read there."""
+    """Return the entry that a node's hardware probe works, fails, or has nothing to read."""
     return ProbeEntry(
         node=change.node, probe=change.probe, state=change.state, reason=change.reason
     )
 
 
 def describe_first(failure: FailureEvent) -> str:
-    """The failure that others may have followed from, for the reason of a halt."""
+    """Describe the first failure, which may have caused the others, for the reason of a halt."""
     member = Member(failure.device, failure.incarnation)
     lost_with_node = failure.kind is FaultKind.NODE_LOST
     log = (
@@ -121,11 +122,11 @@ def describe_first(failure: FailureEvent) -> str:
         if lost_with_node
         else f"logs/{member.log_name}"
     )
-    return f"first {member.device} failed: {failure.evidence} (see {log})"
+    return f"the first failure was on {member.device}: {failure.evidence} (see {log})"
 
 
 def fault_entry(fired: FaultFired) -> JournalEntry:
-    """An injected fault took effect in a worker."""
+    """Return the entry for an injected fault that fired in a worker."""
     return FaultInjectedEntry(
         fault=fired.fault,
         member=str(fired.member),
@@ -136,24 +137,24 @@ def fault_entry(fired: FaultFired) -> JournalEntry:
 
 
 def component_fault_entry(fault: ComponentFault) -> JournalEntry:
-    """An injected fault took effect in a component of the runtime."""
+    """Return the entry for an injected fault that fired in a component of the runtime."""
     return FaultInjectedEntry(
         fault=fault.fault, component=fault.component, step=fault.step, fired_at=fault.at
     )
 
 
 def fault_refused_entry(fault: ComponentFault) -> JournalEntry:
-    """Somebody injected a fault through the store with which the job was not started."""
+    """Return the entry for a fault in the store that the job was not started with."""
     return FaultRefusedEntry(fault=fault.fault, component=fault.component)
 
 
 def fork_server_entry(lost: ForkServerLost) -> JournalEntry:
-    """A node cannot start processes for a while; those that run are not concerned."""
+    """Return the entry that a node cannot start workers for a while. Running workers continue."""
     return ForkServerLostEntry(node=lost.node, life=lost.life, number=lost.number, reason=lost.how)
 
 
 def profile_entry(note: ProfileProgress) -> JournalEntry:
-    """How far a rank is with a profile."""
+    """Return the entry for a rank's progress with a profile."""
     return ProfileEntry(
         id=note.id,
         generation=note.generation,
@@ -169,8 +170,7 @@ def profile_entry(note: ProfileProgress) -> JournalEntry:
 
 
 def fault_entries(event: object) -> list[JournalEntry]:
-    """The entries of the injected faults, lost fork servers and profiles that `event` reports; it
-    may be of any type."""
+    """Return the entries for the injected faults, lost fork servers and profiles in any `event`."""
     match event:
         case ComponentFault():
             return [component_fault_entry(event)]
@@ -184,7 +184,7 @@ def fault_entries(event: object) -> list[JournalEntry]:
 
 
 def quiesce_entry(quiesce: Quiesce, awaited: int) -> JournalEntry:
-    """An announcement, and the number of workers that are `awaited`."""
+    """Return the entry for an announcement. `awaited` is the number of workers that must stop."""
     return QuiesceEntry(
         generation=quiesce.generation,
         urgent=quiesce.urgent,
@@ -195,7 +195,7 @@ def quiesce_entry(quiesce: Quiesce, awaited: int) -> JournalEntry:
 
 
 def drained_entry(node: int, life: int) -> JournalEntry:
-    """A drained agent may leave."""
+    """Return the entry that a drained agent may leave."""
     return DrainedEntry(node=node, life=life)
 
 
@@ -206,8 +206,11 @@ def plan_entries(
     answers: Answers,
     lost_steps: int,
 ) -> list[JournalEntry]:
-    """A plan; before it, when the last worker stopped for it, if any had to stop; after it, why
-    healthy replicas do not keep their process groups, if some do not."""
+    """Return the entry for a plan, together with its related entries.
+
+    If workers had to stop, the first entry says when the last one did. If healthy replicas lose
+    their process groups, the last entry says why.
+    """
     entries: list[JournalEntry] = [plan_entry(plan, before, sizes, lost_steps)]
     if answers.last_at:
         entries.insert(
@@ -222,7 +225,7 @@ def plan_entries(
 def plan_entry(
     plan: Plan, before: Plan | None, sizes: Sequence[AtomSizes], lost_steps: int
 ) -> PlanEntry:
-    """A plan, and how many committed steps are lost; `sizes` are those of each stage."""
+    """Return the entry for a plan. `sizes` has the atom sizes of each pipeline stage."""
     kept = plan.kept_gradients.kept_samples if plan.kept_gradients else 0
     moved = list(zip(plan.moves_of_stages, sizes, strict=True))
     entry = PlanEntry(
@@ -253,9 +256,11 @@ def plan_entry(
         throughput=round(plan.throughput, 4),
         alternatives=[
             AlternativeAction(
-                action=each.action.value, throughput=round(each.throughput, 4), why_not=each.why_not
+                action=option.action.value,
+                throughput=round(option.throughput, 4),
+                why_not=option.why_not,
             )
-            for each in plan.alternatives
+            for option in plan.alternatives
         ],
         digest=plan.digest,
         full_replicas=plan.full_replicas or UNSET,
@@ -282,7 +287,7 @@ def _with_snapshots(entry: PlanEntry, plan: Plan) -> PlanEntry:
 
 
 def guests_of(plan: Plan) -> list[PlannedGuest]:
-    """The replicas of each guest, their tensor-parallel degree, and their share of the batch."""
+    """Return the replicas, the TP degree and the local batch size of each guest."""
     samples = dict(zip(plan.rows, plan.batch_split, strict=True)) if plan.guests else {}
     return [
         PlannedGuest(
@@ -303,8 +308,8 @@ def _with_ep_groups(entry: PlanEntry, plan: Plan) -> PlanEntry:
         plan.by_ep_group.get(ep_group, ())
         for ep_group in range(ep_groups.replicas // ep_groups.size)
     )
-    active = [sum(each.degree for each in ep_group) for ep_group in members]
-    # Below its largest size, the job does not lack the teams that it has no room for.
+    active = [sum(replica.degree for replica in ep_group) for ep_group in members]
+    # Below the job's largest size, the EP groups beyond its current size do not count as lost.
     empty = [ep_group for ep_group, slots in enumerate(active) if not slots]
     for ep_group in empty[::-1][
         : len(active) - (plan.full_replicas or ep_groups.replicas) // ep_groups.size
@@ -324,7 +329,7 @@ def _moved_experts(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
 
 
 def restored_entry(plan: Plan) -> JournalEntry:
-    """All workers go on from the checkpoint of `plan`, or from the start; `step` is the next."""
+    """Return the entry that all workers resumed from the plan's checkpoint or from the start."""
     checkpoint = plan.checkpoint
     name = checkpoint.folder if checkpoint is not None else None
     tier: str = plan.tier if checkpoint is not None else "initial"
@@ -338,23 +343,25 @@ def restored_entry(plan: Plan) -> JournalEntry:
 
 
 def _without_groups(plan: Plan, before: Plan, answers: Answers) -> Iterator[str]:
-    """Where workers stopped whose groups were not intact, though their replica has all of its
-    workers: one worker of each kind."""
+    """Yield where workers stopped whose process groups broke although their replica lost nobody.
+
+    One worker represents all that gave the same answer.
+    """
     kinds = [alike for alike in answers.groups if not alike[0].replica_groups_intact]
     if not kinds:
         return
     old, kept = before.rows, set(plan.kept_replicas)
-    hurt = {plan.ep_group_of(n) for n in {*old, *plan.rows} if old.get(n) != plan.rows.get(n)}
-    rebuilt = {n for n in plan.rows if n not in kept and plan.ep_group_of(n) not in hurt}
+    changed = {plan.ep_group_of(n) for n in {*old, *plan.rows} if old.get(n) != plan.rows.get(n)}
+    rebuilt = {n for n in plan.rows if n not in kept and plan.ep_group_of(n) not in changed}
     for alike in kinds:
-        for each in alike:
-            if each.step_progress is not None and each.step_progress.slot.replica in rebuilt:
-                yield f"{each.member} {_where(each.step_progress)}"
+        for answer in alike:
+            if answer.step_progress is not None and answer.step_progress.slot.replica in rebuilt:
+                yield f"{answer.member} {_where(answer.step_progress)}"
                 break
 
 
 def _where(step_progress: StepProgress) -> str:
-    """Where a worker stopped."""
+    """Describe where in its step a worker stopped."""
     if step_progress.pending_generation:
         return f"in the barrier of generation {step_progress.pending_generation}"
     if step_progress.prepared > step_progress.committed:

@@ -1,8 +1,12 @@
-"""The end of a job that runs Megatron's own loop.
+"""The end of a job on Megatron's loop. This module is pure.
 
-Pure. Normally the script ends the job. A job that is to end sooner has its ranks save and exit. If
-they are gone, a last generation saves the snapshot as a checkpoint, or else the agents write it. If
-the end has a deadline, the agents write it first, as new ranks may take too long to start.
+Normally the script ends the job. To end sooner, the job has its ranks save and exit. If the ranks
+are gone, as before a halt, a last generation saves the snapshot as a checkpoint. If that generation
+raises an exception, fails `SAVE_ATTEMPTS` times or has too few GPUs, the agents write the snapshot
+to disk. If the end has a deadline, the agents write the snapshot first, because new ranks may take
+too long to start.
+
+A new leader learns from the stored `SaveRequested` that the job is ending.
 """
 
 from __future__ import annotations
@@ -13,7 +17,7 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller.ending import SAYS_MORE, Ending, end
+from everstep.elastic.controller.ending import FINAL_OUTCOMES, Ending, end
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.megatron_states import MegatronStates
@@ -24,14 +28,14 @@ from everstep.elastic.protocol.messages import SaveRequested, ScriptEnded
 from everstep.health.formatting import duration
 
 SAVE_ATTEMPTS = 3
-"""So many last generations may fail to save a checkpoint before the agents write the snapshot."""
-WRITING_SHARE = 0.25
-"""If nothing is saved when this share of checkpoint.grace_seconds is left, the ranks are stopped
-and the agents write the snapshot."""
+"""The number of generations that may fail to save before the agents write the snapshot."""
+WRITING_FRACTION = 0.25
+"""The final fraction of checkpoint.grace_seconds. If nothing is saved by then, the ranks are
+stopped and the agents write the snapshot."""
 
 
 class MegatronEnding:
-    """Takes `job` to its end, as its `Job.ending` says, or when its script has ended."""
+    """The steps that end `job`, either as `Job.ending` says or because its script has ended."""
 
     def __init__(
         self, job: Job, states: MegatronStates, errors: ScriptErrors, checkpoints: CheckpointConfig
@@ -39,12 +43,12 @@ class MegatronEnding:
         self._job, self._saves, self._states = job, job.saves, states
         self._errors, self._checkpoints = errors, checkpoints
         self._ended: tuple[ScriptEnded, float] | None = None
-        """How the script ended, and until when the first rank's report of that is awaited."""
+        """The script's end, and the time until which the first rank's report is awaited."""
         self._cannot_save = ""
-        """Why no further generation tries to save a checkpoint for a job that is ending."""
+        """The reason why no further generation tries to save the last checkpoint, if any."""
 
     def record_script_end(self, ended: ScriptEnded, now: float) -> None:
-        """The script of a rank of the newest plan has ended. Only whole replicas end the job."""
+        """Record that a rank's script has ended. The end of a guest's script is ignored."""
         plan = self._job.plans[ended.generation]
         # The first rank reports its checkpoint before it reports the end.
         if ended.member == plan.whole_placement[0].member:
@@ -57,7 +61,7 @@ class MegatronEnding:
         return [] if self._ended is None else self._with_script(self._ended[0])
 
     def halt(self, reason: str, now: float) -> list[Effect]:
-        """End the job, because it cannot continue. What it has committed is saved first."""
+        """End a job that cannot continue, after saving its committed steps."""
         job = self._job
         if job.ending is not None:
             self._cannot_save = reason
@@ -68,25 +72,28 @@ class MegatronEnding:
         return self.store(now) + job.announce(reason, True, now)
 
     def begin(self, outcome: str, reason: str) -> None:
-        """The job is to end. One that was asked to stop keeps its deadline."""
+        """Mark the job as ending. A job that was asked to stop keeps its deadline."""
         job = self._job
-        if job.ending is None or job.ending.outcome not in SAYS_MORE:
+        if job.ending is None or job.ending.outcome not in FINAL_OUTCOMES:
             deadline = math.inf if job.ending is None else job.ending.deadline
             job.ending = Ending(job.phases, outcome, reason, self._states.committed, deadline)
 
     def take_over(self, request: SaveRequested | None) -> None:
-        """Another leader had begun to end the job."""
+        """Continue an end that the previous leader began."""
         job = self._job
         if request is None or not request.last:
             return
         job.ending = Ending(job.phases, request.outcome, request.reason, request.after, math.inf)
         job.ending.asked_in, job.ending.asked_at = request.generation, request.at
-        if request.outcome not in SAYS_MORE:
+        if request.outcome not in FINAL_OUTCOMES:
             job.ending.deadline = request.at + self._checkpoints.grace_seconds
 
     def store(self, now: float, generation: int = 0) -> list[Effect]:
-        """Ask the ranks of `generation` to save and exit. The request also tells the next leader
-        that the job is ending, so it is stored even if there are no ranks to ask."""
+        """Ask the ranks of `generation` to save and exit.
+
+        The request also tells the next leader that the job is ending, so it is stored even without
+        ranks.
+        """
         ending = self._job.ending
         if ending is None or (ending.asked_at < math.inf and generation in (0, ending.asked_in)):
             return []
@@ -97,7 +104,7 @@ class MegatronEnding:
         return [Send(replace(request, outcome=ending.outcome))]
 
     def advance(self, now: float) -> list[Effect]:
-        """End the job if its script has ended; bring it closer to its end if it is to end."""
+        """End the job if its script has ended, or take the next step toward a pending end."""
         job = self._job
         ending, plan = job.ending, job.plan
         if self._ended is not None:
@@ -109,7 +116,7 @@ class MegatronEnding:
         if plan is None or plan.snapshots is None or not self._saves.is_on:
             return self.finish(None)
         if now >= ending.deadline:
-            return self.finish(None, "that took too long")
+            return self.finish(None, "saving took too long")
         if job.is_announced:
             return self.store(now)
         can_write = self._states.takes_snapshots
@@ -121,7 +128,7 @@ class MegatronEnding:
             return self.halt(f"saving took more than {duration(seconds)}", now) if is_late else []
         # Ranks that are starting may not get to save before the deadline.
         is_recovering = job.ran != job.generation and bool(plan.snapshots.holders)
-        if ending.outcome in SAYS_MORE or is_recovering:
+        if ending.outcome in FINAL_OUTCOMES or is_recovering:
             return self.store(now) + job.announce(ending.reason, True, now)
         if job.ran == job.generation:
             return self.store(now, job.generation)
@@ -131,12 +138,12 @@ class MegatronEnding:
         return self.store(now)
 
     def _is_short_of_time(self, now: float) -> bool:
-        """Whether the time until the job must end is needed to write the snapshot."""
-        seconds = WRITING_SHARE * self._checkpoints.grace_seconds
+        """Return whether the remaining time is needed to write the snapshot."""
+        seconds = WRITING_FRACTION * self._checkpoints.grace_seconds
         return self._job.ending is not None and now >= self._job.ending.deadline - seconds
 
     def without_ranks(self, state: State, now: float) -> list[Effect]:
-        """What is to be done for a job that is ending; nothing: ranks are to save `state`."""
+        """Return the effects that end the job without new ranks, or none if ranks must save."""
         assert self._job.ending is not None
         has_deadline = self._job.ending.deadline < math.inf
         # torchrun cannot load a snapshot, so the time that is left is used to make it a checkpoint.
@@ -148,27 +155,27 @@ class MegatronEnding:
         return self._write(state, now) if has_deadline else []
 
     def _write(self, state: State, now: float) -> list[Effect]:
-        """Have the agents write the snapshot for the job's end, unless they have or cannot."""
+        """Have the agents write the snapshot, unless they already have or cannot."""
         order = self._states.writes.begin(state, now) if self._states.is_unsaved(state) else []
         return self.store(now) + order if order else []
 
     def _why_not_save(self, now: float) -> str:
-        """Why no generation is to save a checkpoint for the job that is ending; empty: one is."""
+        """Return why no generation should save the last checkpoint, or "" if one should."""
         if self._is_short_of_time(now):
-            return "that took too long"
+            return "saving took too long"
         newest_first = (self._job.plans[number] for number in sorted(self._job.plans, reverse=True))
         tried = list(takewhile(lambda p: p.snapshots and p.snapshots.saves_first, newest_first))
-        if tried and (errors := self._errors.came_in(tried[0].generation)):
+        if tried and (errors := self._errors.raised_in(tried[0].generation)):
             return f"the script raised {errors[0].text}"
         if len(tried) >= SAVE_ATTEMPTS:
             return f"{len(tried)} attempts failed"
         return self._cannot_save
 
     def by_writing(self, state: State, why: str, now: float) -> list[Effect]:
-        """No ranks can save a checkpoint, because of `why`: have the agents write the snapshot."""
+        """Have the agents write the snapshot. `why` says why no ranks can save a checkpoint."""
         if order := self._write(state, now):
             return order
-        problem = f"{why}; nor could the snapshot be written: {self._states.writes.problem}"
+        problem = f"{why}; the snapshot could not be written either: {self._states.writes.problem}"
         return self.finish(state, problem)
 
     def _with_script(self, ended: ScriptEnded) -> list[Effect]:
@@ -176,18 +183,20 @@ class MegatronEnding:
         steps = ended.step + 1
         if job.ending is None and ended.is_early:
             self.begin("interrupted", f"Megatron exited after iteration {steps}")
-        if not ended.is_early and (job.ending is None or job.ending.outcome not in SAYS_MORE):
+        if not ended.is_early and (job.ending is None or job.ending.outcome not in FINAL_OUTCOMES):
             return end(job.phases, "completed", f"all {steps} steps are committed")
         return self.finish(State(ended.step))
 
     def finish(self, state: State | None, problem: str = "") -> list[Effect]:
-        """End the job now, with this `state` (None: that of the last committed step). `problem` is
-        why that is not saved, if it is not."""
+        """End the job now, with `state` or else with the state of the last committed step.
+
+        If that state is not saved, `problem` says why.
+        """
         job = self._job
         assert job.ending is not None
         outcome, reason = job.ending.outcome, job.ending.reason
         if self._states.is_saved(state):
-            outcome = outcome if outcome in SAYS_MORE else "saved"
+            outcome = outcome if outcome in FINAL_OUTCOMES else "saved"
         elif problem:
             reason += f"; its last checkpoint could not be saved: {problem}"
         entries = [HaltEntry(reason=reason)] if outcome == "halted" else []

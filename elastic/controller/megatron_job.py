@@ -1,13 +1,19 @@
-"""A job that runs Megatron's own loop, as the controller knows it.
+"""The controller's state of a job on Megatron's loop. This module is pure.
 
-Pure. It goes through the same phases as any `Job`, and differs in this:
+Such a job has the same phases as any `Job`, with these differences:
 
 - **State** is in the agents' memory (`megatron_states`), so a plan waits for every agent's report.
-- **A generation restarts all ranks**, so it is worth waiting for `replacements`.
-- **With too few GPUs** the agents write the snapshot to disk, and the job waits for devices.
-- **Guests** hold no state. If they cannot run, the job drops damaged replicas (`guest_refusal`).
-  Before it halts for a failure that repeats, it tries that too. Their pace is measured
-  (`guest_calibration`).
+  It waits for a silent agent for health.lease_seconds, or for health.quiesce_timeout_seconds if
+  committed steps depend on that agent.
+- **A generation restarts all ranks**, so it is worth waiting for `replacements`. The job grows only
+  if steps become shorter, a guest becomes a full replica, or scaling was requested.
+- **With too few GPUs**, the agents write the snapshot to disk. The job waits for GPUs for
+  cluster.return_timeout_seconds, and then ends as saved.
+- **Guests** hold no state, and their speed is measured (`guest_calibration`). A plan has no guests
+  if it only saves, or if it reruns a step on other GPUs.
+- **Guests are given up** until the job's next start (`guest_refusal`) if a rank rejects them, after
+  `GUEST_ATTEMPTS` generations in a row without a committed step, or before the job would halt for a
+  repeated error. No GPU is blamed, and replicas that lost a GPU are then dropped.
 - **The command may change** while the job runs (`updates`).
 - **The script ends the job** (`megatron_ending`).
 """
@@ -73,12 +79,12 @@ from everstep.health.formatting import duration
 from everstep.health.hangs import Cause
 
 GUEST_ATTEMPTS = 3
-"""So many generations in a row with guests may fail before they commit a step."""
-RERUN_PENDING = "a step with a doubtful result is repeated, and guests do not run Megatron's checks"
+"""The number of generations in a row with guests that may fail before committing a step."""
+RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Megatron's checks"
 
 
 class MegatronJob(Job):
-    """The job, beginning with what is known of it."""
+    """A job on Megatron's loop, built from its stored state."""
 
     saves: MegatronSaves
     updates: CommandUpdates
@@ -100,17 +106,17 @@ class MegatronJob(Job):
         self.guest_calibration = GuestCalibration(self)
         self._has_loaded = any(plan.resume_step > rules.first_step for plan in self.plans.values())
         self._restart_for: str | None = None
-        """Why the ranks of the newest plan have stopped, if no worker failed."""
+        """The reason why the latest plan's ranks have stopped, if no worker failed."""
         self._pending_rerun_is_open = False
 
     @property
     def committed(self) -> int:
-        """The last step of the present history that a rank reported."""
+        """The last step that a rank reported and that was not rolled back."""
         return self._states.committed
 
     @property
     def survives_a_pause(self) -> bool:
-        """New ranks need a snapshot or a checkpoint to load."""
+        """Whether new ranks would have a snapshot or a checkpoint to load."""
         return self._states.takes_snapshots or self.saves.is_on
 
     def _reported(self, plan: Plan) -> int:
@@ -127,7 +133,7 @@ class MegatronJob(Job):
             case ScriptEnded() if is_current:
                 self._end.record_script_end(note, now)
             case ScriptRaised() | GuestsRefused() if self.updates.was_reverted(note.generation):
-                # It was the error of a command that the job does not run any more.
+                # The error came from a command that has been reverted.
                 return []
             case ScriptRaised() if self.updates.is_on_trial(note.generation):
                 self._fail_trial(f"{note.member.device} raised {note.error}", note.traceback)
@@ -142,14 +148,14 @@ class MegatronJob(Job):
             case SnapshotInterval():
                 return self._states.record_interval(note)
             case SnapshotDamaged(node, snapshot, rank):
-                self.quiescence.forget_share(node, snapshot, rank)
+                self.quiescence.forget_shard(node, snapshot, rank)
                 return [SnapshotDamagedEntry(node=node, step=snapshot.step, rank=rank)]
             case SnapshotWritten():
                 self._states.writes.record(note)
         return []
 
     def _fail_trial(self, reason: str, traceback: str = "") -> None:
-        """The update is to blame, so neither a GPU nor the old command is."""
+        """Blame the update on trial for an error, and neither a GPU nor the old command."""
         self.updates.record_failure(reason, traceback)
         self._restart_for = self._restart_for or reason
 
@@ -158,7 +164,7 @@ class MegatronJob(Job):
         return self.plan is not None and bool(self.plan.guests)
 
     def record_phase(self, done: PhaseDone) -> list[Effect]:
-        """A rank finished a part of its start."""
+        """Record that a rank finished a phase of its startup."""
         if done.phase is not RecoveryPhase.REBUILD and not self._is_guest(done.member):
             self._has_loaded = True
         return super().record_phase(done)
@@ -167,10 +173,10 @@ class MegatronJob(Job):
         return self.plan is not None and member in self.plan.guest_members
 
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
-        """Megatron's rerun state machine found a wrong result. `complete_if_done` acts on it.
+        """Record a wrong result that Megatron's rerun state machine found.
 
-        It counts even if a failure has announced the next generation meanwhile, as no rank is left
-        that would remember it.
+        `complete_if_done` acts on it. The report counts even if a failure has announced the next
+        generation in the meantime, because no rank survives to remember it.
         """
         if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
             self._fail_trial(f"{describe(anomaly)}: {anomaly.reason}")
@@ -180,7 +186,7 @@ class MegatronJob(Job):
             return result
         cause = f"{describe(anomaly)}: {anomaly.reason}"
         if anomaly.remedy is Remedy.REDO:
-            # After a transient error the same GPUs take the step again.
+            # After a transient error, the same GPUs rerun the step.
             suspects = anomaly.suspects if anomaly.is_open else ()
             self.pending_reruns.open = PendingRerun(
                 anomaly.step, anomaly.kind, suspects, has_moved=False
@@ -200,8 +206,8 @@ class MegatronJob(Job):
                     "halted",
                     f"{cause}, after {settings.max_rollbacks} rollbacks within "
                     f"{settings.rollback_window_steps} steps; the weights were last known to be "
-                    f"sound after iteration {anomaly.sound_before}, and the next start loads no "
-                    "later checkpoint; raise rerun.max_rollbacks to go on",
+                    f"intact after iteration {anomaly.sound_before}, and the next start loads no "
+                    "later checkpoint; raise rerun.max_rollbacks to continue",
                 )
         elif anomaly.remedy is Remedy.HALT:
             self._states.rollback = anomaly.step, cause
@@ -213,7 +219,7 @@ class MegatronJob(Job):
     def recall(
         self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
     ) -> list[Effect]:
-        """Learn what the ranks told an earlier leader, from their statuses and the journal."""
+        """Restore the ranks' reports to the previous leader from their statuses and the journal."""
         self.saves.recall(journaled)
         self._errors.recall(journaled, self.plans.keys())
         if not self.plans:
@@ -255,7 +261,7 @@ class MegatronJob(Job):
         return result + self.announce(self._restart_for, True, now)
 
     def _judge_suspects(self) -> list[Effect]:
-        """Settle what is known of devices, once others have taken the step in question."""
+        """Clear or fence the suspected GPUs, once other GPUs have rerun the step."""
         plan = self.plan
         if plan is None or self.committed < plan.resume_step:
             return []
@@ -264,11 +270,11 @@ class MegatronJob(Job):
             and plan.pending_rerun
             and self.committed >= plan.pending_rerun.step
         ):
-            # Suspects that were not fenced meanwhile may take a place again.
+            # Suspects that were not fenced in the meantime may rejoin the job.
             self._pending_rerun_is_open = False
             self.members.changes += 1
         result: list[Effect] = []
-        for device, error in self._errors.stayed_behind(self.committed):
+        for device, error in self._errors.take_confirmed_suspects(self.committed):
             member = self.members.workers().get(device)
             if member is not None and member not in self.placed:
                 evidence = f"{error}; the step succeeded once its rank had moved to another GPU"
@@ -276,22 +282,24 @@ class MegatronJob(Job):
         return result
 
     def halt_if_diverged(self, now: float) -> list[Effect]:
-        """Never: Megatron decides what skipped updates mean."""
+        """Do nothing, because Megatron decides how to handle skipped updates."""
         return []
 
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
-        """As in any job, and the ranks for which all wait are fenced as hung.
+        """Break a deadlock, and also fence the hung ranks that all others wait for.
 
-        Their workers would kill them and answer like all others, and a GPU that hangs again and
-        again would never be quarantined.
+        Otherwise their workers would kill them and answer like all others, and a GPU that hangs
+        repeatedly would never be quarantined.
         """
         hang, generation = self.stalls.hang, self.generation
         result = super().break_stall(awaited, now)
         if hang is None or hang.cause is not Cause.STUCK or self.generation == generation:
             return result
         workers = self.members.workers()
-        stuck = (workers[each.device] for each in hang.named if each.device in workers)
-        fences = [Send(Fence(each, FaultKind.HANG, str(hang), is_certain=True)) for each in stuck]
+        stuck = (workers[rank.device] for rank in hang.named if rank.device in workers)
+        fences = [
+            Send(Fence(member, FaultKind.HANG, str(hang), is_certain=True)) for member in stuck
+        ]
         return [*fences, *result]
 
     # Plans.
@@ -299,28 +307,28 @@ class MegatronJob(Job):
     def situation(self, now: float) -> Situation:
         situation, plan = super().situation(now), self.plan
         pending_rerun = plan.pending_rerun if plan and self._pending_rerun_is_open else None
-        doubted = (
-            {each.device for each in pending_rerun.suspects}
+        under_test = (
+            {member.device for member in pending_rerun.suspects}
             if pending_rerun and pending_rerun.has_moved
             else set()
         )
-        leaving = situation.leaving | doubted
+        leaving = situation.leaving | under_test
         is_rerun_pending = self.pending_reruns.devices or (
             pending_rerun and (pending_rerun.suspects or pending_rerun.has_moved)
         )
-        # A device on which the script raised gives way to a spare, and to nothing else.
+        # A GPU on which the script raised an exception leaves only if a spare replaces it.
         suspects = self._errors.suspects - leaving
         return dataclasses.replace(
             situation,
             leaving=leaving | suspects,
-            degraded=(situation.degraded - doubted) | suspects,
+            degraded=(situation.degraded - under_test) | suspects,
             rollback=self._states.rollback[1] if self._states.rollback else None,
             guests_refused=self._refusal.reason,
             guests_paused=RERUN_PENDING if is_rerun_pending else "",
         )
 
     def nodes_in_use(self) -> frozenset[int]:
-        """The nodes with ranks and, until these run, the nodes that hold what they load."""
+        """Return the nodes with ranks and, until the ranks run, the nodes with their snapshot."""
         plan, nodes = self.plan, super().nodes_in_use()
         if plan is None or plan.snapshots is None:
             return nodes
@@ -329,7 +337,7 @@ class MegatronJob(Job):
         return nodes.union(plan.snapshots.servers)
 
     def begin_after(self, generation: int) -> None:
-        """Begin after this generation, and after that of the snapshot that the job loads."""
+        """Start after `generation`, and after the generation of the snapshot that the job loads."""
         on_disk = self._rules.snapshot_on_disk
         super().begin_after(max(generation, on_disk.generation if on_disk else 0))
 
@@ -342,7 +350,7 @@ class MegatronJob(Job):
         return self._plan_now(now)
 
     def _awaits_agents(self, now: float) -> bool:
-        """Whether to wait for an agent without workers to stop, for what its memory may hold."""
+        """Return whether to wait for a silent agent, whose memory may hold snapshots."""
         if self.members.agents.keys() <= self.quiescence.snapshots.keys():
             return False
         waited = self.quiescence.waited(now)
@@ -414,12 +422,14 @@ class MegatronJob(Job):
         return result
 
     def _judge_errors(self, state: State, now: float) -> list[Effect]:
-        """Halt if the ranks raised an error again that neither another device nor a plan without
-        guests can cure. Another size may cure it too."""
+        """Halt for a repeated script error, unless other GPUs or a plan without guests may help.
+
+        A change of the job's size also gets another attempt.
+        """
         is_resized = self.plan is not None and self.plan.full_replicas != self.shape.full_replicas
         if self.ending is not None or is_resized:
             return []
-        for error in self._errors.came_in(max(self.plans, default=0)):
+        for error in self._errors.raised_in(max(self.plans, default=0)):
             if len(error.generations) < 2:
                 break
             if self._has_loaded and len(error.devices) == 1:
@@ -430,14 +440,14 @@ class MegatronJob(Job):
                     member.device not in error.devices for member in plan.members
                 ):
                     continue
-            if all(self.plans[each].guests for each in error.generations & self.plans.keys()):
+            if all(self.plans[number].guests for number in error.generations & self.plans.keys()):
                 return self._refuse_guests(f"while the job had guests, {error}")
             self._end.begin("halted", str(error))
             break
         return []
 
     def _judge_recoveries(self) -> list[Effect]:
-        """Give up guests if no generation gets anywhere with them, as when they always hang."""
+        """Give up guests if no generation with them commits a step, as when they always hang."""
         attempts = min(GUEST_ATTEMPTS, self.limits.max_fruitless_recoveries)
         newest = [self.plans[number] for number in sorted(self.plans)[-attempts:]]
         if self._fruitless < attempts or not all(plan.guests for plan in newest):
@@ -449,7 +459,7 @@ class MegatronJob(Job):
         return self._refusal.refuse(max(self.plans), reason)
 
     def _await_devices(self, state: State, reason: str, now: float) -> list[Effect]:
-        """The job can neither shrink nor find a spare: have its state written, and wait."""
+        """Write the snapshot and wait for GPUs, because the job can neither shrink nor swap."""
         if not self.plans:
             may_start = self._may_get_workers(now, self.limits.corroboration_seconds)
             return [] if may_start else self.halt(reason, now)
@@ -462,7 +472,9 @@ class MegatronJob(Job):
             result += self._states.writes.begin(state, now)
         if self._states.writes.is_under_way or now < self._short_since + seconds:
             return result
-        reason = self.with_first_failure(f"{reason}, and none came within {duration(seconds)}")
+        reason = self.with_first_failure(
+            f"{reason}, and no GPUs arrived within {duration(seconds)}"
+        )
         is_saved = self._states.is_saved(state)
         self._end.begin("interrupted" if is_saved else "halted", reason)
         return result + self._end.finish(state, self._states.writes.problem if not is_saved else "")
@@ -470,25 +482,25 @@ class MegatronJob(Job):
     # The end.
 
     def halt(self, reason: str, now: float) -> list[Effect]:
-        """End the job, because it cannot continue. What it has committed is saved first."""
+        """End a job that cannot continue, after saving its committed steps."""
         return self._end.halt(reason, now)
 
     def halt_for_crashes(self, reason: str, now: float) -> list[Effect]:
-        """As in any job, but one with guests first tries the step without them."""
+        """End the job because a step always crashes, but first try the step without guests."""
         if not self.plans[max(self.plans)].guests:
             return super().halt_for_crashes(reason, now)
         entries = self._refuse_guests(f"{reason} while the job had guests")
         return entries + self.announce(reason, True, now)
 
     def _exhausted(self, cause: str, urgent: bool) -> str | None:
-        """A job that is ending has its own limit, `megatron_ending.SAVE_ATTEMPTS`."""
+        """Count a recovery, unless the job is ending, when `SAVE_ATTEMPTS` is its limit."""
         return super()._exhausted(cause, urgent) if self.ending is None else None
 
-    def go_on_ending(self, request: SaveRequested | None) -> None:
-        """Another leader had begun to end the job."""
+    def resume_ending(self, request: SaveRequested | None) -> None:
+        """Continue an end that the previous leader began."""
         self._end.take_over(request)
 
     def end_if_saved(self, now: float) -> list[Effect]:
-        """End the job if its script has ended; bring it closer to its end if it is to end."""
+        """End the job if its script has ended, or take the next step toward a pending end."""
         # The run must know of an update before it ends with a checkpoint of the new command.
         return self.updates.record_commit(self.committed) + self._end.advance(now)

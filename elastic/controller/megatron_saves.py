@@ -1,9 +1,9 @@
-"""Megatron's checkpoints, as the controller of a job on Megatron's own loop knows them.
+"""The controller's record of the checkpoints of a job on Megatron's loop. This module is pure.
 
-Pure. Megatron writes them by itself, and the first rank reports each one that is complete. They are
-the user's: the controller neither lists nor removes them. A checkpoint's folder is named by its
+Megatron writes the checkpoints, and the first rank reports each complete one. They belong to the
+user, so the controller neither lists nor removes them. A checkpoint's directory is named by its
 iteration alone, and a user may have trained under torchrun between two starts of the job. So
-checkpoints are ordered by their step, whichever generation saved them.
+checkpoints are ordered by step, whichever generation saved them.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from everstep.elastic.protocol.messages import Finalized, StepDone
 
 
 def journaled_checkpoints(journaled: Journaled) -> list[CheckpointId]:
-    """The checkpoints that the journal names, by step and then by generation."""
+    """Return the checkpoints in the journal, ordered by step and then by generation."""
     saves = (entry for entry in journaled.of(CheckpointEntry) if entry.tier == Tier.SHARED)
     return sorted(CheckpointId(entry.step, entry.generation) for entry in saves)
 
 
 class CorruptSteps:
-    """The steps whose weights were found to be wrong after they had been committed."""
+    """The steps whose weights were found to be corrupt after they had been committed."""
 
     def __init__(self, journaled: Journaled) -> None:
         self._entries = journaled.of(StepsCorruptEntry)
 
     def include(self, generation: int, step: int) -> bool:
-        """Whether what `generation` saved of `step` is among them."""
+        """Return whether the state that `generation` saved of `step` is corrupt."""
         return any(
             generation <= entry.generation and entry.step <= step <= entry.last_step
             for entry in self._entries
@@ -41,7 +41,7 @@ class CorruptSteps:
 
 
 class MegatronSaves(Saves):
-    """The checkpoints of a job with so many `workers`."""
+    """The checkpoints that Megatron has saved for a job."""
 
     def __init__(
         self, settings: CheckpointConfig, rules: MegatronRules, workers: int, now: float
@@ -60,50 +60,53 @@ class MegatronSaves(Saves):
         return max(self._usable, default=None)
 
     def newest_before(self, step: int) -> CheckpointId | None:
-        """The newest checkpoint that has at most `step` steps."""
-        return max((each for each in self._usable if each.step < step), default=None)
+        """Return the latest checkpoint that has at most `step` steps."""
+        return max((saved for saved in self._usable if saved.step < step), default=None)
 
     def holds(self, after: int) -> bool:
-        """Whether there is a checkpoint of a step after `after`."""
-        return any(each.step > after for each in self._usable)
+        """Return whether a checkpoint of a later step than `after` exists."""
+        return any(saved.step > after for saved in self._usable)
 
     def is_discarded(self, generation: int, step: int) -> bool:
-        """Whether a later generation took `step` again, which voids what this one kept of it."""
+        """Return whether a later generation repeated `step`, which voids this one's state of it."""
         return any(generation < later and step >= first for later, first in self._discarded_steps)
 
     def recall(self, journaled: Journaled) -> None:
-        """Learn the checkpoints that the journal, the plans and the launcher name.
+        """Record the checkpoints that the journal, the plans and the launcher name.
 
-        Those of earlier starts count only if this start continues from --save, and only if they
-        are older than what it loads.
+        Checkpoints of earlier starts count only if this start resumes from --save, and only if they
+        are older than the state that it loads.
         """
         rules, is_running = self._rules, bool(self._plans)
         continues = rules.saved is not None or rules.snapshot_on_disk is not None
-        # A newer one of an earlier start has been taken back by the first plan of this one.
+        # The first plan of this start has discarded any newer checkpoint of an earlier start.
         known = [
-            each
-            for each in journaled_checkpoints(journaled)
-            if (continues if each.step < rules.first_step else is_running)
+            saved
+            for saved in journaled_checkpoints(journaled)
+            if (continues if saved.step < rules.first_step else is_running)
         ]
         known += filter(None, (plan.checkpoint for plan in self._plans.values()))
-        # A step has one folder, which its newest save has overwritten.
-        by_step = {each.step: each for each in sorted(known)}
-        # A job that is running may have given up the one that this controller found in --save.
+        # A step has one directory, which its latest save has overwritten.
+        by_step = {saved.step: saved for saved in sorted(known)}
+        # A running job may have discarded the checkpoint that this controller found in --save.
         if rules.saved is not None and not (is_running and rules.saved.step in by_step):
             by_step[rules.saved.step] = rules.saved
         corrupt = CorruptSteps(journaled)
-        for each in by_step.values():
-            if not corrupt.include(each.generation, each.step):
-                self.record_known(each)
+        for saved in by_step.values():
+            if not corrupt.include(saved.generation, saved.step):
+                self.record_known(saved)
 
     def record_step(self, report: StepDone, now: float) -> None:
-        """A step is committed. Megatron decides by itself whether it saves that step."""
+        """Record a committed step. Megatron decides whether to save it."""
         self._interval.record_step(report)
         self._unfinalized = report.finalized or self._unfinalized
 
     def finalize_last(self, now: float) -> list[Effect]:
-        """All ranks have stopped. If rank 0 did so between the reports of a step and of its
-        checkpoint, that may be all that has the step."""
+        """Record a checkpoint that rank 0 had no time to report, once all ranks have stopped.
+
+        Rank 0 may stop between its reports of a step and of that step's checkpoint, which may then
+        be the only copy of the step.
+        """
         finalized, self._unfinalized = self._unfinalized, None
         if finalized is None or self.is_discarded(*reversed(finalized.checkpoint)):
             return []

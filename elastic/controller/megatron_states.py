@@ -1,7 +1,14 @@
-"""The training states that new ranks of Megatron's own loop could load.
+"""The training states that new ranks on Megatron's loop could load. This module is pure.
 
-Pure. They are snapshots in the agents' memory, snapshots that the agents wrote to disk, and
-Megatron's checkpoints.
+The ranks load the latest of these states:
+
+- a complete snapshot in the agents' memory,
+- a checkpoint that the first rank reported or that the job started from,
+- a snapshot that the agents wrote to disk.
+
+Without any of them, the script's flags decide. Until the new ranks have committed their own
+snapshot, the agents keep the loaded one, and also the previous one if the loaded one has no backup
+copies.
 """
 
 from __future__ import annotations
@@ -23,7 +30,7 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 
 
 class MegatronStates:
-    """The states of `job`, whose checkpoints are `saves`."""
+    """The snapshots and checkpoints from which `job` could restart."""
 
     def __init__(self, job: Job, saves: MegatronSaves, checkpoints: CheckpointConfig) -> None:
         self._job, self._saves, self._location = job, saves, checkpoints.location
@@ -34,18 +41,18 @@ class MegatronStates:
         self.committed_before = rules.first_step - 1
         """The last committed step that is known from earlier generations or leaders."""
         self.rollback: tuple[int, str] | None = None
-        """The first step whose state is not sound, and why."""
+        """The first step whose state is corrupt, and the reason."""
         self.takes_snapshots = True
-        """False once a rank has said that the job takes none."""
+        """Whether the job takes snapshots, which is assumed until a rank reports otherwise."""
 
     @property
     def committed(self) -> int:
-        """The last step of the present history that a rank reported."""
+        """The last step that a rank reported and that was not rolled back."""
         commits = self._job.commits
         return max(self.committed_before, commits.newest if commits.steps else -1)
 
     def record_interval(self, report: SnapshotInterval) -> list[Effect]:
-        """A rank says how often snapshots are taken, or why none are. Many may say the latter."""
+        """Record the snapshot interval, or the reason for no snapshots, which many ranks report."""
         if not report.why_none:
             return [SnapshotIntervalEntry(step=report.step, steps=report.steps)]
         is_news, self.takes_snapshots = self.takes_snapshots, False
@@ -55,26 +62,26 @@ class MegatronStates:
         return [entry] if is_news else []
 
     def loadable(self) -> list[State]:
-        """All that new ranks could load."""
+        """Return all states that new ranks could load."""
         job = self._job
         agents, reported = job.members.agents, job.quiescence.snapshots
         in_memory = states_in_memory({n: held for n, held in reported.items() if n in agents})
         snapshots = [
-            each
-            for each in (*in_memory, *self.writes.states())
-            if each.snapshot is not None
-            and (each.folder or each.snapshot.generation in job.plans)
-            and not self._saves.is_discarded(*each.snapshot)
-            and not self._is_refused(each.snapshot)
+            state
+            for state in (*in_memory, *self.writes.states())
+            if state.snapshot is not None
+            and (state.folder or state.snapshot.generation in job.plans)
+            and not self._saves.is_discarded(*state.snapshot)
+            and not self._is_refused(state.snapshot)
         ]
         sound_before = self.rollback[0] if self.rollback else sys.maxsize
-        states = [each for each in snapshots if each.step < sound_before]
+        states = [state for state in snapshots if state.step < sound_before]
         if (checkpoint := self._saves.newest_before(sound_before)) is not None:
             states.append(State(checkpoint.step, checkpoint=checkpoint))
         return states
 
     def to_load(self) -> State | NoPlan:
-        """The state from which the next generation starts."""
+        """Return the state from which the next generation starts, or the reason for none."""
         rules, plan = self._rules, self._job.plan
         if (state := newest_state(self.loadable())) is not None:
             return state
@@ -82,21 +89,21 @@ class MegatronStates:
         lost = self.rollback[1] if self.rollback else f"no snapshot of step {newest} is left"
         if rules.saved is not None or rules.snapshot_on_disk is not None:
             location, written = self._location, rules.snapshot_on_disk
-            reason = f"{lost}, and no checkpoint that is known in {location} can be loaded"
+            reason = f"{lost}, and no known checkpoint in {location} can be loaded"
             if written and self._is_refused(written):
                 reason += f"; remove {written.folder_in(location)} to start without that snapshot"
             return NoPlan(reason)
         if newest >= rules.first_step and not self._saves.is_on:
-            return NoPlan(f"{lost}, and there are no checkpoints, as the script has no --save")
+            return NoPlan(f"{lost}, and there are no checkpoints, because the script has no --save")
         return State(rules.first_step - 1)
 
     def is_saved(self, state: State | None) -> bool:
-        """Whether --save has the step of `state`; None: the last step that was committed."""
+        """Return whether --save has the step of `state`, or for None the last committed step."""
         step = self.committed if state is None else state.step
-        return any(each.is_on_disk and each.step >= step for each in self.loadable())
+        return any(saved.is_on_disk and saved.step >= step for saved in self.loadable())
 
     def is_unsaved(self, state: State) -> bool:
-        """Whether `state` is only in memory, in a job that has a place to save it."""
+        """Return whether `state` is only in memory although the job has a --save directory."""
         return bool(state.holders) and self._saves.is_on and not self.is_saved(state)
 
     def _is_refused(self, snapshot: SnapshotId) -> bool:

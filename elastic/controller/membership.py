@@ -1,7 +1,7 @@
-"""Which worker processes are ready, and which have failed for good.
+"""The worker processes that are ready, and those that have failed. This module is pure.
 
-Pure. An identity is never reused: a member that failed stays failed, even if a late record of its
-node lists it as ready.
+A worker's identity is never reused. A failed member stays failed, even if a late record of its node
+lists it as ready.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from everstep.ntp.layout.groups import Coordinate
 
 
 class Membership:
-    """The members by device. `homes` are the devices that the grid's places prefer; the other
-    devices are spares. `changes` counts how often a worker became ready or was lost, or its node
-    began to drain or was asked to; `idle` are the ready workers that were not active at the last
-    `set_active`.
+    """The job's agents, and the ready worker of each GPU.
 
-    A node whose agent drains is released once none of its workers is needed. Its agent is dismissed
-    and its workers are gone then, and later records of that life of the agent are ignored.
+    `homes` has the preferred GPU of each position, and all other GPUs are spares. `changes` counts
+    how often a worker became ready or was lost, or its node began to drain or was asked to. `idle`
+    has the ready workers that were not active at the last `set_active`.
+
+    A draining node is released once none of its workers is needed. Its agent is then dismissed, its
+    workers count as gone, and later records from that agent process are ignored.
     """
 
     def __init__(self, devices: Iterable[DeviceId], homes: Mapping[Coordinate, DeviceId]) -> None:
@@ -39,13 +40,13 @@ class Membership:
         self.expect(homes, len({device.node for device in self._devices}))
 
     def expect(self, homes: Mapping[Coordinate, DeviceId], nodes: int) -> None:
-        """At its present size the job prefers these devices, and has so many nodes."""
+        """Set the preferred GPUs and the number of nodes for the job's current size."""
         self.homes, self._nodes = homes, nodes
         self._preferred = frozenset(homes.values())
         self._missing = set(self._preferred).difference(self._ready)
 
     def add_record(self, record: AgentRecord) -> set[Member]:
-        """Add an agent's record of its node; returns the workers of an earlier life of it."""
+        """Add an agent's record, and return the workers lost with the node's previous agent."""
         known = self._agents.get(record.node)
         ended: set[Member] = set()
         if (record.node, record.life) in self._dismissed:
@@ -71,7 +72,7 @@ class Membership:
         return ended
 
     def remove(self, member: Member) -> None:
-        """The member failed, and its process is dead."""
+        """Remove a member that failed and whose process is dead."""
         self._gone.add(member)
         if self._ready.get(member.device) == member:
             del self._ready[member.device]
@@ -81,11 +82,11 @@ class Membership:
             self.changes += 1
 
     def set_active(self, members: Set[Member]) -> None:
-        """Only these members are active; the other ready workers are idle."""
+        """Mark `members` as active, and all other ready workers as idle."""
         self.idle = self.alive() - members
 
     def remove_node(self, node: int) -> set[Member]:
-        """The node's agent and its workers are gone; returns the workers that were ready."""
+        """Remove a node's agent and its workers, and return the workers that were ready."""
         self._agents.pop(node, None)
         self._draining.pop(node, None)
         lost = {member for device, member in self._ready.items() if device.node == node}
@@ -94,12 +95,12 @@ class Membership:
         return lost
 
     def life(self, node: int) -> int | None:
-        """The life number of the node's present agent; None: it has none."""
+        """Return the life number of the node's current agent, or None if it has no agent."""
         record = self._agents.get(node)
         return record.life if record is not None else None
 
     def dismiss(self, node: int, life: int) -> None:
-        """The agent of `node` may leave in its life `life`, or has left."""
+        """Record that the agent of `node` with the number `life` may leave or has left."""
         self._dismissed.add((node, life))
         agent = self._agents.get(node)
         if agent is not None and agent.life == life:
@@ -107,16 +108,15 @@ class Membership:
 
     @property
     def draining(self) -> tuple[AgentRecord, ...]:
-        """The agents that drain and may not leave yet."""
+        """The draining agents that may not leave yet."""
         return tuple(self._draining.values())
 
     def leaving(self) -> frozenset[DeviceId]:
-        """The devices of the agents that drain."""
+        """Return the GPUs of the draining agents."""
         return frozenset(device for agent in self.draining for device in agent.devices)
 
     def ask_to_leave(self, node: int, reason: str) -> bool:
-        """Others are to take over the node's work, for this `reason`; without one, it may work
-        again. Returns whether that is news."""
+        """Request a node's drain, or cancel it with an empty `reason`. Return whether it is new."""
         if self._asked.get(node, "") == reason:
             return False
         self._asked[node] = reason
@@ -124,14 +124,14 @@ class Membership:
         return True
 
     def asked_to_leave(self) -> frozenset[DeviceId]:
-        """The devices of nodes that are to leave if the job can do without them."""
+        """Return the GPUs of the nodes that should leave if the job can run without them."""
         if not any(self._asked.values()):
             return frozenset()
         return frozenset(device for device in self._devices if self._asked.get(device.node))
 
     def degraded(self) -> frozenset[DeviceId]:
-        """The devices that are to be used only if there are no others."""
-        return frozenset(device for each in self._agents.values() for device in each.degraded)
+        """Return the GPUs that are used only if there are no others."""
+        return frozenset(device for agent in self._agents.values() for device in agent.degraded)
 
     @property
     def has_agent(self) -> bool:
@@ -140,22 +140,22 @@ class Membership:
 
     @property
     def lacks_agent(self) -> bool:
-        """Whether a node of the job's present size has no agent now."""
+        """Whether the job has fewer agents than its current size needs."""
         return len(self._agents) < self._nodes
 
     @property
     def may_grow(self) -> bool:
-        """Whether other workers may become ready soon: one is being started, or a node has no agent
-        now."""
+        """Whether more workers may be ready soon, because one is starting or an agent is
+        missing."""
         return self.lacks_agent or any(agent.starting for agent in self._agents.values())
 
     @property
     def agents(self) -> Mapping[int, AgentRecord]:
-        """The newest record of each node that has an agent: a view, which changes with them."""
+        """A live view of the latest record of each node that has an agent."""
         return MappingProxyType(self._agents)
 
     def starting(self) -> set[DeviceId]:
-        """The devices without a ready worker on the nodes that may be starting one.
+        """Return the GPUs without a ready worker on the nodes that may be starting one.
 
         An agent reports a failure before its next record says whether it replaces the worker.
         """
@@ -168,19 +168,19 @@ class Membership:
         }
 
     def is_ready(self, device: DeviceId) -> bool:
-        """Whether a worker is ready on the device."""
+        """Return whether a worker is ready on the device."""
         return device in self._ready
 
     def is_gone(self, member: Member) -> bool:
-        """Whether the member failed, or was lost with its node."""
+        """Return whether the member failed or was lost with its node."""
         return member in self._gone
 
     def workers(self) -> Mapping[DeviceId, Member]:
-        """The ready worker of each device that has one: a view, which changes with the members."""
+        """Return a live view of the ready worker of each device that has one."""
         return MappingProxyType(self._ready)
 
     def alive(self) -> set[Member]:
-        """The ready workers."""
+        """Return the ready workers."""
         return set(self._ready.values())
 
     @property
@@ -189,18 +189,20 @@ class Membership:
         return not self._missing and not self._preferred & self.leaving()
 
     def missing(self) -> list[DeviceId]:
-        """The preferred devices without a ready worker, or that drain."""
+        """Return the preferred GPUs that have no ready worker or are draining."""
         return sorted(self._missing | (self._preferred & self.leaving()))
 
     @property
     def parts(self) -> Mapping[str, tuple[LocalCheckpoint, ...]]:
-        """What the nodes' disks have of checkpoints, by the address where that can be read."""
+        """The node-local checkpoints, by the address at which they can be read."""
         return {agent.files: agent.parts for agent in self._agents.values() if agent.parts}
 
     @property
     def rendezvous(self) -> str:
-        """host:port of the rendezvous store to use: that of the first node with a ready worker,
-        preferably of one that does not drain."""
+        """The host:port of the rendezvous store on the first node with a ready worker.
+
+        Nodes that are not draining are preferred.
+        """
         staying = self._agents.keys() - self._draining.keys()
         for node in (*sorted(staying), *sorted(self._draining)):
             agent = self._agents[node]

@@ -1,6 +1,6 @@
-"""What wrong numbers ask of the next plan: other devices for a step, or an older state.
+"""The demands of numerical faults on the next plan: other GPUs for a step, or an older state.
 
-Pure. `elastic.controller.anomalies` records what the workers found; this is what is left to do.
+This module is pure. `elastic.controller.anomalies` records what the workers found.
 """
 
 from __future__ import annotations
@@ -29,30 +29,36 @@ from everstep.ntp.layout.ranges import Range
 
 
 class PendingReruns:
-    """The doubt that is `open`, where the next plan goes back to and why (`rollback`), and the data
-    that no step takes (`left_out`). `plan` is the newest one."""
+    """The rerun or rollback that the next plan must carry out. `plan` is the latest plan.
+
+    `open` is the pending rerun, `rollback` has the checkpoint to roll back to and the reason, and
+    `left_out` has the data steps that training skips.
+    """
 
     def __init__(self, shape: JobShape, plan: Plan | None) -> None:
-        self.open = _taken_up(shape.unsettled) if plan is None else None
+        self.open = _resumed_rerun(shape.unsettled) if plan is None else None
         self.rollback: tuple[CheckpointId, str] | None = None
         self.left_out = plan.left_out if plan else shape.left_out
 
     @property
     def devices(self) -> frozenset[DeviceId]:
-        """Devices whose places others are to have, to find out whether they compute wrongly."""
+        """The suspected GPUs, which others must replace to show whether they compute wrongly."""
         suspects = self.open.suspects if self.open is not None else ()
         return frozenset(member.device for member in suspects)
 
     def roll_back(
         self, checkpoint: CheckpointId, anomaly: Anomaly, cause: str, steps: tuple[int, int]
     ) -> list[Effect]:
-        """Have the next plan go back to `checkpoint`. If data did harm, those from the first to the
-        last of these `steps` of full batches are left out."""
+        """Make the next plan roll back to `checkpoint`.
+
+        Unless the weights were corrupt, the data from the first to the last of `steps` is skipped.
+        These steps count full batches.
+        """
         self.rollback = checkpoint, cause
         if anomaly.kind is AnomalyKind.WEIGHTS:
             return []
-        first, last = (data_step(each, self.left_out) for each in steps)
-        self.rollback = checkpoint, f"{cause}, and data steps {first} to {last} are left out"
+        first, last = (data_step(step, self.left_out) for step in steps)
+        self.rollback = checkpoint, f"{cause}, and data steps {first} to {last} are skipped"
         self.left_out = merged((*self.left_out, Range(first, last + 1)))
         return [
             RollbackEntry(
@@ -64,13 +70,16 @@ class PendingReruns:
         ]
 
     def hand_to(self, plan: Plan, workers: Mapping[DeviceId, Member]) -> Plan:
-        """The `plan` with the open doubt: who is now on the devices of its suspects, and whether
-        the plan uses them. Nothing is asked of the plan after it."""
+        """Return `plan` with the pending rerun, and clear all demands.
+
+        The plan records the current workers on the suspected GPUs, and whether it avoids those
+        GPUs.
+        """
         if self.open is not None:
             devices = self.devices
             pending_rerun = dataclasses.replace(
                 self.open,
-                suspects=tuple(workers[each] for each in sorted(devices) if each in workers),
+                suspects=tuple(workers[device] for device in sorted(devices) if device in workers),
                 has_moved=bool(devices)
                 and devices.isdisjoint(member.device for _, member in plan.placement),
             )
@@ -79,10 +88,10 @@ class PendingReruns:
         return plan
 
 
-def _taken_up(unsettled: PendingRerunRecord | None) -> PendingRerun | None:
-    """What the job was ended for, as its first plan has it."""
-    if unsettled is None:
+def _resumed_rerun(record: PendingRerunRecord | None) -> PendingRerun | None:
+    """Return the pending rerun for which the previous run ended, for this run's first plan."""
+    if record is None:
         return None
-    suspects = tuple(Member(device, 0) for device in unsettled.devices)
-    kind = AnomalyKind(unsettled.kind)
-    return PendingRerun(unsettled.step, kind, suspects, has_moved=False, has_resumed=True)
+    suspects = tuple(Member(device, 0) for device in record.devices)
+    kind = AnomalyKind(record.kind)
+    return PendingRerun(record.step, kind, suspects, has_moved=False, has_resumed=True)

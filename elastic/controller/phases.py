@@ -1,23 +1,23 @@
-"""The phases of a job, and the moves between them.
+"""The phases of a job, and the transitions between them. This module is pure.
 
-Pure. `NEXT` names the phase that each move leads to; any other move is a ProtocolError. One event
-may cause several moves: a report of the last worker may end two parts of adopting a plan, and an
-announcement for which no worker has to stop is planned at once.
+`NEXT` names the phase that each transition leads to, and any other transition is a ProtocolError.
+One event may cause several transitions. For example, the last worker's report may end two phases of
+a recovery, and a generation for which no worker has to stop is planned at once.
 """
 
 from enum import StrEnum
 
 
 class Phase(StrEnum):
-    """Phases of a job.
+    """The phases of a job.
 
-    QUIESCING: a generation is announced; each worker of the newest plan stops and reports its state
-    REBUILDING: the plan of the generation is published; its workers create their process groups
-    RESHARDING: all workers have their groups; shards move
-    RESUMING: all workers hold their shards; the first step is under way
-    RUNNING: all workers run steps of this generation
-    COMPLETED: every worker committed the last step
-    HALTED: the job was stopped, or cannot go on; the journal says why
+    QUIESCING: A generation is announced. The workers stop and report their state.
+    REBUILDING: The generation's plan is published. The workers create their process groups.
+    RESHARDING: All workers have their process groups, and exchange shards.
+    RESUMING: All workers have their shards, and run the first step.
+    RUNNING: All workers are training in this generation.
+    COMPLETED: Every worker has committed the last step.
+    HALTED: The job was stopped or cannot continue. The journal gives the reason.
     """
 
     QUIESCING = "quiescing"
@@ -30,8 +30,7 @@ class Phase(StrEnum):
 
 
 class Transition(StrEnum):
-    """What ends a phase: a decision of the controller, or a part of adopting a plan that all
-    workers have finished, named as in `RecoveryPhase`."""
+    """The cause of a phase's end: a controller's decision, or a finished `RecoveryPhase`."""
 
     ANNOUNCE = "announce"
     PLAN = "plan"
@@ -62,14 +61,14 @@ NEXT: dict[Phase, dict[Transition, Phase]] = {
 
 
 class ProtocolError(RuntimeError):
-    """An event or a move that the job's phase does not allow: a bug, or a foreign message."""
+    """An event or transition that the job's phase forbids, due to a bug or a foreign message."""
 
 
 class Phases:
-    """The `current` phase of a job, and the one in which the newest event found it (`at_event`).
+    """The `current` phase of a job, and its phase when the latest event arrived (`at_event`).
 
-    `is_interrupted`: that event has announced a generation or ended the job, so what it would do in
-    the phase that it found is not to be done any more.
+    `is_interrupted` means that this event has announced a generation or ended the job, so its
+    handler must skip the rest of its work for the old phase.
     """
 
     def __init__(self) -> None:
@@ -77,13 +76,13 @@ class Phases:
         self.begin_event()
 
     def begin_event(self) -> None:
-        """The next event is handled."""
+        """Start to handle the next event."""
         self.at_event = self.current
         self.is_interrupted = False
 
     def move(self, move: Transition) -> None:
         """Enter the phase that `move` leads to. Raises ProtocolError if there is none."""
         if move not in NEXT[self.current]:
-            raise ProtocolError(f"{move} in phase {self.current}")
+            raise ProtocolError(f"The transition {move} is not allowed in phase {self.current}.")
         self.current = NEXT[self.current][move]
         self.is_interrupted |= move in _AT_ANY_TIME

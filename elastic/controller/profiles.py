@@ -1,4 +1,4 @@
-"""What the controller must overlook while ranks are profiled. Pure."""
+"""The delays that the controller must ignore while ranks are profiled. This module is pure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Profiles:
-    """`seconds` are the unit of `ProfileProgress.pause`."""
+    """The ranks and steps that a profiler delays. `ProfileProgress.pause` counts in `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
@@ -18,7 +18,7 @@ class Profiles:
         self._generation = self._last_step = 0
 
     def record(self, note: ProfileProgress, now: float) -> None:
-        """Take the report of a rank."""
+        """Record a rank's progress with a profile."""
         self._blocked_until.pop(note.member, None)
         if note.pause:
             self._blocked_until[note.member] = now + note.pause * self._seconds
@@ -27,9 +27,9 @@ class Profiles:
             self._generation, self._last_step = max(last, (self._generation, self._last_step))
 
     def distorts(self, report: StepDone) -> bool:
-        """Whether the times of this step may be the profiler's, and say nothing of a GPU."""
+        """Return whether the profiler may have distorted the times of this step."""
         return report.generation == self._generation and report.step <= self._last_step
 
     def blocks_any(self, members: Collection[Member], now: float) -> bool:
-        """Whether one of these cannot answer yet. Nor can the ranks that wait for it."""
-        return any(now < at and each in members for each, at in self._blocked_until.items())
+        """Return whether the profiler blocks one of `members`, and so the ranks that await it."""
+        return any(now < at and member in members for member, at in self._blocked_until.items())

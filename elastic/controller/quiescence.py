@@ -1,9 +1,10 @@
-"""Which workers still have to stop for an announced generation.
+"""The workers that still have to stop for an announced generation. This module is pure.
 
-Pure. Every involved worker that is alive reports where it stopped. One that does not in time is
-fenced, and its failure is awaited instead. If no failure explains why the generation was announced,
-some agent may be gone without a sign. Then every agent is asked to answer at once, which takes no
-longer than a message, and a node whose agent does not answer is lost.
+Every involved worker that is alive reports where it stopped. A worker that does not report in time
+is fenced, and its failure is awaited instead.
+
+If no failure explains the announcement, an agent may have vanished unnoticed. Every agent is then
+asked to answer at once, and a node whose agent stays silent is lost.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Quiescence:
-    """The answers to one announcement: `awaited` are to answer within `timeout_seconds` from `now`;
-    `lost` cannot answer. Times are in seconds.
+    """The answers to one announcement. Times are in seconds.
 
-    What the `unsound` hold does not count, whatever they answer: the announcement may sever the
-    collective that finds their state wrong before they have its result themselves.
+    The `awaited` workers must answer within `timeout_seconds` from `now`, and the `lost` workers
+    cannot answer. The state of the `unsound` workers is ignored whatever they answer, because the
+    announcement may abort the collective that finds their state corrupt before they see its result.
     """
 
     def __init__(
@@ -35,14 +36,14 @@ class Quiescence:
         lost: Iterable[Member] = (),
         unsound: tuple[Member, ...] = (),
     ) -> None:
-        # Answers are kept under the members of the plan, not under their equals in a report: that
+        # Answers are keyed by the plan's own member objects, not by equal ones from a report. That
         # makes it cheaper to compare tens of thousands of them with the plan, and to free them.
         self._awaited = {member: member for member in awaited}
         self.lost = set(lost)
         self._unsound = unsound
         self.answers = Answers()
         self.snapshots: dict[int, tuple[HeldSnapshot, ...]] = {}
-        """What each node that has reported holds in its memory, under Megatron's own loop."""
+        """On Megatron's loop, the snapshots in the memory of each node that has reported."""
         self._began_at = now
         self.timeout_seconds = timeout_seconds
         self._deadline = now + timeout_seconds
@@ -50,7 +51,7 @@ class Quiescence:
         self._agent_deadline = math.inf
 
     def expect_agents(self, nodes: Iterable[int], deadline: float) -> None:
-        """The agents of `nodes` are to answer by `deadline`."""
+        """Require the agents of `nodes` to answer by `deadline`."""
         self._silent_nodes, self._agent_deadline = set(nodes), deadline
 
     @property
@@ -59,7 +60,7 @@ class Quiescence:
         return self._awaited.keys()
 
     def add_report(self, report: NodeReport) -> None:
-        """Add a node's answers, except those of workers that are not awaited, or no longer."""
+        """Add a node's answers, ignoring those of workers that are not awaited."""
         for answer in report.workers:
             if (member := self._awaited.pop(answer.member, None)) is not None:
                 counted = (
@@ -72,25 +73,25 @@ class Quiescence:
         self.record_agent_alive(report.node)
 
     def forget_memory(self, node: int) -> None:
-        """The node has a new agent, which holds none of the snapshots that were reported."""
+        """Forget the snapshots of a node whose agent has restarted."""
         self.snapshots.pop(node, None)
 
-    def forget_share(self, node: int, snapshot: SnapshotId, rank: int) -> None:
-        """The node has dropped its copy of a rank's share."""
+    def forget_shard(self, node: int, snapshot: SnapshotId, rank: int) -> None:
+        """Forget a node's copy of one rank's snapshot shard, which the node has dropped."""
         if node in self.snapshots:
             self.snapshots[node] = tuple(
-                replace(held, ranks=tuple(each for each in held.ranks if each != rank))
+                replace(held, ranks=tuple(other for other in held.ranks if other != rank))
                 if held.snapshot == snapshot
                 else held
                 for held in self.snapshots[node]
             )
 
     def record_agent_alive(self, node: int) -> None:
-        """The agent of `node` answered."""
+        """Record that the agent of `node` has answered."""
         self._silent_nodes.discard(node)
 
     def record_lost(self, member: Member) -> None:
-        """`member` failed; if it was awaited, it will not answer."""
+        """Stop waiting for `member`, which has failed."""
         if self._awaited.pop(member, None) is not None:
             self.lost.add(member)
 
@@ -101,18 +102,18 @@ class Quiescence:
         self._agent_deadline += seconds
 
     def waited(self, now: float) -> float:
-        """The seconds since the announcement in which reports could arrive."""
+        """Return the seconds since the announcement, excluding outages of the store."""
         return now - self._began_at
 
     def is_late(self, now: float) -> bool:
-        """Whether the deadline of the workers has passed."""
+        """Return whether the workers' deadline has passed."""
         return now >= self._deadline
 
     def extend(self, now: float, timeout_seconds: float) -> None:
-        """Give the workers that are late `timeout_seconds` more, from `now` on."""
+        """Give the late workers another `timeout_seconds` from `now`."""
         self.timeout_seconds = timeout_seconds
         self._deadline = now + timeout_seconds
 
     def silent_nodes(self, now: float) -> list[int]:
-        """The nodes whose agents did not answer in time."""
+        """Return the nodes whose agents did not answer in time."""
         return sorted(self._silent_nodes) if now >= self._agent_deadline else []

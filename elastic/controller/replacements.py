@@ -1,7 +1,8 @@
-"""Whether a job on Megatron's own loop waits for the workers that are being started.
+"""The wait of a job on Megatron's loop for workers that are starting. This module is pure.
 
-Pure. A generation restarts all ranks. So it is cheaper to wait for a replacement than to shrink now
-and grow again a moment later.
+A generation restarts all ranks, so waiting for a replacement is cheaper than shrinking now and
+growing again a moment later. The job waits for health.spawn_timeout_seconds if it would otherwise
+shrink, and for health.rebuild_timeout_seconds if a rank would only change its node.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from everstep.ntp.layout.groups import Coordinate
 
 
 class Replacements:
-    """The wait of `job` before one plan."""
+    """The wait of `job` for replacement workers before one plan."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -31,7 +32,7 @@ class Replacements:
     def wait(
         self, situation: Situation, restart: Restart, plan: Plan | NoPlan, now: float
     ) -> list[Effect] | None:
-        """Wait if the workers that are being started make for a better plan; None: do not wait."""
+        """Wait if the starting workers would allow a better plan. Return None to plan now."""
         job = self._job
         starting = job.members.starting() if job.plans else ()
         seconds = 0.0
@@ -55,18 +56,18 @@ class Replacements:
         ]
 
     def _worth_waiting(self, plan: Plan | NoPlan, hoped: Plan | NoPlan) -> float:
-        """For how many seconds `hoped` is worth waiting for, if `plan` could be had at once."""
+        """Return how many seconds to wait for the plan `hoped` if `plan` is possible now."""
         if isinstance(hoped, NoPlan):
             return 0.0
         job = self._job
         briefly = job.limits.rebuild_timeout_seconds
         if isinstance(plan, NoPlan) or is_better(hoped, plan):
             return briefly if job.ending else job.limits.spawn_timeout_seconds
-        # A rank that stays on its node finds its share there, and keeps its fast links.
+        # A rank that stays on its node finds its snapshot shard there, and keeps its fast links.
         nodes = {place: member.device.node for place, member in job.plans[max(job.plans)].placement}
         return briefly if _moved(nodes, hoped) < _moved(nodes, plan) else 0.0
 
 
 def _moved(nodes: Mapping[Coordinate, int], plan: Plan) -> int:
-    """How many places of `plan` are on another node than before."""
+    """Return the number of positions that `plan` puts on another node than before."""
     return sum(nodes.get(place, m.device.node) != m.device.node for place, m in plan.placement)

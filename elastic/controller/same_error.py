@@ -1,9 +1,9 @@
-"""A crash that follows a step from GPU to GPU is a bug of the job, not a hardware failure.
+"""The detection of a crash that follows a step from GPU to GPU, and so is a bug in the job.
 
-Pure. This is about what ends a worker process, such as an exception in a layer, a device-side
-assert or a segmentation fault. Workers survive an exception in a data set, a loss function or a
-callback (`trainer.rerun.user_errors`). Numbers in the text of an exception, such as those of GPUs,
-do not make it another one.
+This module is pure. It covers errors that end a worker process, such as an exception in a layer, a
+device-side assert or a segmentation fault. Workers survive an exception in a data set, a loss
+function or a callback (`trainer.rerun.user_errors`). Errors that differ only in numbers, such as
+GPU indices, count as the same error.
 """
 
 from __future__ import annotations
@@ -16,14 +16,15 @@ from everstep.health.classify import RAISED, describe_exit
 from everstep.health.events import DeviceId, FailureEvent, Severity
 
 ATTEMPTS = 3
-"""Two GPUs may well fail in a row, for example in a rack that overheats."""
+"""The number of crashed attempts that halts a job. Two GPUs can plausibly fail in a row, for
+example in a rack that overheats."""
 
 _SEGMENTATION_FAULT = describe_exit(-SIGSEGV)
 _OF_HARDWARE = re.compile(r"\b(ECC|NVLink|Xid)\b", re.IGNORECASE)
 
 
 class SameError:
-    """Counts the crashes of a job with so many `workers`, on so many `nodes`."""
+    """The crashes of a job with the given numbers of `workers` and `nodes`."""
 
     def __init__(self, workers: int, nodes: int) -> None:
         self._workers, self._nodes = workers, nodes
@@ -31,10 +32,10 @@ class SameError:
         self._crashes: defaultdict[tuple[int, str], dict[int, set[DeviceId]]] = defaultdict(dict)
 
     def is_hopeless(self, failure: FailureEvent, step: int, generation: int) -> bool:
-        """Count a failure; returns whether it has now ended `ATTEMPTS` attempts of its step.
+        """Count a failure, and return whether its error has ended `ATTEMPTS` attempts of a step.
 
-        A node that had a crash in all of them may be the cause, or in a job on one node such a
-        GPU, unless all other workers crashed as well.
+        A node that crashed in all attempts may itself be the cause, and so may a GPU in a
+        single-node job. The result is then False, unless all other workers crashed too.
         """
         error = re.sub(r"\d+", "", failure.evidence.partition(RAISED)[2])
         if failure.evidence.startswith(_SEGMENTATION_FAULT):

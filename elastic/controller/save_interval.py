@@ -1,16 +1,16 @@
-"""How often to save: what loses least time, as far as it is measured.
+"""The checkpoint interval that loses the least time, based on measurements. This module is pure.
 
-Pure. A save costs time, and a failure that memory does not survive costs the time since the last
-one. The sum is smallest at an interval of sqrt(2 * cost * time between failures) (J. W. Young, "A
+A save costs time, and a failure that destroys the state in memory costs the time since the last
+save. The sum is smallest at an interval of sqrt(2 * cost * time between failures) (J. W. Young, "A
 first order approximation to the optimum checkpoint interval", 1974; J. T. Daly refined it in 2006).
 
-The cost is the time for which a save stops training, and that by which the steps beside its writing
-take longer than others. The rate of failures is that of this job, to which `DEVICE_SECONDS` without
-one are added: so there is an estimate before the first failure, and one failure early in the run
-does not outweigh all that is known of such machines.
+The cost is the time for which a save blocks training, plus the slowdown of the steps that overlap
+with its writing. The failure rate is the job's own, combined with a prior of one failure in
+`DEVICE_SECONDS` for each GPU. So there is an estimate before the first failure, and one early
+failure does not outweigh what is known about such hardware.
 
-All failures count, though memory survives most: that errs towards saving too often, at a cost that
-is measured.
+All failures count, although the state in memory survives most. This errs toward saving too often,
+at a measured cost.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from everstep.elastic.protocol.messages import StepDone
 from everstep.health.formatting import duration
 
 FIRST_SECONDS = 60.0
-"""Until the first save: it measures the cost, and shows early whether the location works."""
+"""The time until the first save, which measures the cost and tests the location early."""
 SHORTEST_SECONDS, LONGEST_SECONDS = 10.0, 1800.0
-"""Bounds of the interval: what is measured may be wrong, and half an hour is much to lose."""
+"""The bounds of the interval. Measurements may be wrong, and half an hour is a large loss."""
 DEVICE_SECONDS = 50_000 * 3600.0
 """Time between two failures of a device: 419 unexpected interruptions in 54 days on 16,384 GPUs
 ("The Llama 3 Herd of Models", 2024, table 5)."""
 RECENT_STEPS = 64
-"""Steps whose times are kept, to compare those beside a save with the others."""
-MATERIAL = 1.25
-"""An interval that differs by this factor from the one that was said last is said again."""
+"""The number of step times that are kept to compare steps during a save with the others."""
+REPORTED_CHANGE = 1.25
+"""The factor by which the interval must change before the journal reports it again."""
 
 
 class SaveInterval:
-    """The interval of a job with so many `workers`, which is observed from `now` on."""
+    """The checkpoint interval of a job with `workers` workers, observed from `now` on."""
 
     def __init__(self, workers: int, now: float) -> None:
         self._prior = DEVICE_SECONDS / max(1, workers)
@@ -51,55 +51,57 @@ class SaveInterval:
 
     @property
     def step_seconds(self) -> float:
-        """The median of the newest steps; 0 before the first."""
+        """The median time of the recent steps, or 0 before the first step."""
         return median(seconds for _, seconds in self._steps) if self._steps else 0.0
 
     def take_over(self, failed_at: Collection[float]) -> None:
-        """Failures were reported at these times, before another controller began to lead."""
+        """Count the failures that were reported to previous leaders at the times `failed_at`."""
         self._failures = len(failed_at)
         self._since = min((self._since, *failed_at))
 
     def record_failure(self) -> None:
-        """A failure interrupted the job."""
+        """Count a failure that interrupted the job."""
         self._failures += 1
 
     def record_step(self, report: StepDone) -> None:
-        """A step is committed. Its first report stands for all."""
+        """Record the time of a committed step, from the first rank that reports it."""
         if not self._steps or report.step > self._steps[-1][0]:
             self._steps.append((report.step, report.at - report.started_at))
 
     def record_save(self, step: int, stall_seconds: float) -> None:
-        """The save of `step` is over now: it stopped training for `stall_seconds`, and all steps
-        since then ran beside it."""
+        """Record the cost of the save of `step`, which has just finished.
+
+        The save blocked training for `stall_seconds`, and overlapped with all later steps.
+        """
         usual = [seconds for at, seconds in self._steps if self._undisturbed_after < at <= step]
-        beside = [seconds for at, seconds in self._steps if at > step]
+        overlapped = [seconds for at, seconds in self._steps if at > step]
         self._stall, self._slowdown = stall_seconds, 0.0
-        if usual and beside:
+        if usual and overlapped:
             newest = self._steps[-1][0]
-            self._slowdown = max(0.0, (mean(beside) - median(usual)) * (newest - step))
+            self._slowdown = max(0.0, (mean(overlapped) - median(usual)) * (newest - step))
             self._undisturbed_after = newest
 
     def seconds(self, now: float) -> float:
-        """Seconds from one save to the next."""
+        """Return the seconds from one save to the next."""
         if self._stall is None:
             return FIRST_SECONDS
         best = math.sqrt(2.0 * (self._stall + self._slowdown) * self.between_failures(now))
         return min(max(best, SHORTEST_SECONDS), LONGEST_SECONDS)
 
     def explain(self, now: float) -> tuple[float, str] | None:
-        """The interval and its reason; None: it is about the one that was explained last."""
+        """Return the interval and its reason, or None if it has hardly changed since last time."""
         seconds = self.seconds(now)
-        if self._explained and 1 / MATERIAL < seconds / self._explained < MATERIAL:
+        if self._explained and 1 / REPORTED_CHANGE < seconds / self._explained < REPORTED_CHANGE:
             return None
         self._explained = seconds
         if self._stall is None:
-            return seconds, "nothing is measured before the first save"
+            return seconds, "the cost of a save is unknown until the first save"
         return seconds, (
             f"a save stops training for {duration(self._stall)} and slows it by "
             f"{duration(self._slowdown)}, and a failure is expected every "
-            f"{duration(self.between_failures(now))}, after {self._failures} in this run"
+            f"{duration(self.between_failures(now))}, given {self._failures} so far in this run"
         )
 
     def between_failures(self, now: float) -> float:
-        """The seconds that are expected from one failure to the next."""
+        """Return the expected seconds between two failures."""
         return (now - self._since + self._prior) / (self._failures + 1)

@@ -1,20 +1,21 @@
-"""The saves of a job in one tier: who has written, which checkpoints there are, when one is due.
+"""The saves of a job in one tier: which workers have written, and when the next save is due.
 
-Pure. Each placed worker writes its share and reports that; when the last one has, the first rank is
-told to seal the checkpoint with its manifest, and reports that. Nobody waits for any of this.
+This module is pure. Each placed worker writes its checkpoint shard and reports that. After the last
+report, the first rank is told to finalize the checkpoint by writing its manifest. Training waits
+for none of this.
 
-A save that a worker cannot write, or that takes too long, is given up, and the next one is due as
-if it had succeeded. A worker drops what it writes when it adopts a plan. So when all run a new
-generation, the saves of earlier ones are given up, and another one is due at once.
+A save is abandoned if a worker cannot write it or if it takes too long, and the next save is due as
+if it had succeeded. A worker drops its write when it adopts a plan. So once all workers run a new
+generation, the saves of earlier generations are abandoned, and another save is due at once.
 
-What is in the folder of a checkpoint is never removed while somebody may write there. What is
-older than the newest complete checkpoint goes, as all workers wrote a later share since. What is
-left of a save that was given up goes once all workers wrote their shares or could not: otherwise
-saves that fail would fill the disk.
+A checkpoint's directory is never removed while a worker may write to it. Incomplete saves from
+before the latest complete checkpoint are removed, because all workers have since written a later
+shard. An abandoned save is removed once every worker has written its shard or failed to, so that
+failing saves do not fill the disk.
 
-Which checkpoints there are at the beginning, the leader finds out beside its work, as the location
-may be slow. Only a job that cannot go on without them waits for that. What is on the disks of the
-nodes is in the records of their agents; of that, only what the journal knows belongs to the job.
+The leader lists the existing checkpoints in the background, because the location may be slow. Only
+a job that cannot continue without them waits for the list. The agents' records list the node-local
+checkpoints, of which only those in the journal belong to the job.
 """
 
 from __future__ import annotations
@@ -73,31 +74,22 @@ NO_SAVES = CheckpointConfig(every_steps=None, every_seconds=None)
 
 @dataclass(slots=True)
 class _Save:
-    """A save under way, since its first share was written: `awaited` workers have not written.
-
-    `finalized` are the shares that manifests on the nodes' disks name, and `sizes` has the bytes of
-    the files in each node's folder.
-    """
+    """A save in progress."""
 
     began_at: float
     awaited: set[Member]
+    """The workers that have not written their shards."""
     weights_digest: int = 0
     stall_seconds: float = 0.0
     seconds: float = 0.0
     finalized: set[str] = field(default_factory=set)
+    """The shards that are named by manifests on the nodes' disks."""
     sizes: dict[str, int] = field(default_factory=dict)
+    """The number of bytes in each node's directory."""
 
 
 class Saves:
-    """The saves of a job with so many `workers` in one `tier`, for which the `settings` hold.
-
-    `now` is a time of the job's clock, in seconds.
-
-    `is_listed`: it is known which checkpoints there were before; `problem`: why not. No folder at
-    the location is of a generation beyond `newest_generation`. `unsettled`: why the job ends with
-    its next checkpoint, if a step is in doubt. `next_samples` are the first ones behind
-    checkpoints, where steps have left some to others.
-    """
+    """The saves of a job in one `tier`. `now` is in seconds on the job's clock."""
 
     def __init__(
         self,
@@ -107,28 +99,33 @@ class Saves:
         tier: Tier = Tier.SHARED,
     ) -> None:
         self.is_listed = not settings.is_on or tier is Tier.LOCAL
+        """Whether the existing checkpoints are known."""
         self.problem: str | None = None
+        """The reason why the location could not be listed or cleaned, if any."""
         self.newest_generation = 0
-        self.unsettled: PendingRerunRecord | None = None
+        """The highest generation of any directory at the location."""
+        self.pending_rerun: PendingRerunRecord | None = None
+        """The pending rerun for which the job ends with its next checkpoint, if any."""
         self.next_samples: dict[CheckpointId, int] = {}
+        """The first sample after each checkpoint, if steps have deferred samples."""
         self._plans: Mapping[int, Plan] = {}
         self._settings = settings
         self._tier = tier
         self._complete: set[CheckpointId] = set()
         self._excluded: set[CheckpointId] = set()
         self._ignored = frozenset(filter(None, map(checkpoint_id, settings.ignore)))
-        # Generations that went back, each with the first step that was taken again.
+        # The generations that rolled back, each with the first step that it repeated.
         self._discarded_steps: set[tuple[int, int]] = set()
         # The workers of the newest plan, which save.
         self._placed: frozenset[Member] = frozenset()
         self._generation = 0
         self._left_out: tuple[Range, ...] = ()
-        # That of the newest plan which went back to a checkpoint.
+        # The latest generation that rolled back to a checkpoint.
         self._history_since = 0
         self._under_way: dict[CheckpointId, _Save] = {}
-        # The newest step whose save is due by steps, and the newest save that is over.
+        # The latest save that was due by checkpoint.every_steps, and the latest that has ended.
         self._newest_due = self._newest_over = INITIAL
-        # The newest save of which a worker reported, and the workers that did not.
+        # The latest save that a worker reported on, and the workers that have not reported.
         self._reported: tuple[CheckpointId, set[Member]] = (INITIAL, set())
         self._last_failure: tuple[CheckpointId, str] = (INITIAL, "")
         self._failures = 0
@@ -145,72 +142,71 @@ class Saves:
 
     @property
     def step_seconds(self) -> float:
-        """How long a step takes; 0 before the first."""
+        """The median time of the recent steps, or 0 before the first step."""
         return self._interval.step_seconds
 
     def between_failures(self, now: float) -> float:
-        """The seconds that are expected from one failure to the next."""
+        """Return the expected seconds between two failures."""
         return self._interval.between_failures(now)
 
     # Checkpoints.
 
     @property
     def newest(self) -> CheckpointId | None:
-        """The checkpoint to go back to, if there is one."""
+        """The latest checkpoint that the job can roll back to, if any."""
         return next(iter(newest_first(self._usable)), None)
 
-    def newest_among(self, there: Collection[CheckpointId]) -> CheckpointId | None:
-        """The newest of those that are there to which the job may go back."""
-        return next(iter(newest_first(self._usable.intersection(there))), None)
+    def newest_among(self, available: Collection[CheckpointId]) -> CheckpointId | None:
+        """Return the latest usable checkpoint among those in `available`."""
+        return next(iter(newest_first(self._usable.intersection(available))), None)
 
     def newest_before(self, step: int) -> CheckpointId | None:
-        """The newest one to go back to that has at most `step` steps."""
-        known = (each for each in self._usable if each.step < step)
+        """Return the latest usable checkpoint that has at most `step` steps."""
+        known = (saved for saved in self._usable if saved.step < step)
         return next(iter(newest_first(known)), None)
 
     def record_known(self, checkpoint: CheckpointId) -> None:
-        """The journal says that this one was complete."""
+        """Record a checkpoint that the journal names as complete."""
         self._complete.add(checkpoint)
 
     @property
     def location_fails(self) -> str:
-        """Why it is not known which checkpoints there are."""
+        """A clause that says why the existing checkpoints are unknown."""
         why = self.problem or "the location does not answer"
         return f"checkpoint.location ({self._settings.location}) cannot be read: {why}"
 
     def exclude(self, checkpoint: CheckpointId) -> bool:
-        """Nobody can go on from this one. Returns whether that is news."""
+        """Mark a checkpoint as impossible to load, and return whether that is new."""
         is_new = checkpoint not in self._excluded
         self._excluded.add(checkpoint)
         return is_new
 
     def is_excluded(self, checkpoint: CheckpointId) -> bool:
-        """Whether a worker could not resume from this one."""
+        """Return whether a worker has failed to load `checkpoint`."""
         return checkpoint in self._excluded
 
     def discard_steps(self, generation: int, step: int) -> None:
-        """`generation` takes `step` and all after it again: what was saved of them before does not
-        belong to the job's history any more."""
+        """Discard the older checkpoints of `step` and later steps, which `generation` repeats."""
         self._discarded_steps.add((generation, step))
 
     @property
     def _usable(self) -> set[CheckpointId]:
-        """The checkpoints that the job may go back to."""
+        """The checkpoints that the job may roll back to."""
         return {
-            each
-            for each in self._complete - self._excluded - self._ignored
+            saved
+            for saved in self._complete - self._excluded - self._ignored
             if not any(
-                each.generation < generation and each.step >= step
+                saved.generation < generation and saved.step >= step
                 for generation, step in self._discarded_steps
             )
         }
 
     def record_found(self, found: CheckpointsFound) -> list[Effect]:
-        """The leader has listed the location."""
+        """Record the leader's listing of the location."""
         self.is_listed, self.problem = True, None
         self.next_samples |= found.next_samples
-        for each in (*found.complete, *found.other):
-            self.newest_generation = max(self.newest_generation, each.generation)
+        for found_id in (*found.complete, *found.other):
+            self.newest_generation = max(self.newest_generation, found_id.generation)
         refused: list[Effect] = [
             CheckpointRefusedEntry(
                 step=checkpoint.step,
@@ -223,34 +219,36 @@ class Saves:
         ]
         effects: list[Effect] = []
         for checkpoint in sorted(self._under_way.keys() & found.complete.keys()):
-            # Nobody led when a worker reported it.
+            # The job had no leader when a worker reported this checkpoint.
             effects += self._complete_save(checkpoint, found.complete[checkpoint])
         self._complete |= found.complete.keys()
         if not self._generation:
-            # Nobody writes before the first plan: all that is not complete is left over.
+            # No worker writes before the first plan, so every incomplete save is a leftover.
             return refused + self._clean(CheckpointId(-1, self.newest_generation + 1))
         return refused + (effects or self._clean())
 
     def record_problem(self, problem: str) -> list[Effect]:
-        """The leader cannot list the location, or not remove what need not be kept."""
+        """Record that the leader cannot list or clean the location."""
         self.problem = problem
         return [CheckpointLocationFailsEntry(problem=problem)]
 
     def _clean(self, before: CheckpointId | None = None) -> list[Effect]:
-        """Have those removed that need not be kept, and what is left of saves older than `before`,
-        by default the newest checkpoint."""
+        """Remove surplus checkpoints, and the remains of saves older than `before`.
+
+        `before` defaults to the latest checkpoint.
+        """
         before = before or self.newest
         if before is None or not self.is_listed:
-            # What is not known must not be taken for what is not kept.
+            # A checkpoint that is not known yet must not be mistaken for a surplus one.
             return []
         settings = self._settings
         usable = self._usable
         gone = set(surplus(usable, settings.keep, settings.keep_every))
-        # What could not be read may be sound: it stays until there are enough newer ones.
+        # An unreadable checkpoint may be intact, so it stays until there are enough newer ones.
         newest = newest_first(usable - gone)[: settings.keep]
         if len(newest) == settings.keep:
             useless = self._complete - usable - self._ignored
-            gone |= {each for each in useless if each.precedes(newest[-1])}
+            gone |= {saved for saved in useless if saved.precedes(newest[-1])}
         self._complete -= gone
         self.next_samples = {id: n for id, n in self.next_samples.items() if id not in gone}
         if self._tier is Tier.LOCAL:
@@ -258,8 +256,10 @@ class Saves:
         return [CleanCheckpoints(self._ignored | self._complete, frozenset(gone), before)]
 
     def clean_after(self, checkpoint: CheckpointId, member: Member) -> list[Effect]:
-        """A worker wrote its share, or could not: have removed what is left of a save that was
-        given up, if that was the last one. No worker may save that step again."""
+        """Remove the remains of an abandoned save, if `member` is the last to report on it.
+
+        The caller must be sure that no worker saves that step again.
+        """
         newest, awaited = self._reported
         if newest.precedes(checkpoint):
             newest, awaited = self._reported = checkpoint, set(self._placed)
@@ -273,13 +273,13 @@ class Saves:
     # Saves.
 
     def follow(self, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
-        """The newest of `plans` is published: from now on the workers that it places save."""
+        """Expect later saves from the workers that the latest of `plans` has `placed`."""
         self._generation, self._placed, self._plans = max(plans, default=0), placed, plans
         self._left_out = plans[self._generation].left_out if plans else ()
         self._history_since = max((n for n, plan in plans.items() if plan.rolls_back), default=0)
 
     def run(self) -> list[Effect]:
-        """All workers run the newest plan, so they dropped what they wrote before."""
+        """Abandon the saves of earlier generations, because all workers run the latest plan."""
         if self._request is not None:
             self._retry = self._request.reason
             self._request = None
@@ -289,11 +289,11 @@ class Saves:
                 reason = f"generation {self._generation} began before it was complete"
                 effects += self._give_up(checkpoint, reason)
                 if self._settings.retry_after_failure:
-                    self._retry = f"that of step {checkpoint.step} was interrupted"
+                    self._retry = f"the save of step {checkpoint.step} was interrupted"
         return effects
 
     def record_step(self, report: StepDone, now: float) -> None:
-        """A worker committed a step, and saves it if that is due by steps."""
+        """Record a committed step, whose save begins if checkpoint.every_steps says so."""
         self._interval.record_step(report)
         every = self._settings.every_steps
         if every is None or (report.step + 1) % every:
@@ -303,9 +303,8 @@ class Saves:
             self._newest_due = saved
             self._begin(saved, now)
 
-    def record_parts(self, parts: Iterable[LocalCheckpoint]) -> list[Effect]:
-        """The disk of a node has these parts: a checkpoint is complete once nodes have all shares
-        of it."""
+    def record_local_checkpoints(self, parts: Iterable[LocalCheckpoint]) -> list[Effect]:
+        """Record a node's local checkpoints. A save is complete once nodes have all its shards."""
         effects: list[Effect] = []
         for part in parts:
             save = self._under_way.get(part.checkpoint)
@@ -317,12 +316,12 @@ class Saves:
         return effects
 
     def record_failure(self) -> None:
-        """A failure interrupted the job."""
+        """Count a failure that interrupted the job."""
         self._interval.record_failure()
 
     @property
     def is_under_way(self) -> bool:
-        """Whether a save is, also one that was asked for and of which no worker reported yet."""
+        """Whether a save is in progress, or has been requested and not yet reported."""
         is_asked = self._request is not None and not self._request_is_left_out
         return is_asked or bool(self._under_way)
 
@@ -331,40 +330,42 @@ class Saves:
         report: ShardWritten | Finalized | SaveFailed | SaveSkipped,
         now: float,
         *,
-        beside_others: bool = False,
+        other_tier_is_busy: bool = False,
     ) -> list[Effect]:
-        """A worker reports of a save. `beside_others`: one of another tier is under way."""
+        """Record a worker's report about a save."""
         match report:
             case ShardWritten():
-                return self._add_share(report, now)
+                return self._add_shard(report, now)
             case Finalized(checkpoint, _, size):
                 return self._complete_save(checkpoint, size)
             case SaveFailed(checkpoint, member, reason):
                 is_known = self._begin(checkpoint, now)
                 return self._give_up(checkpoint, f"{member}: {reason}") if is_known else []
             case SaveSkipped(checkpoint, _, writing):
-                return self._record_skip(checkpoint, writing, beside_others)
+                return self._record_skip(checkpoint, writing, other_tier_is_busy)
 
     def holds(self, after: int) -> bool:
-        """Whether there is a checkpoint of a step behind `after` that was not taken back."""
+        """Return whether a checkpoint of a later step than `after` exists and was not discarded."""
         return any(
-            each.step > after and each.generation >= self._history_since for each in self._usable
+            saved.step > after and saved.generation >= self._history_since for saved in self._usable
         )
 
     def failure(self, after: int) -> str | None:
-        """Why the newest plan's workers could not save a step behind `after`, if they tried."""
+        """Return why the current workers failed to save a later step than `after`, if they did."""
         checkpoint, reason = self._last_failure
         is_that = checkpoint.generation == self._generation and checkpoint.step > after
         return reason if is_that else None
 
     @property
     def fails_often(self) -> bool:
-        """Whether as many saves in a row failed as are an alarm."""
+        """Whether checkpoint.alarm_after saves in a row have failed."""
         return self._failures >= self._settings.alarm_after
 
     def check(self, committed: int, now: float) -> list[Effect]:
-        """All workers run, and step `committed` is the newest: give up what takes too long, and ask
-        for a save that is due."""
+        """Abandon late saves and request a due one, while all workers are training.
+
+        `committed` is the latest committed step.
+        """
         if not self.is_on:
             return []
         effects = self._give_up_late(committed, now)
@@ -380,13 +381,13 @@ class Saves:
         return [*effects, self.ask(committed, due, now)]
 
     def ask(self, after: int, reason: str, now: float, *, last: bool = False) -> Effect:
-        """Have the workers save a step behind `after`; `last`: the job ends with it."""
+        """Request a save of a later step than `after`. With `last`, the job then ends."""
         self._request = SaveRequested(self._generation, after, reason, last, now, self._tier)
         self._retry, self._last_at, self._request_is_left_out = None, now, False
         return Send(self._request)
 
     def ask_again(self, reason: str, now: float) -> Effect:
-        """The last step could not be saved, and no other follows: have the workers try again."""
+        """Request another attempt to save the job's last step."""
         checkpoint, _ = self._last_failure
         self._last_failure = INITIAL, ""
         self._newest_over = CheckpointId(checkpoint.step - 1, checkpoint.generation)
@@ -401,11 +402,10 @@ class Saves:
         failed_at: Collection[float],
         now: float,
     ) -> list[Effect]:
-        """Go on where another controller was lost: with each worker's newest share, and with the
-        newest orders."""
+        """Continue the previous leader's save from the stored orders and the latest shards."""
         self._interval.take_over(failed_at)
-        shares = [each for each in written if each.checkpoint.generation == self._generation]
-        newest = max((share.checkpoint for share in shares), default=INITIAL)
+        shards = [report for report in written if report.checkpoint.generation == self._generation]
+        newest = max((shard.checkpoint for shard in shards), default=INITIAL)
         effects: list[Effect] = []
         this_save = newest.step, newest.generation, self._tier
         complete, given_up = (
@@ -416,12 +416,12 @@ class Saves:
             self._newest_over = newest
         elif any((entry.step, entry.generation, entry.tier) == this_save for entry in given_up):
             self._newest_over = newest
-            self._last_failure = newest, "another controller gave it up"
+            self._last_failure = newest, "the previous leader abandoned the save"
         else:
-            for share in shares:
-                # One that did not write the newest had written, or given up, the one before.
-                if share.checkpoint == newest:
-                    effects += self._add_share(share, now)
+            for shard in shards:
+                # Any other worker has only written or abandoned the previous save.
+                if shard.checkpoint == newest:
+                    effects += self._add_shard(shard, now)
         if finalized is not None and finalized.checkpoint == newest:
             effects = []
         if requested is not None:
@@ -431,12 +431,12 @@ class Saves:
         return effects
 
     def postpone(self, seconds: float) -> None:
-        """No report could arrive for so many seconds."""
+        """Extend the saves' deadlines by a time in which no report could arrive."""
         for save in self._under_way.values():
             save.began_at += seconds
 
     def _begin(self, checkpoint: CheckpointId, now: float) -> bool:
-        """A save is under way, as its step or a report tells; False: it is over already."""
+        """Mark a save as in progress. Return False if it has already ended."""
         if checkpoint in self._under_way:
             return True
         if checkpoint.generation != self._generation or not self._newest_over.precedes(checkpoint):
@@ -446,29 +446,31 @@ class Saves:
         return True
 
     def _settle_request(self, checkpoint: CheckpointId) -> None:
-        """Workers wrote what they were asked for, or could not."""
+        """Drop the pending request if the save of `checkpoint` answers it, even by failing."""
         request = self._request
         if request is not None and (request.after < checkpoint.step or request.last):
             self._request = None
 
-    def _add_share(self, share: ShardWritten, now: float) -> list[Effect]:
-        checkpoint = share.checkpoint
+    def _add_shard(self, shard: ShardWritten, now: float) -> list[Effect]:
+        checkpoint = shard.checkpoint
         if not self._begin(checkpoint, now):
             return []
         self._settle_request(checkpoint)
         save = self._under_way[checkpoint]
-        if share.member not in save.awaited:
+        if shard.member not in save.awaited:
             return []
-        save.awaited.remove(share.member)
-        save.weights_digest += share.weights_digest
-        save.stall_seconds = max(save.stall_seconds, share.stall_seconds)
-        save.seconds = max(save.seconds, share.seconds)
-        # Once there is another plan, the first rank does not seal this one any more.
+        save.awaited.remove(shard.member)
+        save.weights_digest += shard.weights_digest
+        save.stall_seconds = max(save.stall_seconds, shard.stall_seconds)
+        save.seconds = max(save.seconds, shard.seconds)
+        # Once there is another plan, the first rank does not finalize this checkpoint.
         if save.awaited or checkpoint.generation != self._generation:
             return []
         digest, sample = save.weights_digest % 2**64, self._next_sample(checkpoint)
         return [
-            Send(Finalize(checkpoint, digest, self._tier, self._left_out, self.unsettled, sample))
+            Send(
+                Finalize(checkpoint, digest, self._tier, self._left_out, self.pending_rerun, sample)
+            )
         ]
 
     def _next_sample(self, checkpoint: CheckpointId) -> int | None:
@@ -480,7 +482,7 @@ class Saves:
             return []
         save = self._end(checkpoint)
         if self.newest is not None and checkpoint.precedes(self.newest):
-            # It was given up, and may have been removed.
+            # This save was abandoned, and may have been removed.
             return self._clean()
         self._complete.add(checkpoint)
         if (sample := self._next_sample(checkpoint)) is not None:
@@ -510,23 +512,25 @@ class Saves:
         return self._count_failure(checkpoint.step, checkpoint.generation, reason)
 
     def _give_up_late(self, committed: int, now: float) -> list[Effect]:
-        """Give up what takes longer than it may."""
+        """Abandon the saves and the request that have exceeded checkpoint.timeout_seconds."""
         timeout, effects = self._settings.timeout_seconds, list[Effect]()
         for checkpoint, save in list(self._under_way.items()):
             if now - save.began_at >= timeout:
                 late = (
-                    f"{min(save.awaited)} has not written" if save.awaited else "it is not sealed"
+                    f"{min(save.awaited)} has not written its shard"
+                    if save.awaited
+                    else "it is not finalized"
                 )
                 effects += self._give_up(checkpoint, f"{late} after {duration(timeout)}")
         request = self._request
         if request and committed > request.after + 1 and now - request.at >= timeout:
             self._request = None
-            reason = f"no worker has written after {duration(timeout)}"
+            reason = f"no worker has written a shard after {duration(timeout)}"
             effects += self._count_failure(None, self._generation, reason)
         return effects
 
     def _count_failure(self, step: int | None, generation: int, reason: str) -> list[Effect]:
-        """A save was given up; `failures` counts those in a row."""
+        """Count an abandoned save, and return its journal entries."""
         self._failures += 1
         entry = CheckpointGivenUpEntry(
             step=step,
@@ -543,25 +547,25 @@ class Saves:
         return [CheckpointAlarmEntry(tier=self._tier, failures=self._failures, reason=reason)]
 
     def _record_skip(
-        self, checkpoint: CheckpointId, writing: int, beside_others: bool
+        self, checkpoint: CheckpointId, writing: int, other_tier_is_busy: bool
     ) -> list[Effect]:
-        """Workers left a save out; one that was asked for stays wanted, and is noted once."""
+        """Record that workers skipped a save. A requested save stays pending, and is noted once."""
         if self._under_way.pop(checkpoint, None) is None:
-            # It is not due by steps.
+            # The save was requested, and not due by checkpoint.every_steps.
             self._request_is_left_out = True
-        if beside_others and not self.is_under_way:
-            # That one did not take the place of this one, which follows as soon as it is written.
+        if other_tier_is_busy and not self.is_under_way:
+            # The other tier's save does not replace this one, which follows when that is written.
             if self._request is None:
-                self._retry = "the last one that was due had to wait"
+                self._retry = "the last due save had to wait for the other tier"
             return []
         if self._request is not None and self._skip_is_noted:
             return []
         self._skip_is_noted = True
-        reason = f"{writing} of the workers still write the one before"
+        reason = f"{writing} of the workers are still writing the previous checkpoint"
         skipped = self._skip(checkpoint, reason)
         if self.is_under_way:
             return skipped
-        # One that was given up keeps its writers busy: that is a failure of each one after it.
+        # An abandoned save still occupies its writers, so each skipped save counts as a failure.
         self._failures += 1
         return [*skipped, *self._alarm(reason)]
 
@@ -572,7 +576,7 @@ class Saves:
         ]
 
     def _due(self, now: float) -> str | None:
-        """Why a save is due that does not follow from the step; None: none is."""
+        """Return the reason for a retry or a timed save that is due, or None."""
         if self._retry is not None:
             return self._retry
         every = self._settings.every_seconds
@@ -583,4 +587,4 @@ class Saves:
             self._last_at = now
         if now - self._last_at < seconds:
             return None
-        return f"the last one was {duration(seconds)} ago"
+        return f"the last save was {duration(seconds)} ago"

@@ -1,19 +1,25 @@
-"""The size of a running job: what was asked for, and when the job changes to it.
+"""The size of a running job: the requested size, and when the job changes to it.
 
-Pure. `JobShape.replicas` is the present size, so plans, repairs and throughput need to know nothing
-of other sizes. It changes only as a generation is announced, and each plan records it.
+This module is pure. `JobShape.replicas` is the current size, so planning, repairs and throughput
+need not know about other sizes. The size changes only when a generation is announced, and each plan
+records it. It does not change before the first plan, while a step is being rerun, while an update
+is on trial, or once the job is ending.
 
-- **With a request** the job shrinks at once, and grows as far as there are nodes. It then stays at
+- **With a request**, the job shrinks at once, and grows as far as there are nodes. It then keeps
   that size whatever fails.
-- **Without one** it follows its nodes, between its first size and its largest.
-- **If it commits no step at a new size**, as for lack of memory, it returns to the one before.
+- **Without a request**, the job follows its nodes, between its initial and its largest size.
+- **If the job commits no step at a new size**, for example for lack of memory, it returns to the
+  previous size.
 
-After a request the job is packed onto the fewest nodes. Meanwhile the devices of the others count
-as degraded, so the planner moves work off them unless a place would stay empty. Afterwards they are
-ordinary spares, until their agents leave.
+When the job shrinks, the planner keeps the replicas that have the most GPUs left, and the workers
+of the other replicas hand over their state.
 
-What was asked for is in the store as a `ScaleState`. The request itself would not do: the next one
-replaces it there, even if that is refused.
+After a request, the job moves onto the fewest nodes. During the move, the GPUs of the other nodes
+count as degraded, so the planner moves work off them unless a position would stay empty. Afterward
+they are ordinary spares until their agents leave.
+
+The accepted request is stored as a `ScaleState`. The request's own key is not enough, because the
+next request overwrites it even if that request is refused.
 """
 
 from __future__ import annotations
@@ -50,11 +56,12 @@ if TYPE_CHECKING:
     from everstep.elastic.controller.generations import Job
 
 ATTEMPTS = 2
-"""So many generations at a new size may fail before their first step. One may be bad luck."""
+"""The number of generations at a new size that may fail before their first step. A single failure
+may be bad luck."""
 
 
 def scale_entry(state: ScaleState) -> JournalEntry:
-    """What the journal says of the newest change to `state`."""
+    """Return the journal entry for the latest change to `state`."""
     if state.refused:
         return ScaleRefusedEntry(request=state.request, reason=state.refused)
     request, wanted, reason = state.request, state.wanted, state.reason
@@ -75,8 +82,10 @@ def scale_entry(state: ScaleState) -> JournalEntry:
 
 
 class Scaling:
-    """The size of `job`, whose cluster may have these `devices`. `vacated` are those of the nodes
-    that it is moving off."""
+    """The size of `job`, whose cluster may have these `devices`.
+
+    `vacated` has the GPUs of the nodes that the job is moving off.
+    """
 
     def __init__(self, job: Job, devices: Sequence[DeviceId]) -> None:
         self._job, self._devices = job, devices
@@ -118,7 +127,7 @@ class Scaling:
         return self._store(ScaleState(request.id, wanted, request.reason, self._state.replicas))
 
     def record_failure(self, cause: str) -> list[Effect]:
-        """The newest plan is interrupted. Give a new size up if that happens again and again."""
+        """Record an interrupted plan, and revert a new size at which that happens repeatedly."""
         job, state, size = self._job, self._state, self._job.shape.replicas
         is_chosen = size > state.replicas or state.wanted == size < state.replicas
         if not is_chosen or self._planned_size != size or self._has_trained or job.ending:
@@ -126,7 +135,7 @@ class Scaling:
         self._failed.add(max(job.plans))
         if len(self._failed) < ATTEMPTS:
             return []
-        reason = job.with_first_failure(f"it could not train with {size}: {cause}")
+        reason = job.with_first_failure(f"it could not train at a size of {size}: {cause}")
         back = ScaleState(state.request, state.replicas, reason, state.replicas)
         job.shape = dataclasses.replace(job.shape, replicas=state.replicas)
         self.vacated = frozenset()
@@ -141,8 +150,10 @@ class Scaling:
             self._pack(now)
 
     def announce_if_due(self, now: float) -> list[Effect]:
-        """Announce the next generation if the job should have another size. If it has the size
-        that was asked for, name the devices that it is to move off."""
+        """Announce a generation if the job should have another size.
+
+        If the job already has the requested size, choose the GPUs that it should move off.
+        """
         job = self._job
         if (replicas := self._target(now)) != job.shape.replicas:
             return job.announce(self._change(job.shape.replicas, replicas), False, now)
@@ -151,7 +162,7 @@ class Scaling:
         return []
 
     def settle(self) -> list[Effect]:
-        """No further move is due: say which size the job has reached, once it trains there."""
+        """Report the size that the job has reached, once it trains there and no move is due."""
         job, state = self._job, self._state
         is_packed = self._packed_for == (state.request, job.shape.replicas)
         if not (self._is_unsettled and is_packed and self._has_trained):
@@ -162,7 +173,7 @@ class Scaling:
         return self._store(replace(state, refused="", **reached))
 
     def hand_to(self, plan: Plan) -> Plan:
-        """`plan` with the job's size. If that is new, its action and its reason say so."""
+        """Return `plan` with the job's size. A new size also shows in its action and its reason."""
         job = self._job
         before, size = self._planned_size, job.shape.full_replicas
         if before == job.shape.replicas:
@@ -175,7 +186,7 @@ class Scaling:
         return replace(plan, full_replicas=size, action=action, reason=f"{change}; {plan.reason}")
 
     def _target(self, now: float) -> int:
-        """The size that the job should have now."""
+        """Return the size that the job should have now."""
         job, limits, wanted = self._job, self._range, self._state.wanted
         size, members = job.shape.replicas, job.members
         is_fixed = not wanted and size == limits.first == limits.most
@@ -183,7 +194,7 @@ class Scaling:
             return size
         if 0 < wanted < size:
             return wanted
-        # Whole nodes count: a GPU that fails is a failure, and changes no size.
+        # Only whole nodes count, so the failure of a GPU never changes the size.
         devices = {node: len(agent.devices) for node, agent in members.agents.items()}
         if not wanted:
             leaving = {device.node for device in members.leaving() | members.asked_to_leave()}
@@ -217,8 +228,11 @@ class Scaling:
 
     @property
     def may_change(self) -> bool:
-        """A job starts at its first size. A doubted step is repeated as it was, and the trial of an
-        update would fail if it were interrupted."""
+        """Whether the job may change its size now.
+
+        A job starts at its initial size. A rerun must repeat its step unchanged, and the trial of
+        an update would fail if it were interrupted.
+        """
         job, plan = self._job, self._job.plan
         if plan is None or job.ending or job.pending_reruns.open or not job.survives_a_pause:
             return False
@@ -240,7 +254,7 @@ class Scaling:
         return self._job.shape.workers + self._range.spares
 
     def _usable(self, now: float) -> Counter[int]:
-        """For each node that has any, the ready workers that need not be avoided."""
+        """Count the ready workers that need not be avoided, by node."""
         job, members = self._job, self._job.members
         avoided = members.leaving() | members.asked_to_leave() | members.degraded()
         devices = members.workers().keys() - avoided - job.quarantine.held(now)
@@ -256,7 +270,7 @@ class Scaling:
         members.changes += 1
 
     def _choose_nodes(self, now: float) -> set[int]:
-        """The nodes for the present size, whose devices its places prefer from now on."""
+        """Choose the nodes for the current size, and make their GPUs the preferred ones."""
         job = self._job
         kept = set(nodes_to_keep(self._usable(now), self._needed_devices))
         devices = sorted(self._devices, key=lambda device: device.node not in kept)

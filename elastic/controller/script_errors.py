@@ -1,9 +1,10 @@
-"""Exceptions of a script that runs Megatron's own loop: which ones a restart does not cure.
+"""The exceptions of a script on Megatron's loop, and those that a restart does not fix.
 
-Pure. An error may pass, like a timeout of a file system, so the job first restarts from its
-snapshot. If the same error comes back at the same step, it is the script's, unless it came on a
-single device both times. Then a spare takes that rank, and the device is blamed only if the step
-succeeds without it. Numbers in the text of an error, such as ranks, do not make it another one.
+This module is pure. An error may be transient, like a file system timeout, so the job first
+restarts from its snapshot. If the same error repeats at the same step, the job halts, unless the
+error occurred on the same single GPU both times and a spare can take that rank. The GPU is blamed
+only if the step then succeeds. Errors that differ only in numbers, such as ranks, count as the same
+error.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from everstep.health.events import DeviceId
 
 @dataclass(slots=True)
 class ScriptError:
-    """An error at one step, with the generations and the devices in which it came."""
+    """An error at one step, with the generations and the GPUs in which it occurred."""
 
     step: int
     text: str
@@ -33,8 +34,10 @@ class ScriptError:
 
 
 class ScriptErrors:
-    """The errors of one start of a job. `suspects` are the devices that are to be replaced by
-    spares, as an error came there and nowhere else."""
+    """The script errors since the job's start.
+
+    `suspects` has the GPUs that spares should replace, because an error occurred only there.
+    """
 
     def __init__(self) -> None:
         self.suspects: frozenset[DeviceId] = frozenset()
@@ -42,7 +45,7 @@ class ScriptErrors:
         self._on_trial: dict[DeviceId, ScriptError] = {}
 
     def record(self, raised: ScriptRaised) -> list[Effect]:
-        """A rank raised. The journal gets each error once, with its traceback."""
+        """Record a rank's exception. The journal gets each error once, with its traceback."""
         error = self._error(raised.step, raised.error)
         is_new = not error.generations
         error.generations.add(raised.generation)
@@ -62,24 +65,24 @@ class ScriptErrors:
         )
 
     def recall(self, journaled: Journaled, generations: Collection[int]) -> None:
-        """Learn the errors that the journal has of these generations."""
+        """Restore the errors of `generations` from the journal."""
         for entry in journaled.of(ScriptErrorEntry):
             if entry.generation in generations:
                 self._error(entry.step, entry.error).generations.add(entry.generation)
 
-    def came_in(self, generation: int) -> list[ScriptError]:
-        """The errors of a generation, the most frequent one first."""
-        errors = (each for each in self._errors.values() if generation in each.generations)
-        return sorted(errors, key=lambda each: (-len(each.generations), each.step, each.text))
+    def raised_in(self, generation: int) -> list[ScriptError]:
+        """Return the errors of a generation, with the most frequent one first."""
+        errors = (error for error in self._errors.values() if generation in error.generations)
+        return sorted(errors, key=lambda error: (-len(error.generations), error.step, error.text))
 
     def suspect(self, error: ScriptError) -> None:
-        """Have a spare take the place of the one device on which `error` came."""
+        """Have a spare replace the only GPU on which `error` occurred."""
         (device,) = error.devices
         self._on_trial[device] = error
         self.suspects |= {device}
 
-    def stayed_behind(self, committed: int) -> list[tuple[DeviceId, ScriptError]]:
-        """The suspects whose step has been committed by now, each once."""
+    def take_confirmed_suspects(self, committed: int) -> list[tuple[DeviceId, ScriptError]]:
+        """Return each suspect whose step has now been committed, and stop tracking it."""
         found = [(device, e) for device, e in self._on_trial.items() if e.step <= committed]
         for device, _ in found:
             del self._on_trial[device]

@@ -1,8 +1,8 @@
-"""Steps whose updates were skipped, because loss or gradients were not finite.
+"""The steps whose optimizer update was skipped because the loss or gradients were not finite.
 
-Pure. All ranks skip such an update alike, and report it with the step's figures. One is no reason
-to stop; a model that gets no update any more has diverged, and more steps bring nothing. Whoever
-decides what to do about it finds here how many steps in a row it were.
+This module is pure. All ranks skip the same updates, and report that in the step's metrics. One
+skipped update is no reason to stop, but a model that gets no more updates has diverged. This module
+counts the skipped updates in a row, and the job decides when to halt.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from everstep.elastic.protocol.messages import StepDone
 
 
 class SkippedUpdates:
-    """`in_a_row` are the steps behind the newest one that had an update, in order."""
+    """The skipped updates since the latest step that updated the weights."""
 
     def __init__(self) -> None:
         self._newest_update = -1
@@ -21,11 +21,11 @@ class SkippedUpdates:
 
     @property
     def in_a_row(self) -> tuple[int, ...]:
-        """The newest steps, if none of them had an update."""
+        """The steps after the latest update, in order."""
         return tuple(sorted(self._skipped))
 
     def record(self, report: StepDone) -> None:
-        """A rank committed a step. Ranks report in any order, and all report the same."""
+        """Record a rank's committed step. Ranks report the same result, in any order."""
         if report.step <= self._newest_update:
             return
         if report.figures.update_skipped:
@@ -35,15 +35,14 @@ class SkippedUpdates:
             self._skipped = {step for step in self._skipped if step > report.step}
 
     def discard_steps(self, step: int) -> None:
-        """The job goes back: `step` and all after it are taken again."""
+        """Forget `step` and all later steps, which the job repeats after a rollback."""
         self._newest_update = min(self._newest_update, step - 1)
         self._skipped = {skipped for skipped in self._skipped if skipped < step}
 
     def take_over(self, journaled: Journaled, newest: int) -> None:
-        """Go on from a journal with these entries, now that step `newest` was committed last.
+        """Restore the count from the journal. `newest` is the last committed step.
 
-        Where the journal does not reach up to that step, nothing is known of it, and the row begins
-        anew.
+        If the journal does not reach that step, the count starts again from zero.
         """
         step = newest
         while step >= 0 and NonFiniteEntry(step=step) in journaled:

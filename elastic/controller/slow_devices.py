@@ -1,10 +1,11 @@
-"""The job's stragglers (`health.stragglers`), from the reports of all ranks, and which of them are
-left out for a while. Pure. `elastic.planning.straggler_mitigation` says what is worth doing about
-them.
+"""The job's stragglers, and the slow GPUs that are excluded for a while. This module is pure.
 
-Nobody can tell how fast a device is that does no work, or other work than all others since it was
-relieved. So it is taken for well after ten times `straggler_seconds`, and twice as long each
-further time.
+`health.stragglers` finds them in the reports of all ranks, and
+`elastic.planning.straggler_mitigation` decides what is worth doing about them.
+
+A GPU's speed cannot be judged while it is idle, or while rebalancing gives it other work than all
+other GPUs. So it is assumed to be healthy after ten times `straggler_seconds`, and that time
+doubles whenever it is slow again.
 """
 
 from __future__ import annotations
@@ -26,19 +27,22 @@ from everstep.health.stragglers import WINDOW, Stragglers
 
 RANKED, RANKING_SECONDS = 8, 600.0
 MOST_DEVICES = 16_384
-"""Judging takes 5 microseconds a device. With more, only some steps count."""
-MOST_DATA_SHARE = 0.05
-"""A GPU that waits for data seems to work. Steps with more of that do not count."""
+"""The most GPUs for which every step is judged, which takes 5 microseconds for each GPU."""
+MOST_DATA_FRACTION = 0.05
+"""The largest fraction of a judged step spent waiting for data, which looks like GPU work."""
 
 
 class SlowDevices:
-    """`changes` counts how often a slowness changed. `left_out` has until when devices are.
-    `throttle_reasons` is why the devices of each node may be slow."""
+    """The slow GPUs of a job.
+
+    `changes` counts how often a slowdown changed. `left_out` has the time until which each excluded
+    GPU stays out. `throttle_reasons` says why the GPUs of each node may be slow.
+    """
 
     def __init__(self, shape: JobShape, seconds: float | None) -> None:
         self.changes = 0
-        self.sets_shares = False
-        """Whether the batch is split by what is known here, and not as measured."""
+        self.sets_batch_split = False
+        """Whether the batch is split by the GPUs' slowdowns, not by measured replica speeds."""
         self.left_out: dict[DeviceId, float] = {}
         self.throttle_reasons: dict[int, tuple[tuple[DeviceId, str], ...]] = {}
         self._shape, self._seconds = shape, seconds
@@ -53,11 +57,11 @@ class SlowDevices:
 
     @property
     def slowness(self) -> Mapping[DeviceId, float]:
-        """That of the slow devices which may work."""
-        return {d: each for d, each in self._found.slow.items() if d not in self.left_out}
+        """The slowdown factor of each slow GPU that is not excluded."""
+        return {d: factor for d, factor in self._found.slow.items() if d not in self.left_out}
 
     def add(self, report: StepDone, plan: Plan, now: float) -> list[Effect]:
-        """Add the report of a rank; `plan` is the newest one."""
+        """Add a rank's report of a step. `plan` is the latest plan."""
         is_warm = report.generation == plan.generation and report.step > plan.resume_step
         # A guest may have no microbatch of a small batch, and the others are judged without it.
         is_timed = report.own_seconds or plan.guests
@@ -68,16 +72,18 @@ class SlowDevices:
             self._generation, self._steps = plan.generation, {}
             self._works = kinds_of_work(self._shape, plan)
             self._found.begin_layout()
-            # It may come back repaired, and must not lose its place for what it was.
+            # The GPU may return repaired, and must not be excluded for its old slowdown.
             for device in sorted(self.slowness.keys() - self._works.keys()):
                 self._found.forget(device)
-                entries.append(self._change(device, report.step, now, "has no place any more"))
+                entries.append(
+                    self._change(device, report.step, now, "is not part of the job any more")
+                )
         seconds = self._steps.setdefault(report.step, {})
-        counts = report.data_seconds <= MOST_DATA_SHARE * report.compute_seconds
+        counts = report.data_seconds <= MOST_DATA_FRACTION * report.compute_seconds
         seconds[report.member.device] = report.own_seconds * counts
         if len(seconds) < len(self._works):
             return entries
-        self._steps = {step: each for step, each in self._steps.items() if step > report.step}
+        self._steps = {step: times for step, times in self._steps.items() if step > report.step}
         if not any(seconds.values()) and plan.guests:
             return entries
         changed = self._found.observe({d: own for d, own in seconds.items() if own}, self._works)
@@ -85,23 +91,23 @@ class SlowDevices:
         if changed or (now >= self._ranking_at and report.step > plan.resume_step + WINDOW):
             self._ranking_at = now + RANKING_SECONDS
             ranked = nlargest(RANKED, self._found.ranking().items(), key=itemgetter(1))
-            slowest = {str(device): round(each, 2) for device, each in ranked}
+            slowest = {str(device): round(factor, 2) for device, factor in ranked}
             entries.append(DeviceSpeedsEntry(step=report.step, slowest=slowest))
         return entries
 
     def overdue(self, now: float) -> frozenset[DeviceId]:
-        """Those that have been slow for long enough to lose their place."""
+        """Return the GPUs that have been slow for long enough to be excluded."""
         if self._seconds is None:
             return frozenset()
         return frozenset(d for d in self.slowness if now >= self._since[d] + self._seconds)
 
     def leave_out(self, devices: Collection[DeviceId], now: float) -> None:
-        """The job is to do without these."""
+        """Exclude `devices` from the job for a while."""
         for device in devices:
             self.left_out[device] = now + self._rest(device)
 
     def release(self, step: int, now: float) -> list[Effect]:
-        """Let those try again whose time is over."""
+        """Give the slow GPUs whose waiting time is over another chance."""
         over = [device for device, until in self.left_out.items() if until <= now]
         if self._shape.split_batch_by is SplitBatchBy.SPEED:
             alone = (device for device in self.slowness if not self._found.has_peers(device))
@@ -119,12 +125,12 @@ class SlowDevices:
         self, device: DeviceId, step: int, now: float, says: str = "is as fast as its peers again"
     ) -> JournalEntry:
         self.changes += 1
-        self.sets_shares = True
+        self.sets_batch_split = True
         since = self._since.pop(device, now)
         if (slowness := self._found.slow.get(device, 1.0)) > 1.0:
             self._since[device] = since
             why = dict(self.throttle_reasons.get(device.node, ())).get(device)
-            says = f"takes {slowness:.2f} times as long for its work" + (f": {why}" if why else "")
+            says = f"takes {slowness:.2f} times as long as its peers" + (f": {why}" if why else "")
         return StragglerEntry(
             device=str(device), step=step, slowness=round(slowness, 2), reason=f"{device} {says}"
         )

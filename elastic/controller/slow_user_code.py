@@ -1,8 +1,8 @@
-"""Workers that hold the job up because they wait for data or run a callback.
+"""Workers that delay the job because they wait for data or run a callback. This module is pure.
 
-Pure. Such a worker is slow, not hung. It reports that with every heartbeat, until it continues or
-its own deadline passes. However many workers wait, the journal has one entry when the wait becomes
-known, and one when it is over.
+Such a worker is slow, not hung. It reports the wait with every heartbeat, until it continues or its
+own deadline passes. However many workers wait, the journal gets one entry when the wait becomes
+known and one when it ends.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from everstep.health.policy import user_code_deadline
 
 
 class SlowUserCode:
-    """The wait that is under way, if any."""
+    """The job's current wait for user code, if any."""
 
     def __init__(self, limits: HealthConfig) -> None:
         self._limits = limits
@@ -26,11 +26,11 @@ class SlowUserCode:
 
     @property
     def reason(self) -> str | None:
-        """Who holds the job up, and with what."""
+        """A clause that names the worker that delays the job and its activity, if there is one."""
         return described(self._newest) if self._newest else None
 
     def record(self, slow: UserCodeSlow) -> list[Effect]:
-        """A worker reports that it still waits."""
+        """Record that a worker is still waiting."""
         if self._newest is None or slow.at > self._newest.at:
             self._newest = slow
         if (slow.activity, slow.step) in self._journaled:
@@ -48,7 +48,7 @@ class SlowUserCode:
         ]
 
     def record_commit(self, done: StepDone) -> list[Effect]:
-        """A step that is committed after the newest report shows that the wait is over."""
+        """End the wait if a step was committed after the latest report of it."""
         slow = self._newest
         if slow is None or done.at < slow.at:
             return []
@@ -57,6 +57,6 @@ class SlowUserCode:
 
 
 def described(slow: UserCodeSlow) -> str:
-    """A report as a sentence."""
+    """Describe a worker's wait for data or for a callback, as a clause."""
     doing = "waiting for the data" if slow.activity is Activity.DATA else "running the callback"
     return f"{slow.member.device} has been {doing} of step {slow.step} for {duration(slow.seconds)}"

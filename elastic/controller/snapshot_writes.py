@@ -1,8 +1,8 @@
-"""Snapshots that the agents write to disk, because no ranks can run to save a checkpoint.
+"""Snapshots that the agents write to disk because no ranks can run to save a checkpoint.
 
-Pure. One holder of each rank's share writes it. If a writer is lost or finds its copy damaged, the
-order is given again to the holders that are left, once all other writers have answered: an answer
-does not say to which order it belongs.
+This module is pure. For each rank, one node that holds its shard writes it. If a writer is lost or
+finds its copy damaged, the order is repeated for the remaining holders. That happens only after all
+other writers have answered, because an answer does not name its order.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from everstep.health.formatting import duration
 
 
 class SnapshotWrites:
-    """The writes into the directory `save`, each of which may take `timeout_seconds`.
+    """The snapshot writes into the directory `save`, each of which may take `timeout_seconds`.
 
-    `written` are the complete snapshots there, and `problem` is why the last write failed.
+    `written` has the complete snapshots in that directory, and `problem` says why the last write
+    failed.
     """
 
     def __init__(self, save: str, timeout_seconds: float) -> None:
@@ -42,11 +43,13 @@ class SnapshotWrites:
         return self._order is not None
 
     def states(self) -> list[State]:
-        """The written snapshots, as ranks can load them."""
-        return [State(each.step, each, folder=each.folder_in(self._save)) for each in self.written]
+        """Return the written snapshots as states that ranks can load."""
+        return [
+            State(saved.step, saved, folder=saved.folder_in(self._save)) for saved in self.written
+        ]
 
     def begin(self, state: State, now: float) -> list[Effect]:
-        """Have a snapshot in memory written, unless the same agents have failed to do so."""
+        """Order the write of a snapshot in memory, unless the same agents have failed at it."""
         assert state.snapshot is not None
         writers, load = [], Counter[int]()
         for holders in state.holders:
@@ -60,26 +63,25 @@ class SnapshotWrites:
         return [Send(order)]
 
     def record(self, answer: SnapshotWritten) -> None:
-        """An agent has done its part, or cannot."""
+        """Record that an agent has written its shards or failed to."""
         if self._order and self._order.snapshot == answer.snapshot and answer.node in self._awaited:
             self._awaited.remove(answer.node)
             if answer.problem:
                 self.problem = f"node{answer.node}: {answer.problem}"
 
     def check(self, holding: Collection[int], now: float) -> list[Effect]:
-        """End the write if no answer is awaited any more. `holding` are the nodes that still have
-        their memory."""
+        """End the write if no answer is awaited. `holding` has the nodes with intact memory."""
         order = self._order
         if order is None:
             return []
         if lost := self._awaited.difference(holding):
             self._awaited -= lost
-            self.problem = f"node{min(lost)} was lost before it had written its part"
+            self.problem = f"node{min(lost)} was lost before it had written its shards"
         if self._awaited and now < self._deadline:
             return []
         if self._awaited:
             waited = duration(self._timeout_seconds)
-            self.problem = f"node{min(self._awaited)} has not written its part after {waited}"
+            self.problem = f"node{min(self._awaited)} has not written its shards after {waited}"
         self._order = None
         (generation, step), folder = order.snapshot, order.folder
         if self.problem:

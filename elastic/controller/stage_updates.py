@@ -1,9 +1,12 @@
-"""Updates of the training stages of a job on everstep's own loop.
+"""Updates of the training stages of a job on everstep's loop. This module is pure.
 
-Pure. `elastic.controller.updates` has the course of an update. Here no worker restarts, and the
-shape of the job stays. The step from which an update holds is known only once the workers have
-paused, so the plan's stages are made then, by a function of the trainer. They describe the whole
-run, so a rollback to an earlier step needs nothing undone.
+`elastic.controller.updates` describes the steps of an update. On this loop, no worker restarts and
+the job keeps its shape. An update's first step is known only once the workers have paused, so a
+function of the trainer builds the plan's stages at that point. The stages describe the whole run,
+so a rollback to an earlier step has nothing to undo.
+
+A plan that rolls back, reruns a step or keeps gradients has no trial, and no plan keeps the
+gradients of a failed trial.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked
 if TYPE_CHECKING:
     from everstep.elastic.controller.generations import Job
 
-TOO_LATE = "the job has no step left for it"
+TOO_LATE = "the job has no steps left to apply the update to"
 
 
 def _refused(order: CheckUpdate, checked: Update) -> UpdateChecked:
@@ -33,32 +36,32 @@ def _refused(order: CheckUpdate, checked: Update) -> UpdateChecked:
 
 @dataclass(frozen=True, slots=True)
 class Staging:
-    """What the controller needs of the trainer, as it knows nothing of training stages."""
+    """The trainer's support for training stages, of which the controller knows nothing."""
 
     restaged: Callable[[CheckUpdate, Update], UpdateChecked] = _refused
-    """Makes a checked update again, for the step of the order. It is pure and quick."""
+    """A pure, fast function that rebuilds a checked update for the step of the order."""
     first: Update | None = None
-    """The update of an earlier start of the run, with which this one begins."""
+    """The update from an earlier start of the run, with which this start begins."""
 
 
 NO_STAGING = Staging()
 
 
 class StageUpdates(Updates):
-    """The updates of `job`."""
+    """The updates of the training stages of `job`."""
 
     def __init__(self, job: Job, staging: Staging) -> None:
         super().__init__(job, staging.first)
         self._restaged = staging.restaged
 
-    def _misfit(self, update: Update, now: float) -> str:
+    def _validation_error(self, update: Update, now: float) -> str:
         return TOO_LATE if self._job.step_in_flight() >= self._job.shape.steps - 1 else ""
 
     def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
-        """The plan with its stages, and the end of a trial that `cause` has interrupted."""
+        """Add the training stages to `plan`, and end a trial that `cause` has interrupted."""
         entries = self.record_commit(max(self._job.commits.newest, plan.resume_step - 1))
         trial, passed = None, self._next_trial
-        # A doubted step is repeated as it was.
+        # A rerun must repeat its step unchanged.
         is_fresh = not (plan.rolls_back or self._job.pending_reruns.open or _keeps(plan))
         if passed is not None and is_fresh:
             if plan.resume_step >= self._job.shape.steps:
@@ -70,18 +73,18 @@ class StageUpdates(Updates):
                     entries += self._drop(UpdateRefusedEntry, checked.problem)
         plan, reverted = self._with_trial(plan, trial, cause)
         made_under = (self._job.plans[generation] for generation in _keeps(plan))
-        if any((each.trial or each.update) != plan.update for each in made_under):
-            # These gradients are of the samples of a trial that was given up.
+        if any((earlier.trial or earlier.update) != plan.update for earlier in made_under):
+            # These gradients come from the samples of a trial that was reverted.
             plan = replace(plan, kept_gradients=None)
         return plan, entries + reverted
 
     def recall(self, requests: Iterable[UpdateRequested], journaled: Journaled) -> list[Effect]:
-        """Also apply a trial of which the workers have committed a step."""
-        # Before the requests, which a trial that is still open would have refused.
+        """Restore the previous leader's state, and apply a trial that has committed a step."""
+        # The trial is settled first, because an open trial would make the requests fail.
         entries = super().recall((), journaled) + self.record_commit(self._job.commits.newest)
-        return entries + [entry for each in requests for entry in self.record_request(each)]
+        return entries + [entry for request in requests for entry in self.record_request(request)]
 
 
 def _keeps(plan: Plan) -> set[int]:
-    """The generations from which a plan keeps gradients."""
-    return {each.generation for each in plan.kept_gradients.kept} if plan.kept_gradients else set()
+    """Return the generations from which `plan` keeps gradients."""
+    return {kept.generation for kept in plan.kept_gradients.kept} if plan.kept_gradients else set()

@@ -1,12 +1,12 @@
-"""Whether all workers of a job wait for each other: a deadlock.
+"""The detection of a deadlock, in which all workers wait for each other. This module is pure.
 
-Pure. A node whose workers all wait for others cannot know for which worker they wait: it reports
-that it is stalled, and in which generation (`health.liveness`). As long as a node with an awaited
-worker is not stalled, some worker there computes, and its own deadlines are watched, or its agent
-is gone, and its lease ends. If all such nodes are stalled, a message was lost without a broken
-connection, and nothing but a timeout of the backend would end the wait.
+A node whose workers all wait for others cannot know for which worker they wait. It reports that it
+is stalled, and in which generation (`health.liveness`). If a node with an awaited worker is not
+stalled, then either a worker there is computing under its own deadlines, or the agent is gone and
+its lease will end. If all such nodes are stalled, a message was lost without a broken connection,
+and only the backend's timeout would end the wait.
 
-A node goes on before its report of that arrives, and a worker that has committed the last step is
+A node continues before its report of that arrives, and a worker that has committed the last step is
 not awaited. So all nodes must be stalled for longer than a report takes.
 """
 
@@ -30,37 +30,37 @@ class Stalls:
         self._stalled: dict[int, Stalled] = {}
         self._watched = 0
         self.hang: Hang | None = None
-        """Who is to blame, while all are stalled."""
+        """The diagnosis of the hang, while all nodes are stalled."""
         self._all_stalled_at: float | None = None
 
     def watch(self, generation: int) -> None:
-        """Count the stalls in `generation`, also those reported before; 0: count none.
+        """Count the stalls in `generation`, including those already reported. 0 counts none.
 
-        After an outage of the store all reports arrive at once, in any order: that of a stall in
-        the first steps of a generation may precede one that its groups are built.
+        After an outage of the store, all reports arrive at once and in any order. A stall in a
+        generation's first steps may then be reported before the creation of its process groups.
         """
         self._watched = generation
         self._all_stalled_at = self.hang = None
 
     def record_stall(self, node: int, stall: Stalled | None) -> None:
-        """`node` is stalled now; None: it is not."""
+        """Record the current stall of `node`, or None if the node is not stalled."""
         if stall is not None:
             self._stalled[node] = stall
         else:
             self._stalled.pop(node, None)
 
     def postpone(self, seconds: float) -> None:
-        """No report could arrive for so many seconds."""
+        """Extend the deadline by a time in which no report could arrive."""
         if self._all_stalled_at is not None:
             self._all_stalled_at += seconds
 
     def cause(
         self, awaited: Iterable[Member], now: float, grace_seconds: float, names: bool = True
     ) -> str | None:
-        """Why none of `awaited` can go on, naming the longest wait.
+        """Describe the deadlock of the `awaited` workers by its longest wait.
 
-        None: one of them may go on, or all have been waiting for less than `grace_seconds`.
-        `names`: it is found out who is to blame.
+        Returns None if one of them may continue, or if all have waited for less than
+        `grace_seconds`. With `names`, the culprits are identified too.
         """
         longest = self._longest(awaited)
         if longest is None:
@@ -68,18 +68,20 @@ class Stalls:
             return None
         if self._all_stalled_at is None:
             self._all_stalled_at = now
-            stalls = (each for each in self._stalled.values() if each.generation == self._watched)
-            self.hang = diagnose([w for each in stalls for w in each.workers]) if names else None
+            stalls = (
+                stall for stall in self._stalled.values() if stall.generation == self._watched
+            )
+            self.hang = diagnose([w for stall in stalls for w in stall.workers]) if names else None
         if now - self._all_stalled_at < grace_seconds:
             return None
         return (
-            f"everybody waits for others, {longest.device} in {longest.activity} of step "
-            f"{longest.step} for {duration(longest.waiting_seconds)}, more than "
+            f"all workers wait for each other; {longest.device} has waited in {longest.activity} "
+            f"of step {longest.step} for {duration(longest.waiting_seconds)}, more than "
             f"{duration(longest.deadline.seconds)} ({longest.deadline.basis})"
         ) + (f"; {self.hang}" if self.hang else "")
 
     def _longest(self, awaited: Iterable[Member]) -> Stalled | None:
-        """The longest wait; None: one of `awaited` may go on, or `awaited` is empty."""
+        """Return the longest wait, or None if `awaited` is empty or a worker may continue."""
         if not self._watched or not self._stalled:
             return None
         stalls = []

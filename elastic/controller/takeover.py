@@ -1,15 +1,16 @@
-"""What the store says of a job, and how a new leader goes on from it.
+"""A job's state in the store, and how a new leader continues from it. This module is pure.
 
-Pure. Whatever a leader decides is in the store before anybody acts on it, and agents keep their
-part of the state there. So the job's keys, read at one revision (`read_snapshot`), are all that a
-new leader needs to go on in whatever phase the former one was lost. They lack only measured speeds,
-and how many recoveries in a row failed.
+Every decision of a leader is in the store before anyone acts on it, and the agents keep their state
+there too. So the job's keys at one revision (`read_snapshot`) are all that a new leader needs,
+whichever phase the previous leader was lost in. The keys lack only the measured speeds and the
+number of failed recoveries in a row.
 
-The former leader may have been lost between a write to the store and the entry in the journal. So
-`take_over` repeats the entries of what is stored; `Journaled` has those that were written.
+The previous leader may have been lost between a write to the store and its journal entry. So
+`take_over` repeats the entries for everything in the store, and `Journaled` identifies those
+already written.
 
-A standby does not follow events: it would see them in another order than the leader, and its state
-could differ in ways that no test covers. Deadlines begin anew with each leader.
+A standby controller does not follow events. It would see them in another order than the leader, and
+its state could differ in ways that no test covers. All deadlines restart with each leader.
 """
 
 from __future__ import annotations
@@ -72,36 +73,38 @@ Message = TypeVar("Message")
 
 @dataclass(frozen=True, slots=True)
 class JobSnapshot:
-    """A job, as its keys in the store describe it.
-
-    `announced` is the newest announcement, if it has no plan yet. `reports` are the answers to the
-    newest announcement, with or without a plan, and `answered` the nodes whose agents answered it.
-    `outdated` are the plans older than the last one that was written whole, which are not needed.
-    `nodes` are the live agents, without those that may leave, which are `dismissed`, by node and
-    life. `failures` are all that were reported, oldest first, and `component_faults` the faults
-    that were injected into the runtime itself. `committed` is the last step that each worker is
-    known to have committed. `stalls` is what each node reports. `drain_requests` are the newest of
-    each node. `save_requests` and `finalizes` are the newest orders about the checkpoints of each
-    tier.
-    """
+    """A job, as its keys in the store describe it."""
 
     plans: Mapping[int, Plan]
     outdated: tuple[int, ...]
+    """The generations of the unneeded plans, which are older than the last `WholePlan`."""
     announced: Quiesce | None
+    """The latest announcement, if it has no plan yet."""
     reports: tuple[NodeReport, ...]
+    """The answers to the latest announcement, whether or not it has a plan."""
     answered: frozenset[int]
+    """The nodes whose agents answered the latest announcement."""
     nodes: tuple[AgentRecord, ...]
+    """The live agents, except for the dismissed ones."""
     dismissed: frozenset[tuple[int, int]]
+    """The node and life number of each agent that may leave."""
     statuses: Mapping[Member, WorkerStatus]
     committed: Mapping[Member, int]
+    """The last step that each worker is known to have committed."""
     stalls: Mapping[int, Stalled | None]
+    """The stall that each node reports, if any."""
     failures: tuple[Failed, ...]
+    """All reported failures, oldest first."""
     component_faults: tuple[ComponentFault, ...]
+    """The faults that were injected into the runtime itself."""
     stop: Stop | None
     stop_requested: StopRequested | None
     drain_requests: tuple[DrainRequested, ...] = ()
+    """The latest drain request for each node."""
     save_requests: Mapping[Tier, SaveRequested] = field(default_factory=dict)
+    """The latest order to save a checkpoint in each tier."""
     finalizes: Mapping[Tier, Finalize] = field(default_factory=dict)
+    """The latest order to finalize a checkpoint in each tier."""
     scale: ScaleState | None = None
     scale_requested: ScaleRequested | None = None
     update_requests: tuple[UpdateRequested, ...] = ()
@@ -120,11 +123,11 @@ EMPTY_SNAPSHOT = JobSnapshot(
 
 
 def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
-    """The job whose keys have these values, in any order.
+    """Build a job's snapshot from the values of its keys, given in any order.
 
-    Raises ValueError if the plans do not fit together.
+    Raises ValueError if the plans are inconsistent.
     """
-    # Orders to agents, which have received them, are not looked at.
+    # Other orders to agents are ignored, because the agents have received them.
     by_kind: defaultdict[type[Any], list[Any]] = defaultdict(list)
     for message in messages:
         by_kind[type(message)].append(message)
@@ -201,7 +204,7 @@ class TakeOver:
 
 
 def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
-    """Go on from what is recorded; `job` was made of it."""
+    """Continue from the recorded state, from which `job` was built."""
     recorded, members = event.recorded, job.members
     job.skipped.take_over(event.journaled, job.commits.newest)
     for fault in recorded.component_faults:
@@ -230,10 +233,10 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     result += job.record_losses(unrecorded, evidence, now)
     result += map(ForgetPlan, recorded.outdated)
     result += _missing_plan_entries(recorded, event.journaled, job.shape.sizes)
-    written = [share for status in recorded.statuses.values() for share in status.written]
+    written = [shard for status in recorded.statuses.values() for shard in status.written]
     for tier, saves in job.tiers.items():
         result += saves.take_over(
-            [share for share in written if share.tier is tier],
+            [shard for shard in written if shard.tier is tier],
             recorded.save_requests.get(tier),
             recorded.finalizes.get(tier),
             event.journaled,
@@ -241,8 +244,8 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
             now,
         )
     for record in recorded.nodes:
-        result += job.tiers[Tier.LOCAL].record_parts(record.parts)
-    job.go_on_ending(recorded.save_requests.get(Tier.SHARED))
+        result += job.tiers[Tier.LOCAL].record_local_checkpoints(record.parts)
+    job.resume_ending(recorded.save_requests.get(Tier.SHARED))
     result += job.recall(recorded.statuses.values(), event.journaled, now)
     if recorded.generation:
         result.append(TookOverEntry(generation=job.generation, step=job.step_in_flight()))
@@ -259,21 +262,20 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
 
 
 def _learn_history(job: Job, recorded: JobSnapshot, journaled: Journaled) -> list[Effect]:
-    """Find out when the job went back before, which checkpoints it had on the nodes' disks, which
-    ones workers refused, and with which generation the job may begin."""
+    """Restore past rollbacks, node-local and refused checkpoints, and the first generation."""
     for plan in recorded.plans.values():
         if plan.rolls_back:
             job.tiers.discard_steps(plan.generation, plan.resume_step)
     if recorded.generation and journaled.of(StragglerEntry):
-        # Shares are even again, and who is still slow is found anew.
-        job.slow.sets_shares = True
+        # The batch is split evenly again, and the remaining stragglers are detected again.
+        job.slow.sets_batch_split = True
     for taken_back in journaled.of(TakenBackEntry):
         job.tiers.discard_steps(taken_back.generation, taken_back.step)
     for saved in journaled.of(CheckpointEntry):
         if saved.tier == Tier.LOCAL:
             job.tiers[Tier.LOCAL].record_known(CheckpointId(saved.step, saved.generation))
     if recorded.generation:
-        # Another run may find it whole: a disk may be back by then.
+        # Only this run excludes them, because a missing disk may be back for a later run.
         for damaged in journaled.of(CheckpointRefusedEntry):
             job.tiers[Tier(damaged.tier)].exclude(CheckpointId(damaged.step, damaged.generation))
     else:
@@ -287,7 +289,7 @@ def _learn_history(job: Job, recorded: JobSnapshot, journaled: Journaled) -> lis
 def _await_answers(
     job: Job, recorded: JobSnapshot, announced: Quiesce, gone: Collection[Member], now: float
 ) -> list[Effect]:
-    """The newest announcement has no plan yet: go on with the answers that are stored."""
+    """Continue an announcement that has no plan yet, with the stored answers."""
     entry = job.quiesce(announced, now)
     if job.plans and not announced.abort_all:
         job.watch_stalls()
@@ -302,7 +304,7 @@ def _await_answers(
 
 
 def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effect]:
-    """The newest plan is published: find out how far its workers are in adopting it."""
+    """Continue the adoption of the latest plan, from the phases that its workers reported."""
     job.phases.move(Transition.PLAN)
     if job.shape.megatron is not None:
         # Megatron builds its groups without a timeout that would help.
@@ -314,7 +316,7 @@ def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effe
         for status in recorded.statuses.values()
         if status.generation == job.generation and status.member in involved
     ]
-    # A worker that resumed has passed the barrier behind which donors are not needed.
+    # A worker that resumed has passed the barrier after which donors are not needed.
     if any(RecoveryPhase.RESUME in status.phases for status in current):
         involved = job.placed
     job.adoption = Adoption(involved)
@@ -338,16 +340,16 @@ def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effe
 
 def _announce_lost(job: Job, lost: Iterable[Member], now: float) -> list[Effect]:
     names = ", ".join(str(member.device) for member in lost)
-    return job.announce(f"{names} failed while nobody led", True, now)
+    return job.announce(f"{names} failed while the job had no leader", True, now)
 
 
 def _missing_plan_entries(
     recorded: JobSnapshot, journaled: Journaled, sizes: Sequence[AtomSizes]
 ) -> list[JournalEntry]:
-    """The entries of plans that former leaders could not write, while the run's files took nothing.
+    """Return the plan entries that previous leaders could not write to the journal.
 
-    The answers to their announcements are gone. The newest plan is left out where it is being
-    adopted, as its answers are not.
+    The answers to those plans' announcements are gone. A plan that is still being adopted is
+    omitted, because its answers exist and `newest_plan_entries` uses them.
     """
     plans = list(recorded.plans.values())
     known = plans if recorded.announced is not None else plans[:-1]
@@ -360,10 +362,11 @@ def _missing_plan_entries(
 
 
 def newest_plan_entries(recorded: JobSnapshot, sizes: Sequence[AtomSizes]) -> list[JournalEntry]:
-    """The entries of the newest recorded plan; `sizes` are those of each stage."""
+    """Return the entries for the latest stored plan. `sizes` has each stage's atom sizes."""
     *earlier, plan = recorded.plans.values()
     answers = [answer for report in recorded.reports for answer in report.workers]
-    steps = [each.step_progress.committed for each in answers if each.step_progress is not None]
+    progress = (answer.step_progress for answer in answers)
+    steps = [stopped.committed for stopped in progress if stopped is not None]
     before_it = (s for s in recorded.statuses.values() if s.committed_in < plan.generation)
     steps += [status.committed for status in before_it]
     return plan_entries(

@@ -1,7 +1,7 @@
-"""The two tiers of checkpoints together: in the shared location, and on the nodes' disks.
+"""The two checkpoint tiers: the shared location and the nodes' disks. This module is pure.
 
-Pure. Each tier keeps track of its own saves (`elastic.controller.saves`). A checkpoint on the disks
-is of use only while the agents of all its parts are there.
+Each tier tracks its own saves (`elastic.controller.saves`). A checkpoint on the nodes' disks is
+usable only while live agents have all of its shards.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Tiers(dict[Tier, Saves]):
-    """The saves of each tier; `members` say what is on their disks."""
+    """The saves of each tier. `members` lists the node-local checkpoints."""
 
     def __init__(
         self, settings: CheckpointConfig, workers: int, members: Membership, now: float
@@ -43,34 +43,37 @@ class Tiers(dict[Tier, Saves]):
         self._members = members
 
     def newest(self) -> CheckpointId | None:
-        """What the job can go back to, as far as is known. The start is the last resort."""
+        """Return the latest known checkpoint of either tier, or `INITIAL` if there is none.
+
+        Returns None if the job saves nothing or the location has not been listed.
+        """
         if not self[Tier.SHARED].is_on or not self[Tier.SHARED].is_listed:
             return None
         found = (self[Tier.SHARED].newest, self.newest_on_disks())
-        return next(iter(newest_first(each for each in found if each is not None)), INITIAL)
+        return next(iter(newest_first(saved for saved in found if saved is not None)), INITIAL)
 
     def newest_on_disks(self) -> CheckpointId | None:
-        """The newest checkpoint that the nodes have on their disks, as far as they are there."""
+        """Return the latest checkpoint that is complete on the disks of the live nodes."""
         saves = self[Tier.LOCAL]
         return saves.newest_among(whole_checkpoints(self.parts())) if saves.is_on else None
 
     def next_sample(self, checkpoint: CheckpointId | None) -> int | None:
-        """The first sample behind a checkpoint, as a plan has it."""
+        """Return the first sample after a checkpoint, as `Plan.first_sample` records it."""
         known = (saves.next_samples.get(checkpoint or INITIAL) for saves in self.values())
         on_disks = (part.next_sample for part in self.parts() if part.checkpoint == checkpoint)
-        return next((each for each in chain(known, on_disks) if each is not None), None)
+        return next((sample for sample in chain(known, on_disks) if sample is not None), None)
 
     def parts(self) -> tuple[LocalCheckpoint, ...]:
-        """All that the nodes have on their disks."""
+        """Return the node-local checkpoints of all nodes."""
         return tuple(chain.from_iterable(self._members.parts.values()))
 
     def discard_steps(self, generation: int, step: int) -> None:
-        """`generation` takes `step` and all after it again."""
+        """Discard the older checkpoints of `step` and later steps, which `generation` repeats."""
         for saves in self.values():
             saves.discard_steps(generation, step)
 
     def exclude(self, refused: CheckpointRefused) -> list[Effect]:
-        """Do not go back to a checkpoint that a worker refused."""
+        """Never roll back to a checkpoint that a worker refused."""
         if not self[refused.tier].exclude(refused.checkpoint):
             return []
         step, generation = refused.checkpoint
@@ -85,7 +88,7 @@ class Tiers(dict[Tier, Saves]):
         ]
 
     def follow(self, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
-        """From now on the workers that the newest of `plans` has `placed` write the shares."""
+        """Expect later saves from the workers that the latest of `plans` has `placed`."""
         for saves in self.values():
             saves.follow(plans, placed)
 
@@ -93,5 +96,5 @@ class Tiers(dict[Tier, Saves]):
         self, report: ShardWritten | Finalized | SaveFailed | SaveSkipped, now: float
     ) -> list[Effect]:
         """Pass a worker's report to its tier, which may have had to wait for the other one."""
-        beside = any(saves.is_under_way for tier, saves in self.items() if tier != report.tier)
-        return self[report.tier].record(report, now, beside_others=beside)
+        is_busy = any(saves.is_under_way for tier, saves in self.items() if tier != report.tier)
+        return self[report.tier].record(report, now, other_tier_is_busy=is_busy)

@@ -1,8 +1,8 @@
-"""Generations that make a reduced job faster with the workers that it has. Pure.
+"""Generations that speed up a job with lost GPUs, using the same workers. This module is pure.
 
-A recovery is as quick as it can be. Afterwards there is time to gather the damage of several
-replicas (`elastic.planning.consolidation`), and to measure how fast reduced replicas really are
-(`elastic.planning.pace`). Either generation begins after the step in flight.
+A recovery is as fast as possible. Afterward there is time to consolidate the failures of several
+replicas (`elastic.planning.consolidation`), and to measure the real speed of reduced-TP replicas
+(`elastic.planning.pace`). Either generation begins after the current step.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from everstep.elastic.planning.throughput import throughput_model
 from everstep.elastic.protocol.journal.recovery import CalibratedEntry
 
 MEASURED_STEPS, MEASURED_SECONDS = 20, 60.0
-"""A generation has run for both before its paces are believed."""
+"""The steps and the seconds that a generation must run before its measured speeds are trusted."""
 
 
 class Tuning:
-    """What was considered for `job` already."""
+    """The consolidations and calibrations that were already considered for `job`."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
         self._gain: tuple[object, float] = None, 0.0
-        self._gathered: object = None
+        self._consolidated: object = None
         self._calibrated = 0
 
-    def gather(self, now: float) -> list[Effect]:
-        """Announce a generation that gathers the damage, if that gains more than it costs.
+    def consolidate(self, now: float) -> list[Effect]:
+        """Announce a generation that consolidates failures, if it gains more than it costs.
 
-        It costs as much as the last change of generation did, and a step. It gains until the job
-        ends or the next failure is expected, which may undo it.
+        The cost is the time of the last change of generation plus one step. The gain lasts until
+        the job ends or until the next expected failure, which may undo it.
         """
         job, plan = self._job, self._job.plan
         if plan is None or plan.snapshots or job.ending or plan.stages == 1 or plan.throughput == 1:
@@ -45,23 +45,26 @@ class Tuning:
         left = (job.shape.steps - 1 - job.step_in_flight()) * step
         if gain * min(left, job.saves.between_failures(now)) <= job.change_seconds + step:
             return []
-        # Once for these workers in these places, so that no plan that does not gather is repeated.
-        if self._gathered == (tried := (job.members.changes, plan.placement)):
+        # Tried once for each placement, so that a plan that does not consolidate is not repeated.
+        if self._consolidated == (tried := (job.members.changes, plan.placement)):
             return []
-        self._gathered = tried
-        cause = f"the job is {gain:.1%} faster with its damage gathered"
-        return job.announce(cause, False, now, gathers=True)
+        self._consolidated = tried
+        cause = f"the job is {gain:.1%} faster with its failures consolidated"
+        return job.announce(cause, False, now, consolidates=True)
 
     def calibrate(self, now: float) -> list[Effect]:
-        """Learn the paces of the newest plan, once; announce if other shares gain enough. They also
-        may where the plan was made during a ramp, in which batches are exact."""
+        """Measure the replicas' speeds once per plan, and rebalance the batch if that pays off.
+
+        Rebalancing may also pay off for a plan that was made during a batch size ramp, in which no
+        samples are deferred.
+        """
         job, plan = self._job, self._job.plan
         if (
             plan is None
             or self._calibrated == plan.generation
             or job.shape.split_batch_by is not SplitBatchBy.DEGREE
-            or job.slow.slowness  # it is not the degree that makes such a replica slow
-            or job.shape.ep_groups  # their replicas wait for each other
+            or job.slow.slowness  # a straggler would distort the speed of its TP degree
+            or job.shape.ep_groups  # the replicas of an EP group wait for each other
             or job.ending
             or job.step_in_flight() <= max(plan.resume_step, job.shape.ramp[0]) + MEASURED_STEPS
             or job.step_in_flight() >= job.shape.steps - 1
@@ -70,7 +73,7 @@ class Tuning:
             return []
         self._calibrated, before = plan.generation, job.shape
         speeds = (job.speeds.by_replica.get(replica) for replica in plan.rows)
-        measured = [(each.layout.degree, each.seconds_per_sample) for each in speeds if each]
+        measured = [(speed.layout.degree, speed.seconds_per_sample) for speed in speeds if speed]
         job.shape = shape = calibrated(before, measured)
         model = throughput_model(shape, {})
         kept = model.planned(plan.layout, plan.batch_split)
@@ -86,5 +89,6 @@ class Tuning:
             ]
         )
         if gain * shape.replicas > max(shape.rules.least_gain, 1e-6):
-            effects += job.announce(f"as measured, other shares gain {gain:.1%}", False, now)
+            cause = f"at the measured speeds, rebalancing the batch gains {gain:.1%}"
+            effects += job.announce(cause, False, now)
         return effects

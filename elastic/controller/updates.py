@@ -1,15 +1,17 @@
-"""The updates of a running job, as far as they are the same on both loops.
+"""The steps of an update of a running job that both loops have in common. This module is pure.
 
-Pure. One update is under way at a time:
+Only one update is in progress at a time:
 
-1. A worker checks it, while the job trains.
-2. The ranks pause after their step. The next plan has the update as its `trial`.
-3. It is applied once a step of that generation is committed.
+1. A worker checks the update while the job trains.
+2. The ranks pause after their step, and the next plan has the update as its `trial`. A failure
+   during the pause postpones the trial to another pause.
+3. The update is applied once that generation commits a step. Every later plan has it as `update`,
+   so new leaders and workers know it.
 4. If the generation ends sooner, for whatever reason, the next one has the old command again.
 
 So a trial is exactly one generation, and a new leader finds its outcome in the plans.
-`elastic.controller.command_updates` has what is special to Megatron's loop, and
-`elastic.controller.stage_updates` to everstep's.
+`elastic.controller.command_updates` has the specifics of Megatron's loop, and
+`elastic.controller.stage_updates` has those of everstep's loop.
 """
 
 from __future__ import annotations
@@ -42,11 +44,11 @@ if TYPE_CHECKING:
 
 
 class Updates(ABC):
-    """The updates of `job`, which begins with the `first` one if an earlier start had any."""
+    """The updates of `job`. `first` is the update in effect from an earlier start, if any."""
 
     def __init__(self, job: Job, first: Update | None) -> None:
         self._job, self._current = job, first
-        """The command that the job returns to; None: the one that it was started with."""
+        """The applied update, to which a failed trial returns. None is the original command."""
         self._known: set[str] = set()
         self._request: UpdateRequested | None = None
         """The request that is under way, until a plan has it."""
@@ -57,32 +59,32 @@ class Updates(ABC):
         self._trial: Plan | None = None
         """The plan that tries an update, until its outcome is known."""
         self._failure: tuple[str, str] | None = None
-        """What went wrong first in that trial, with a traceback if there is one."""
+        """The first error of that trial, and its traceback if there is one."""
 
     @abstractmethod
-    def _misfit(self, update: Update, now: float) -> str:
-        """Why the job cannot take an update as it is now; empty if it can."""
+    def _validation_error(self, update: Update, now: float) -> str:
+        """Return why the job cannot apply `update` now, or "" if it can."""
 
     @abstractmethod
     def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
-        """The plan with its command, and the end of a trial that `cause` has interrupted."""
+        """Add the command to `plan`, and end a trial that `cause` has interrupted."""
 
     # The check.
 
     def record_request(self, request: UpdateRequested) -> list[Effect]:
-        """A user asks for an update. `advance` acts on it."""
+        """Record a user's request for an update. `advance` acts on it."""
         if request.id in self._known:
             return []
         self._known.add(request.id)
         asked = UpdateRequestedEntry(**asdict(request))
         if self._request or self._trial:
-            reason = "another update is under way; ask again when that has ended"
+            reason = "another update is in progress; try again when it has ended"
             return [asked, UpdateRefusedEntry(id=request.id, reason=reason)]
         self._request = request
         return [asked]
 
     def record_check(self, checked: UpdateChecked) -> list[Effect]:
-        """A worker has checked a request."""
+        """Record the result of a worker's check of the request."""
         request = self._request
         if request is None or request.id != checked.id or self._checked is not None:
             return []
@@ -100,21 +102,21 @@ class Updates(ABC):
         return [shown]
 
     def advance(self, now: float) -> list[Effect]:
-        """While the job trains: have the request checked, and then pause the ranks for it."""
+        """Have a worker check the request while the job trains, and then pause the ranks."""
         job, request = self._job, self._request
         if request is None:
             return []
         if job.ending is not None:
             return self._drop(UpdateRefusedEntry, "the job is ending")
         if self._checked is not None:
-            if problem := self._misfit(self._checked, now):
+            if problem := self._validation_error(self._checked, now):
                 return self._drop(UpdateRefusedEntry, problem)
             self._paused_in = job.generation + 1
-            return job.announce(f"update {request.id} is to be tried", False, now)
+            return job.announce(f"update {request.id} is ready for its trial", False, now)
         workers = set(job.members.workers().values())
         if self._checker in workers or not workers:
             return []
-        # The check takes CPU time, which a spare has left.
+        # The check needs CPU time, so a spare is preferred.
         self._checker = max(workers - job.placed or workers)
         return [Send(self._order(self._checker, job.step_in_flight() + 1))]
 
@@ -135,11 +137,12 @@ class Updates(ABC):
     # The trial.
 
     def is_on_trial(self, generation: int) -> bool:
-        """Whether a generation runs a command that has not committed a step yet."""
+        """Return whether `generation` runs an update that has not committed a step yet."""
         return self._trial is not None and self._trial.generation == generation
 
     def was_reverted(self, generation: int) -> bool:
-        """Whether a generation has tried an update in vain, or is too old to tell."""
+        """Return whether the trial in `generation` failed, or that generation is too old to
+        tell."""
         plans = self._job.plans
         if generation not in plans:
             return generation < min(plans, default=0)
@@ -148,11 +151,11 @@ class Updates(ABC):
         return tried is not None and following is not None and following.update != tried
 
     def record_failure(self, reason: str, traceback: str = "") -> None:
-        """The ranks of the trial have stopped."""
+        """Record the error that stopped the ranks of the trial."""
         self._failure = self._failure or (reason, traceback)
 
     def record_commit(self, step: int) -> list[Effect]:
-        """The job has the state after `step`, which may end the trial."""
+        """Record that `step` is committed, which may complete the trial."""
         plan = self._trial
         if plan is None or step < plan.resume_step:
             return []
@@ -162,7 +165,7 @@ class Updates(ABC):
     def _with_trial(
         self, plan: Plan, trial: Update | None, cause: str
     ) -> tuple[Plan, list[Effect]]:
-        """As `hand_to`, for a plan that is to try `trial`, if any."""
+        """Add the applied update and `trial` to `plan`, and revert an interrupted trial."""
         entries: list[Effect] = []
         if self._trial is not None:
             entries.append(_reverted(self._trial, *(self._failure or (cause, ""))))
@@ -179,7 +182,10 @@ class Updates(ABC):
 
     @property
     def _next_trial(self) -> Update | None:
-        """After a failure the state may be on one node only, and must be committed again first."""
+        """The update that the announced generation tries, if it was announced for that update.
+
+        After a failure, the state may be on one node only, and must first be committed again.
+        """
         job = self._job
         is_clean = self._paused_in == job.generation and job.ending is None
         return self._checked if is_clean else None
@@ -187,7 +193,7 @@ class Updates(ABC):
     # A new leader.
 
     def recall(self, requests: Iterable[UpdateRequested], journaled: Journaled) -> list[Effect]:
-        """Learn what an earlier leader knew; returns the entries that it may not have written."""
+        """Restore the previous leader's state, and return the entries that it may have missed."""
         plans = list(self._job.plans.values())
         applied = {entry.id for entry in journaled.of(UpdateAppliedEntry)}
         self._known = applied | {entry.id for entry in journaled.of(UpdateRevertedEntry)}
@@ -204,11 +210,11 @@ class Updates(ABC):
             self._current, self._trial = newest.update, plans[-1] if newest.trial else None
             if newest.trial and newest.trial.id in applied:
                 self._current, self._trial = newest.trial, None
-        return entries + [entry for each in requests for entry in self.record_request(each)]
+        return entries + [entry for request in requests for entry in self.record_request(request)]
 
 
 def _commands(plan: Plan) -> Plan | SnapshotPlan:
-    """The part of a plan that has its `update` and its `trial`."""
+    """Return the part of a plan that has its `update` and its `trial`."""
     return plan.snapshots or plan
 
 

@@ -1,13 +1,13 @@
-"""Connections that show that an agent is gone before its lease ends.
+"""Connections that reveal the death of an agent before its lease ends.
 
-A leader keeps an idle connection to the address at which each agent serves its rendezvous. If the
-agent's process ends, its host's kernel closes the connection within milliseconds; the lease ends
-seconds later. A closed connection alone proves nothing, as a middlebox may drop idle ones: the
-proof is that the host then refuses another one, because no process listens there any more. An
-agent kills its workers before it stops listening, and they end with it if it is killed.
+The leader keeps an idle connection to each agent's rendezvous address. If the agent's process ends,
+the kernel closes the connection within milliseconds, while the lease ends seconds later. A closed
+connection alone proves nothing, because a middlebox may drop idle connections. The proof is that
+the host then refuses a new connection. An agent kills its workers before it stops listening, and
+they die with it if it is killed.
 
-A connection without traffic proves nothing either. If the host itself is gone, or the leader cannot
-reach it, the lease and the peers' broken connections decide.
+A silent connection proves nothing either. If the host itself is gone or unreachable, the lease and
+the peers' broken connections decide.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ import contextlib
 import time
 
 FIRST_PAUSE_SECONDS = 0.01
-"""Before the first new attempt: the kernel may close a process's connection before its listener."""
+"""The pause before the first reconnect. The kernel may close a connection before its listener."""
 LONGEST_PAUSE_SECONDS = 5.0
-"""Pauses double up to this: a proxy may accept, and close, connections to an agent that is gone.
-A connection that lasted longer resets the pause."""
+"""The limit to which pauses double, because a proxy may accept and close connections to a dead
+agent. A connection that lasted longer than this resets the pause."""
 
 
 async def until_connection_refused(address: str) -> None:
-    """Return when the host at `address` (host:port), which was reached before, refuses connections.
+    """Return when a host that was reached before refuses connections at `address` (host:port).
 
-    Never returns if it was not reached even once.
+    Never returns if the host was never reached.
     """
     host, _, port = address.rpartition(":")
     reached, pause = False, FIRST_PAUSE_SECONDS

@@ -1,12 +1,12 @@
-"""Writes the files of a run beside the leader's event loop, which never waits for them for long.
+"""Background writes of a run's files, for which the leader's event loop never waits long.
 
-Files that can be written have every entry before the leader writes to the store what follows, so
-that a successor finds them whole. Files that cannot do not hold the job up: the recorder keeps what
-is to be written, the leader tries again every `RETRY_SECONDS`, and its listener is notified once a
+While the files are writable, every entry is written before the leader's next write to the store, so
+a successor finds them complete. Files that cannot be written do not block the job. The recorder
+buffers the lines, the leader retries every `RETRY_SECONDS`, and its listener is notified once a
 minute.
 
-Files have no guard as the store has. So `write` takes the time, of the event loop, until which the
-leader surely leads, and begins no line after it.
+Unlike the store, files have no guard against an old leader. So `write` takes the event loop's time
+until which the leader's lease is certain to last, and starts no line after that time.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.threads import Threads
 
 INTERVAL_SECONDS = 0.1
-"""Time between two writes of lines that nothing depends on: a thread costs more than a line."""
+"""The time between two writes of lines that are not urgent. A thread costs more than a line."""
 WRITE_WAIT_SECONDS = 0.5
-"""How long the leader waits for a write; one that takes longer goes on without it."""
+"""The time that the leader waits for a write. A slower write continues in the background."""
 SLOW_SECONDS = 5.0
-"""How long a write may take before it counts as failing."""
+"""The time after which a write counts as failing."""
 RETRY_SECONDS = 1.0
 NOTIFY_SECONDS = 60.0
 """Time between two notices that files cannot be written."""
 END_SECONDS = 10.0
-"""How long the files may take for the rest when the job is over."""
+"""The time allowed for the remaining writes when the job has ended."""
 
 
 class BackgroundWrites:
@@ -46,9 +46,9 @@ class BackgroundWrites:
         self._retry_at = self._notify_at = -math.inf
 
     async def write(self, leads_until: float, *, at_once: bool = True) -> None:
-        """Write what waits, unless the last failure was just now.
+        """Write the buffered lines, unless a write has just failed.
 
-        If it need not be `at_once`, it may wait for one of the next calls.
+        Without `at_once`, the lines may wait for a later call.
         """
         if self._attempt is None:
             now = self._loop.time()
@@ -63,7 +63,7 @@ class BackgroundWrites:
                 await asyncio.wait([self._attempt], timeout=WRITE_WAIT_SECONDS)
         if not self._attempt.done():
             if self._loop.time() - self._began_at >= SLOW_SECONDS:
-                self._failed(f"they did not take a line for {SLOW_SECONDS:g} s")
+                self._failed(f"a write has been blocked for {SLOW_SECONDS:g} s")
             return
         attempt, self._attempt = self._attempt, None
         try:
@@ -75,21 +75,21 @@ class BackgroundWrites:
             self._succeeded()
 
     async def conclude(self) -> str | None:
-        """Write the rest, and the summary; returns why that is not possible, if it is not."""
+        """Write the remaining lines and the summary. Return the reason if that fails."""
         if self._attempt is not None:
             await asyncio.wait([self._attempt], timeout=END_SECONDS)
             if not self._attempt.done():
-                return f"they did not take what was written for {END_SECONDS:g} s"
-            # What it could not write is tried again.
+                return f"a write did not finish within {END_SECONDS:g} s"
+            # The lines that this attempt could not write are retried below.
             self._attempt.exception()
         if self._failing_since is not None:
-            # The journal says what it lacks, if it can be written now.
+            # If the journal is writable now, it records which lines were dropped.
             self._succeeded()
         last = self._loop.run_in_executor(Threads(), self._recorder.conclude)
         if not last.done():
             await asyncio.wait([last], timeout=END_SECONDS)
         if not last.done():
-            return f"they did not take the end of it within {END_SECONDS:g} s"
+            return f"the final write did not finish within {END_SECONDS:g} s"
         try:
             last.result()
         except OSError as error:

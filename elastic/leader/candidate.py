@@ -1,10 +1,11 @@
-"""A candidate for the lead of a job: it stands by until it leads, and then leads term after term.
+"""A candidate for the leadership of a job, which stands by until it is elected.
 
-A term begins with the job's keys, read at one revision, and a controller built on them. If the lead
-is lost during the term, which the next write or the end of the lease shows, the candidate stands by
-again. `run` returns when the job is over, whichever candidate ended it. A job that is over already
-when the term begins may lack the end of its files; the term then writes only that. A job whose
-files cannot be written in the end has failed, whatever it did.
+A term begins by reading the job's keys at one revision and building a controller from them. If a
+failed write or the end of the lease shows that the leadership is lost, the candidate stands by
+again. `run` returns when the job has ended, whichever candidate ended it.
+
+If the job has already ended when a term begins, the term only completes the run's files. A job
+whose files cannot be written at its end has failed, whatever its outcome was.
 """
 
 from __future__ import annotations
@@ -28,19 +29,19 @@ from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import GuardFailed, LeaseLost, Store
 
 MakeController = Callable[[JobSnapshot, float], Controller]
-"""Takes the job as its keys describe it, and the time."""
+"""A function that builds a controller from the job's stored state and the current time."""
 OpenRecorder = Callable[[Controller], Recorder]
 
 _log = logging.getLogger(__name__)
 
 
 class Candidate:
-    """One candidate. `stop` may be called at any time from the event loop.
+    """A controller process that may become the leader. Its event loop may call `stop` at any time.
 
-    `name` is unique among the candidates; the lead is free `lease_seconds` after its holder is
-    gone. `agent_refuses` waits for the end of an agent; `checkpoints` is where the job keeps them,
-    None for one that saves nothing. Deadlines are times of `clock`. `faults` are the ids of those
-    that may be injected: the job takes no others from its store.
+    `name` is unique among the candidates. The leadership becomes free `lease_seconds` after its
+    holder is gone. `agent_refuses` waits for the end of an agent. `checkpoints` is the checkpoint
+    location, or None if the job saves nothing. Deadlines use `clock`. `faults` has the ids of the
+    faults that may be injected, and the job accepts no others from its store.
     """
 
     def __init__(
@@ -68,7 +69,7 @@ class Candidate:
         self._checkpoints = checkpoints
         self._faults = faults
         self.leads = False
-        """Whether it leads the job, or did to the end."""
+        """Whether this candidate leads the job, or led it until its end."""
         self._stop: StopRequested | None = None
         self._term: Term | None = None
 
@@ -79,12 +80,12 @@ class Candidate:
             self._term.enqueue(self._stop)
 
     def note(self, event: PodTrouble) -> None:
-        """Tell the controller, if this candidate leads."""
+        """Pass an event to the controller, if this candidate is the leader."""
         if self._term is not None:
             self._term.enqueue(event)
 
     async def run(self) -> Finish:
-        """Stand by and lead until the job is over; returns how it ended."""
+        """Stand by or lead until the job has ended, and return how it ended."""
         while True:
             try:
                 async with elected(
@@ -96,7 +97,9 @@ class Candidate:
                 raise
             except (GuardFailed, LeaseLost) as error:
                 self.leads = False
-                _log.warning("%s leads no more and stands by: %s", self._name, error)
+                _log.warning(
+                    "%s has lost the leadership and is now a standby: %s", self._name, error
+                )
 
     async def _lead(self, leadership: Leadership) -> Finish:
         self.leads = True

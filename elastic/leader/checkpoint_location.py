@@ -1,7 +1,7 @@
-"""What a leader does where the checkpoints are: find them, and remove those that need not stay.
+"""The leader's work at the checkpoint location: listing checkpoints and removing surplus ones.
 
-The location may be slow, hang or fail, and the leader never waits for it: `LocationKeeper` works
-beside the event loop, says what it found as events, and tries again what failed.
+The location may be slow, hang or fail, so the leader never waits for it. `LocationKeeper` works in
+the background, reports its findings as events, and retries failed operations.
 """
 
 from __future__ import annotations
@@ -31,45 +31,45 @@ from everstep.elastic.run_files.threads import Threads
 T = TypeVar("T")
 
 RETRY_SECONDS = 5.0
-"""Time between two attempts to do what the location refused."""
+"""The time between two attempts of a failed operation."""
 SLOW_SECONDS = 10.0
-"""How long the location may take to answer before that counts as failing."""
+"""The time after which a location that does not answer counts as failing."""
 END_SECONDS = 10.0
-"""How long the location may take to remove the rest when the job is over."""
+"""The time allowed for the remaining removals when the job has ended."""
 
 
 class FolderLocation:
-    """The location with that path or URL. A call that hangs ends with the process.
+    """A checkpoint location, given as a path or URL.
 
-    It may raise any exception, or hang.
+    Its methods may raise any exception or hang. A call that hangs ends with the process.
     """
 
     def __init__(self, location: str) -> None:
         self._location = location
 
     async def read(self) -> CheckpointsFound:
-        """Which checkpoints there are."""
+        """List the checkpoints."""
         return await _in_thread(self._read)
 
     def _read(self) -> CheckpointsFound:
-        # Folders first: a checkpoint that is completed meanwhile counts as such.
+        # Directories are listed first, so that a checkpoint finalized meanwhile counts as complete.
         names = folders(self._location)
-        manifests = [each.manifest for each in list_checkpoints(self._location)]
-        complete = {each.id: each.size for each in manifests}
+        manifests = [saved.manifest for saved in list_checkpoints(self._location)]
+        complete = {manifest.id: manifest.size for manifest in manifests}
         other = frozenset(names).difference(complete)
-        damages = {each: damage_to_manifest(join(self._location, each.folder)) for each in other}
-        damaged = {each: damage for each, damage in damages.items() if damage is not None}
-        samples = {each.id: each.position for each in manifests if each.position is not None}
+        damages = {save: damage_to_manifest(join(self._location, save.folder)) for save in other}
+        damaged = {save: damage for save, damage in damages.items() if damage is not None}
+        samples = {m.id: m.position for m in manifests if m.position is not None}
         return CheckpointsFound(complete, other, damaged, samples)
 
     async def remove(self, checkpoint: CheckpointId) -> None:
-        """Remove a folder, whatever is in it."""
+        """Remove a checkpoint's directory with all its contents."""
         await _in_thread(lambda: check_sole(self._location))
         await _in_thread(lambda: remove(self._location, checkpoint))
 
 
 class LocationKeeper:
-    """Keeps one location for a term. `deliver` takes events for the controller."""
+    """The upkeep of one location during a term. `deliver` passes events to the controller."""
 
     def __init__(self, location: FolderLocation, deliver: Callable[[Event], None]) -> None:
         self._location = location
@@ -80,8 +80,7 @@ class LocationKeeper:
         self._is_failing = False
 
     def clean(self, order: CleanCheckpoints) -> None:
-        """Remove what this order names, and what is left of those before, as soon as the location
-        allows it."""
+        """Schedule the removals of `order`, together with the unfinished ones of earlier orders."""
         if self._order is not None and not self._done.is_set():
             order = replace(order, surplus=order.surplus | self._order.surplus)
         self._order = order
@@ -99,7 +98,7 @@ class LocationKeeper:
                 self._done.set()
 
     async def finish(self) -> None:
-        """Wait until all is removed that was ordered, but not for long."""
+        """Wait for all ordered removals, for at most `END_SECONDS`."""
         waiting = asyncio.ensure_future(self._done.wait())
         await asyncio.wait([waiting], timeout=END_SECONDS)
         waiting.cancel()
@@ -108,29 +107,29 @@ class LocationKeeper:
         order, failure = self._order, None
         assert order is not None
         found = await self._location.read()
-        left = {each for each in found.other if each.precedes(order.before)}
+        left = {checkpoint for checkpoint in found.other if checkpoint.precedes(order.before)}
         if found.complete.keys() - order.kept - order.surplus:
-            # Who completed it was lost before the controller heard of it.
+            # The worker that finalized a checkpoint was lost before the controller heard of it.
             self._deliver(found)
-        for each in sorted(left | (order.surplus & found.complete.keys())):
+        for checkpoint in sorted(left | (order.surplus & found.complete.keys())):
             try:
-                await self._location.remove(each)
+                await self._location.remove(checkpoint)
             except Exception as error:
                 failure = error
         if failure is not None:
             raise failure
 
     async def _until_done(self, work: Callable[[], Coroutine[None, None, T]]) -> T:
-        """Try until it is done; a row of failures is reported once."""
+        """Retry `work` until it succeeds. Consecutive failures are reported once."""
         while True:
             attempt = asyncio.ensure_future(work())
             try:
                 await asyncio.wait([attempt], timeout=SLOW_SECONDS)
                 if not attempt.done():
-                    self._report(f"it does not answer for {SLOW_SECONDS:g} s")
+                    self._report(f"the location has not answered for {SLOW_SECONDS:g} s")
                 result = await attempt
             except Exception as error:
-                # Any of fsspec's adapters may raise what it likes, and no job ends for it.
+                # An fsspec backend may raise any exception, which must not end the job.
                 self._report(str(error) or type(error).__name__)
                 await asyncio.sleep(RETRY_SECONDS)
             else:

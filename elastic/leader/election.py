@@ -1,10 +1,10 @@
-"""Who leads a job: one controller at a time, by a key under its lease.
+"""Leader election: one controller at a time holds a key under its lease.
 
-Whoever creates the key leads; the others wait until it is gone. The lease ends when its holder
-ends, and also when its holder is paused for long, so a leader may learn late that it lost the lead.
-Therefore every write of a leader carries a guard, the revision at which its key was created, and
-the store refuses the write if that key is gone or has another creator. Nothing that an old leader
-writes can reach the store.
+The controller that creates the key is the leader, and the others wait until the key is gone. The
+lease ends when its holder ends or is paused for too long, so a leader may learn late that it was
+replaced. Every write of a leader therefore carries a guard, which is the revision at which its key
+was created. The store refuses the write if that key is gone or has another creator, so an old
+leader cannot change the store.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ class Leadership:
 async def elected(
     store: Store, job: str, name: str, lease_seconds: float
 ) -> AsyncIterator[Leadership]:
-    """Wait until this candidate leads `job`; give the lead up at the end of the block.
+    """Wait until this candidate leads `job`, and resign at the end of the block.
 
-    `name` is the key's value. The key is gone `lease_seconds` after its holder at the latest.
+    `name` is the key's value. The key disappears at most `lease_seconds` after its holder.
     """
     lease = await store.lease(lease_seconds)
     try:

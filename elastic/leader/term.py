@@ -1,27 +1,28 @@
-"""One term of a leader: the loop around the controller. Store changes and time in, effects out.
+"""One term of a leader: the event loop that feeds the controller and performs its effects.
 
-The term begins with the job's keys as they were at one revision, on which the controller is built,
-and goes on with every change after it. Effects are performed in the controller's order, and all
-writes to the store are done before the next event is handled, so a successor finds every decision
-there; so are those to the run's files, if these can be written. Every write to the store carries
-the guard of the lead, so a leader that was paused for too long, and still takes itself for the
-leader, changes nothing. Files have no guard, so a leader writes them only while its lease surely
-lasts. If that is over, it writes to the store before it handles an event, which fails if another
-one leads.
+The controller is built from the job's keys at one revision, and the term passes it every later
+change. Effects are performed in the controller's order. All writes to the store finish before the
+next event is handled, so a successor finds every decision there. The same holds for the run's files
+while they are writable.
 
-Deadlines hold only while everybody can report. The store must answer before the controller gets a
-tick; if the answer took long, the controller first gets the length of the outage, and postpones its
+Every write to the store carries the leadership's guard, so a leader that was paused for too long
+and then replaced changes nothing. Files have no guard, so a leader writes them only while its lease
+is certain to last. After that time, it writes to the store before it handles an event, which fails
+if there is a new leader.
+
+Deadlines hold only while everyone can report. The store must answer before the controller gets a
+tick. If the answer was slow, the controller first gets the length of the outage, and postpones its
 deadlines.
 
-Only the leader writes the run's files. It notes in the store the revision up to which all reports
-are in the files; reports that wait for others are not. A successor reads the changes after that
-revision again, and writes to the files what they lack: its controller knows these changes from the
-snapshot, and does not handle them. `_replay` does this at once, for a job that is over already, and
-for a term that ends before it has read these changes: it has no successor.
+Only the leader writes the run's files. It records in the store the revision up to which all reports
+are in the files, which excludes reports that still wait for others. A successor rereads the changes
+after that revision, and adds what the files lack. Its controller already knows those changes from
+the snapshot, and does not handle them. `_replay` adds them all at once if there will be no
+successor, because the job has already ended or ends before the term has read them.
 
-Nothing here depends on the machine's clocks or network: time comes from `clock` and the event loop,
-and connections to agents through `agent_refuses`. Checkpoints are behind a port. The simulation
-runs this code in virtual time.
+This module uses neither the machine's clocks nor its network directly. Time comes from `clock` and
+the event loop, connections to agents from `agent_refuses`, and checkpoints from `checkpoints`. The
+simulation runs this code in virtual time.
 """
 
 from __future__ import annotations
@@ -77,24 +78,25 @@ from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import Change, GuardFailed, LeaseLost, Store
 
 TICK_SECONDS = 0.25
-"""Interval between two checks of the deadlines; a deadline is noticed up to this much later."""
+"""The interval between two checks of the deadlines, and so the longest delay in noticing one."""
 OUTAGE_SECONDS = 1.0
-"""A store that takes longer than this to answer was out; reports get as long again to arrive."""
+"""The response time that counts as an outage of the store. Reports get this much extra time."""
 CLOCK_SECONDS = 1.0
-"""A wall clock that moves by more than this against the job's was set, and the journal says so."""
+"""The drift of the wall clock from the job's clock that the journal records as a clock change."""
 POSITION_SECONDS = 1.0
-"""Shortest time between two notes of the position up to which the run's files are written."""
+"""The shortest time between two updates of the revision up to which the files are written."""
 
 AwaitRefusal = Callable[[str], Coroutine[Any, Any, None]]
-"""Returns once the agent at an address (host:port) is gone; see `agent_connections`."""
+"""A function that returns once the agent at host:port is gone (`agent_connections`)."""
 
 
 class Term:
-    """One term. `controller` was built on the keys at the revision `begins_at`, when the `agents`
-    were alive; the run's files have all reports up to the revision `written_to`. `faults` are the
-    ids of those that the job was started with.
+    """One leader's term, from its election until the job ends or the leadership is lost.
 
-    `known` is the revision of the newest change that the controller knows.
+    `controller` was built from the keys at the revision `begins_at`, when `agents` were alive. The
+    run's files have all reports up to the revision `written_to`. `faults` has the ids of the faults
+    that the job was started with. `known` is the revision of the latest change that the controller
+    knows.
     """
 
     def __init__(
@@ -123,7 +125,7 @@ class Term:
         self._writes = writes
         self._begins_at = begins_at
         self._handled = self._noted = written_to
-        # With the revision of the change that it comes from; 0 for events outside the store.
+        # Each event has the revision of its change, or 0 if it does not come from the store.
         self._events: asyncio.Queue[tuple[int, Event]] = asyncio.Queue()
         self._agents = tuple(agents)
         self._agent_refuses = agent_refuses
@@ -132,30 +134,30 @@ class Term:
         self._monotonic = asyncio.get_running_loop().time
         self._wall_ahead = 0.0
         self._location = LocationKeeper(checkpoints, self.enqueue) if checkpoints else None
-        # By node, with the life of its agent.
+        # By node, with the life number of its agent.
         self._connections: dict[int, tuple[int, asyncio.Task[None]]] = {}
 
     def enqueue(self, event: Event) -> None:
-        """Add an event from outside the store behind those that wait already."""
+        """Append an event that does not come from the store to the queue."""
         self._events.put_nowait((0, event))
 
     async def run(self) -> Finish:
-        """Lead until the job is over. Raises GuardFailed or LeaseLost when the lead is lost."""
+        """Lead until the job ends. Raises GuardFailed or LeaseLost if the leadership is lost."""
         # From here on no change is missed, however long the first effects take.
         changes = self._store.watch(job_prefix(self._job), after=self._handled)
         for record in self._agents:
             self._hold_connection(record)
         working = asyncio.create_task(self._work())
-        beside = [
+        background = [
             asyncio.create_task(self._feed(changes)),
             asyncio.create_task(self._tick()),
             asyncio.create_task(self._until_lost()),
         ]
         if self._location is not None:
-            beside.append(asyncio.create_task(self._location.run()))
+            background.append(asyncio.create_task(self._location.run()))
         try:
-            await asyncio.wait([working, *beside], return_when=asyncio.FIRST_COMPLETED)
-            for task in beside:
+            await asyncio.wait([working, *background], return_when=asyncio.FIRST_COMPLETED)
+            for task in background:
                 if task.done() and not working.done():
                     task.result()
             finish = await working
@@ -170,16 +172,16 @@ class Term:
             await self._perform([Send(Stop(finish.reason, finish.outcome)), finish])
             return finish
         finally:
-            everything: list[asyncio.Task[Any]] = [working, *beside]
+            everything: list[asyncio.Task[Any]] = [working, *background]
             everything += [connection for _, connection in self._connections.values()]
-            for each in everything:
-                each.cancel()
+            for pending in everything:
+                pending.cancel()
             await asyncio.gather(*everything, return_exceptions=True)
 
     async def conclude(self, finish: Finish) -> None:
-        """Write the end of the run's files: the job is over, but its leader was lost before that.
+        """Complete the files of a job that ended, but whose leader was lost before writing them.
 
-        Raises GuardFailed or LeaseLost when the lead is lost.
+        Raises GuardFailed or LeaseLost if the leadership is lost.
         """
         await self._replay()
         self._recorder.record(self._clock.now(), finish)
@@ -190,14 +192,14 @@ class Term:
         while finish is None:
             revision, event = await self._events.get()
             if self._leadership.lease.lasts_until <= self._monotonic():
-                # Another one may lead.
+                # Another controller may be the leader by now.
                 await self._note_position()
             finish = await self._perform(self._handle(revision, event))
             self._handled = max(self._handled, revision)
         return finish
 
     def _handle(self, revision: int, event: Event) -> list[Effect]:
-        """Record a report in the run's files; pass the event on if the controller lacks it."""
+        """Record a report in the run's files, and pass the event on if the controller lacks it."""
         now = self._clock.now()
         if is_foreign(event, self._faults):
             return [fault_refused_entry(event)]
@@ -270,8 +272,8 @@ class Term:
         return self._handled if waits_since is None else min(self._handled, waits_since - 1)
 
     async def _note_position(self) -> int:
-        """Write to the store up to which revision the run's files are written; returns the
-        revision of this write."""
+        """Store the revision up to which the files are written, and return this write's
+        revision."""
         self._noted = self._written
         value = str(self._noted).encode()
         guard = self._leadership.guard
@@ -294,7 +296,7 @@ class Term:
                 self._events.put_nowait((change.revision, event))
 
     def _hold_connection(self, record: AgentRecord) -> None:
-        """Connect to this life of an agent, in place of an earlier one."""
+        """Connect to the agent of `record`, replacing the connection to an earlier agent."""
         life, _ = self._connections.get(record.node, (0, None))
         if record.life <= life:
             return
@@ -303,7 +305,7 @@ class Term:
         self._connections[record.node] = (record.life, held)
 
     def _release_connection(self, node: int) -> None:
-        """The node's record is gone: its lease ended, or this leader deleted it."""
+        """Close the connection to a node whose record has expired or was deleted."""
         if (held := self._connections.pop(node, None)) is not None:
             held[1].cancel()
 
@@ -327,11 +329,11 @@ class Term:
 
     async def _until_lost(self) -> None:
         await self._leadership.lease.wait_lost()
-        raise LeaseLost("the lease of the lead ended")
+        raise LeaseLost("The leader's lease has expired.")
 
 
 def is_foreign(event: object, faults: Collection[int]) -> TypeGuard[ComponentFault]:
-    """Whether somebody injected a fault through the store that is none of the job's `faults`."""
+    """Return whether `event` is a fault injected through the store that is not in `faults`."""
     return (
         isinstance(event, ComponentFault)
         and event.fault not in faults

@@ -20,14 +20,14 @@ SEEDS = 1000
 def test_a_finalize_with_a_share_missing_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def add(saves: Saves, share: ShardWritten, now: float) -> list[Effect]:
         """All but one are enough."""
-        effects = add_share(saves, share, now)
+        effects = add_shard(saves, share, now)
         save = saves._under_way.get(share.checkpoint)
         if save is not None and len(save.awaited) == 1 and not effects:
             return [Send(Finalize(share.checkpoint, 0))]
         return effects
 
-    add_share = Saves._add_share
-    monkeypatch.setattr(Saves, "_add_share", add)
+    add_shard = Saves._add_shard
+    monkeypatch.setattr(Saves, "_add_shard", add)
     found = first_violation(seeds=SEEDS)[0]
     assert "names replica" in found and "not whole" in found
 
@@ -40,10 +40,10 @@ def test_a_finalize_with_shares_of_two_steps_is_found(monkeypatch: pytest.Monkey
                 save.awaited.remove(share.member)
                 if not save.awaited:
                     return [Send(Finalize(checkpoint, 0))]
-        return add_share(saves, share, now)
+        return add_shard(saves, share, now)
 
-    add_share = Saves._add_share
-    monkeypatch.setattr(Saves, "_add_share", add)
+    add_shard = Saves._add_shard
+    monkeypatch.setattr(Saves, "_add_shard", add)
     assert "not whole" in first_violation(seeds=SEEDS)[0]
 
 
