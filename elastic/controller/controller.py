@@ -41,6 +41,7 @@ from everstep.elastic.controller.profiles import Profiles
 from everstep.elastic.controller.same_error import ATTEMPTS
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.stage_updates import NO_STAGING, Staging
+from everstep.elastic.controller.start import await_first_agent, start_without_late_workers
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
 from everstep.elastic.controller.tuning import Tuning
 from everstep.elastic.planning.job_shape import JobShape
@@ -209,7 +210,7 @@ class Controller:
             job.quarantine.record_return(device, now)
         # The previous agent was lost at an unknown time.
         evidence = "its agent was lost, and a new agent has started"
-        result: list[Effect] = [*saved, *job.record_losses(ended, evidence, now)]
+        result: list[Effect] = [*saved, *job.failures.record_losses(ended, evidence, now)]
         if ended & job.involved():
             names = ", ".join(str(member.device) for member in sorted(ended))
             result += job.announce(f"the agent of {names} restarted", True, now)
@@ -230,13 +231,13 @@ class Controller:
     def _failed(self, event: Failed, now: float) -> list[Effect]:
         """Record the failure, and announce a generation if the job needs that worker."""
         job, member = self._job, event.member
-        if not job.record_incident(event):
+        if not job.failures.record_incident(event):
             return []
         involved = member in job.involved()
         is_new = not job.members.is_gone(member)
         job.members.remove(member)
         job.quiescence.record_lost(member)
-        result: list[Effect] = [job.failure_entry(event)]
+        result: list[Effect] = [job.failures.failure_entry(event)]
         step = job.step_in_flight()
         # An update may crash or run out of memory on any GPU, and the old command then returns.
         is_trial = self._updates.is_on_trial(max(job.plans or [0]))
@@ -259,7 +260,7 @@ class Controller:
         job = self._job
         lost = job.members.remove_node(event.node)
         needed = lost & job.involved() if job.plans else set()
-        result = job.record_losses(lost, event.evidence, now)
+        result = job.failures.record_losses(lost, event.evidence, now)
         if needed:
             result += job.announce(f"node{event.node} is lost", True, now)
         return result
@@ -273,7 +274,7 @@ class Controller:
 
     def _component_fault(self, event: ComponentFault, now: float) -> list[Effect]:
         """Record an injected fault."""
-        self._job.record_component_fault(event)
+        self._job.failures.record_component_fault(event)
         return [journal_entries.component_fault_entry(event)]
 
     def _node_alive(self, event: NodeAlive, now: float) -> list[Effect]:
@@ -343,12 +344,12 @@ class Controller:
                     result.append(ConnectionLostEntry(member=str(note.member), detail=note.detail))
                     is_building = job.phases.at_event is Phase.REBUILDING
                     job.suspect(note.member, now, note.detail if is_building else "")
-                case FaultFired() | ForkServerLost() | DeviceNotice() if not job.record_incident(
-                    note
+                case FaultFired() | ForkServerLost() | DeviceNotice() if (
+                    not job.failures.record_incident(note)
                 ):
                     continue
                 case DeviceNotice():
-                    result.append(job.failure_entry(note))
+                    result.append(job.failures.failure_entry(note))
                 case Hung(hang):
                     result.append(journal_entries.hang_entry(hang, job.step_in_flight()))
                 case ProbeChanged():
@@ -413,7 +414,7 @@ class Controller:
         Before the first plan, start without the late workers if spares can replace them.
         """
         job, limits = self._job, self._job.limits
-        job.await_first_agent(now)
+        await_first_agent(job, now)
         result = job.end_if_saved(now)
         if self._job.phases.is_interrupted:
             return result
@@ -432,7 +433,7 @@ class Controller:
         if result or not job.quiescence.is_late(now):
             return result
         if not job.plans:
-            return job.start_without_late_workers(now)
+            return start_without_late_workers(job, now)
         waited = job.quiescence.timeout_seconds
         job.quiescence.extend(now, limits.quiesce_timeout_seconds)
         evidence = (

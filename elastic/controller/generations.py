@@ -14,9 +14,6 @@ from operator import itemgetter
 from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import (
-    INITIAL,
-    CheckpointId,
-    PendingRerunRecord,
     Tier,
 )
 from everstep.elastic.checkpoint.node_local import sources
@@ -24,14 +21,13 @@ from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.adoption import Adoption
-from everstep.elastic.controller.anomalies import Anomalies, describe
+from everstep.elastic.controller.anomalies import Anomalies
 from everstep.elastic.controller.commits import Commits
 from everstep.elastic.controller.device_quarantine import DeviceQuarantine
 from everstep.elastic.controller.ending import Ending, end
 from everstep.elastic.controller.events import Effect, ForgetPlan, Send
+from everstep.elastic.controller.failures import Failures
 from everstep.elastic.controller.journal_entries import (
-    describe_first,
-    failure_entry,
     hang_entry,
     plan_entries,
     quiesce_entry,
@@ -41,13 +37,17 @@ from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.pending_reruns import PendingReruns
 from everstep.elastic.controller.phases import Phases, Transition
 from everstep.elastic.controller.quiescence import Quiescence
+from everstep.elastic.controller.recoveries import Recoveries
+from everstep.elastic.controller.remedies import handle_anomaly
 from everstep.elastic.controller.same_error import SameError
 from everstep.elastic.controller.scaling import Scaling
+from everstep.elastic.controller.shortage import Shortage
 from everstep.elastic.controller.skipped_updates import SkippedUpdates
 from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.slow_user_code import SlowUserCode
 from everstep.elastic.controller.stage_updates import NO_STAGING, StageUpdates, Staging
 from everstep.elastic.controller.stalls import Stalls
+from everstep.elastic.controller.start import can_start
 from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, home_devices
@@ -56,24 +56,17 @@ from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.replica_speed import ReplicaSpeed, ReplicaSpeeds
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import StalledEntry
-from everstep.elastic.protocol.journal.job import HaltEntry, LateStartEntry
+from everstep.elastic.protocol.journal.job import HaltEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import (
-    DisksAwaitedEntry,
     PhaseDoneEntry,
     RunningEntry,
 )
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
-    ComponentFault,
-    DeviceNotice,
-    Failed,
-    FaultFired,
-    ForkServerLost,
     PhaseDone,
     Quiesce,
     RecoveryPhase,
@@ -84,18 +77,10 @@ from everstep.elastic.protocol.messages import (
     WholePlan,
     WorkerStatus,
 )
-from everstep.elastic.protocol.plan import NoPlan, PendingRerun, Plan
+from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, publication
 from everstep.elastic.protocol.topology import Member
-from everstep.health.classify import NodeGone, classify
-from everstep.health.events import DeviceId, FailureEvent
-from everstep.health.formatting import duration
-
-NEVER = -2
-"""A step number that differs from every last committed step."""
-
-Incident = Failed | FaultFired | ForkServerLost | DeviceNotice
-"""An event that counts once, however often it is reported."""
+from everstep.health.events import DeviceId
 
 
 class Job:
@@ -128,11 +113,11 @@ class Job:
         self.placed, self._participants = _members(plan)
         # The latest generation that rolled back. Steps of earlier generations do not count.
         self.history_since = newest_return(self.plans)
-        self._first_generation = min(self.plans, default=self.generation)
+        self.recoveries = Recoveries(self)
         self.members = Membership(devices, home_devices(shape, devices))
         self.scaling = Scaling(self, devices)
-        self._start_seconds = shape.start_seconds or limits.spawn_timeout_seconds
-        self.quiescence = Quiescence((), now, self._start_seconds)
+        self.start_seconds = shape.start_seconds or limits.spawn_timeout_seconds
+        self.quiescence = Quiescence((), now, self.start_seconds)
         self.adoption = Adoption(())
         self.stalls = Stalls()
         self.speeds = ReplicaSpeeds(self.plans, Pipeline.of(shape))
@@ -143,22 +128,16 @@ class Job:
         self.anomalies = Anomalies(reruns)
         self.pending_reruns = PendingReruns(shape, plan)
         self.quarantine = DeviceQuarantine(limits)
-        self._incidents: set[Incident] = set()
-        self._checkpoints = checkpoints
+        self.failures = Failures(self)
+        self.checkpoint_settings = checkpoints
         self.ending: Ending | None = None
         self.tiers = Tiers(checkpoints, shape.workers, self.members, now)
         self.saves = self.tiers[Tier.SHARED]
-        # By node and the life number of the agent into which the fault was injected.
-        self._agent_faults: dict[tuple[int, int | None], ComponentFault] = {}
         # The newest announcement, until its plan is made.
         self._announced: Quiesce | None = None
-        self._unsound: tuple[Member, ...] = ()
-        self._fruitless = 0
-        # The first failure since the job last ran.
-        self._first_failure: FailureEvent | None = None
-        self._newest_at_announcement = -1
-        # The time since which too few workers are left, until the next plan.
-        self._short_since: float | None = None
+        # The workers whose state the next plan must repair.
+        self.unsound: tuple[Member, ...] = ()
+        self.shortage = Shortage(self)
         # The newest generation that ran.
         self.ran = 0
         self.running_since = self.planned_at = now
@@ -181,15 +160,6 @@ class Job:
     ) -> list[Effect]:
         """Restore the state that a subclass needs in addition to `elastic.controller.takeover`."""
         return []
-
-    def record_incident(self, incident: Incident) -> bool:
-        """Record an incident, and return whether it is new.
-
-        An agent repeats a report if the store does not confirm it.
-        """
-        is_new = incident not in self._incidents
-        self._incidents.add(incident)
-        return is_new
 
     @property
     def plan(self) -> Plan | None:
@@ -294,30 +264,7 @@ class Job:
 
     def _exhausted(self, cause: str, urgent: bool) -> str | None:
         """Count a new recovery, and return the reason to halt if it exceeds a limit."""
-        if self.generation - self._first_generation > self.limits.max_recoveries:
-            return (
-                f"{cause}, after {self.limits.max_recoveries} recoveries; "
-                "raise health.max_recoveries to continue"
-            )
-        # An announcement that replaces an unplanned one belongs to the same recovery.
-        if self._announced is None:
-            newest = self.commits.newest
-            stuck = urgent and newest == self._newest_at_announcement
-            self._fruitless = self._fruitless + 1 if stuck else 0
-            if urgent:
-                for saves in self.tiers.values():
-                    saves.record_failure()
-            self._newest_at_announcement = newest
-        if self._fruitless > self.limits.max_fruitless_recoveries:
-            return (
-                f"{cause}, after {self.limits.max_fruitless_recoveries} recoveries in a row "
-                "without a committed step; see the journal and the workers' logs for the cause"
-            )
-        return None
-
-    def _forget_fruitless(self) -> None:
-        """Reset the count of recoveries without progress, because the next attempt differs."""
-        self._fruitless, self._newest_at_announcement = 0, NEVER
+        return self.recoveries.count(cause, urgent)
 
     def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
         """Await the answers of all involved workers that are alive."""
@@ -326,9 +273,7 @@ class Job:
         limits = self.limits
         # Unless it is urgent, workers finish the step in flight.
         timeout = limits.quiesce_timeout_seconds if quiesce.urgent else limits.pause_timeout_seconds
-        self.quiescence = Quiescence(
-            involved & alive, now, timeout, involved - alive, self._unsound
-        )
+        self.quiescence = Quiescence(involved & alive, now, timeout, involved - alive, self.unsound)
         self.members.set_active(involved)
         if quiesce.ask_agents:
             nodes = {member.device.node for member in self.quiescence.awaited}
@@ -336,101 +281,32 @@ class Job:
         return quiesce_entry(quiesce, len(self.quiescence.awaited))
 
     def plan_if_quiesced(self, now: float) -> list[Effect]:
-        """Plan the announced generation if no worker is awaited.
-
-        The first generation also waits for the list of checkpoints, because the job may resume from
-        one, and for spares if some GPUs are suspects. It does not wait for a GPU that will get no
-        new worker, if a spare is ready.
-        """
+        """Plan the announced generation if no worker is awaited."""
         if not self.plans:
-            if self.members.may_grow:
-                has_workers = self.members.complete and not self.pending_reruns.devices
-            else:
-                has_workers = self._staying() >= len(self.members.homes)
-            is_due = has_workers and self.saves.is_listed
+            is_due = can_start(self)
         else:
-            is_due = not self.quiescence.awaited and not self._awaits_workers(now)
-        return self._plan_now(now) if is_due else []
+            is_due = not self.quiescence.awaited and not self.shortage.awaits_workers(now)
+        return self.plan_now(now) if is_due else []
 
-    def _awaits_workers(self, now: float) -> bool:
-        """Return whether all of the job's workers are gone and others will be ready soon."""
-        alive = self.members.alive()
-        if self.involved() & alive:
-            return False
-        return self._may_get_workers(now, 0.0 if alive else self.limits.corroboration_seconds)
-
-    def _may_get_workers(self, now: float, unannounced_seconds: float) -> bool:
-        """Return whether to wait for more workers, with which the job can resume from disk.
-
-        A failure may be reported before it is known that its GPU gets a new worker. The job waits
-        `unannounced_seconds` for that news.
-        """
-        if not self.saves.is_on or self.members.complete:
-            return False
-        if self._short_since is None:
-            self._short_since = now
-        waits = unannounced_seconds
-        if self.members.may_grow:
-            waits = self.shape.return_seconds or self.limits.spawn_timeout_seconds
-        return now < self._short_since + waits
-
-    def start_without_late_workers(self, now: float) -> list[Effect]:
-        """Start or halt a job whose preferred GPUs were not all ready in time.
-
-        The job starts if spares fill all positions, or if it may start with fewer workers. A job
-        with a checkpoint resumes with the workers that it has.
-        """
-        if not self.saves.is_listed:
-            return self.halt(
-                f"{self.saves.location_fails}; the job cannot start, because it may have to "
-                "resume from a checkpoint there",
-                now,
-            )
-        missing = ", ".join(map(str, self.members.missing()))
-        waited = duration(self._start_seconds)
-        late = f"workers on {missing} were not ready {waited} after the start"
-        staying = self._staying()
-        there = f"{staying} of the {len(self.members.homes)} required workers"
-        if staying >= len(self.members.homes):
-            remedy = "spares replace them"
-        elif staying and self.tiers.newest() not in (None, INITIAL):
-            remedy = f"the job resumes with {there}"
-        elif staying and self.shape.start_seconds is not None:
-            remedy = f"the job starts with {there}"
-        else:
-            remedy = "see their logs, or raise cluster.start_timeout_seconds"
-            if self.shape.start_seconds is None:
-                remedy = (
-                    "see their logs, raise health.spawn_timeout_seconds, or set "
-                    "cluster.start_timeout_seconds to start with fewer"
-                )
-            return self.halt(f"{late}, and only {there} were ready; {remedy}", now)
-        return [LateStartEntry(reason=f"{late}; {remedy}"), *self._plan_now(now)]
-
-    def await_first_agent(self, now: float) -> None:
-        """Extend the start deadline as long as there is no agent that could start a worker."""
-        if not self.plans and not self.members.has_agent:
-            self.quiescence.extend(now, self._start_seconds)
-
-    def _staying(self) -> int:
-        """Return the number of ready workers whose nodes are not draining."""
-        return len(self.members.workers().keys() - self.members.leaving())
-
-    def _plan_now(self, now: float) -> list[Effect]:
+    def plan_now(self, now: float) -> list[Effect]:
+        """Plan with the workers that are ready. If no plan is possible, wait or halt."""
         if not self.plans:
             # This run must not reuse the name of an earlier run's checkpoint, complete or not.
             on_disks = (part.checkpoint.generation for part in self.tiers.parts())
             self.begin_after(max((self.saves.newest_generation, *on_disks)))
         plan = plan_generation(self.shape, self.situation(now))
         if isinstance(plan, NoPlan):
-            if self._may_get_workers(now, self.limits.corroboration_seconds):
+            if self.shortage.may_get_workers(now, self.limits.corroboration_seconds):
                 return []
             if self.saves.is_listed:
                 return self.halt(plan.reason, now)
             if not self.quiescence.is_late(now):
                 return []
             return self.halt(f"{plan.reason}, as far as is known: {self.saves.location_fails}", now)
-        if plan.rolls_back and (waits := self._await_disks(plan.resume_step, now)) is not None:
+        if (
+            plan.rolls_back
+            and (waits := self.shortage.await_disks(plan.resume_step, now)) is not None
+        ):
             return waits
         if plan.checkpoint is not None and plan.checkpoint == self.tiers.newest_on_disks():
             plan = replace(plan, sources=sources(self.members.parts, plan.checkpoint))
@@ -439,16 +315,16 @@ class Job:
     def _publish(self, plan: Plan, now: float) -> list[Effect]:
         """Make `plan` the latest plan, and send it to the workers."""
         answers = self.quiescence.answers
-        self._short_since, self.planned_at = None, now
+        self.shortage.since, self.planned_at = None, now
         cause = self._announced.reason.rpartition(": ")[0] if self._announced else ""
-        plan, updated = self.updates.hand_to(plan, self.with_first_failure(cause))
+        plan, updated = self.updates.hand_to(plan, self.failures.with_first_failure(cause))
         plan = self.scaling.hand_to(self.pending_reruns.hand_to(plan, self.members.workers()))
         published, before = publication(self.plans, plan), self.plan
         lost_steps = max(0, self._reported(plan) + 1 - plan.resume_step)
         self.plans[self.generation] = plan
         took_part = self._participants
         self.placed, self._participants = _members(plan)
-        self._announced, self._unsound = None, ()
+        self._announced, self.unsound = None, ()
         self.adoption = Adoption(self.involved())
         # Creating process groups has its own timeout, and not every worker has begun.
         self.stalls.watch(0)
@@ -513,27 +389,9 @@ class Job:
         }
         return speeds_by_devices(self.shape, plan.layout, plan.rows, slowness)
 
-    def _await_disks(self, resume_step: int, now: float) -> list[Effect] | None:
-        """Wait for a missing node whose disk may complete a checkpoint after `resume_step`.
-
-        Returns None if the job should not wait. Nobody knows whether a node will return, so the job
-        waits for as long as it would take to repeat the steps. That loses at most twice as much
-        time as the best choice in hindsight (the ski-rental rule: A. R. Karlin et al., "Competitive
-        snoopy caching", 1988).
-        """
-        newest = self.tiers[Tier.LOCAL].newest
-        if newest is None or newest.step < resume_step or not self.members.lacks_agent:
-            return None
-        seconds = (newest.step + 1 - resume_step) * self.saves.step_seconds
-        seconds = min(seconds, self.limits.spawn_timeout_seconds)
-        if self._short_since is None:
-            self._short_since = now
-            return [DisksAwaitedEntry(step=newest.step, resume_step=resume_step, seconds=seconds)]
-        return [] if now < self._short_since + seconds else None
-
     def begin_after(self, generation: int) -> None:
         """Start with a generation after `generation`, which an earlier run of the job used."""
-        self.generation = self._first_generation = max(self.generation, generation + 1)
+        self.generation = self.recoveries.first_generation = max(self.generation, generation + 1)
 
     def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
         """Roll back to an older checkpoint, because a worker cannot load this one.
@@ -544,7 +402,7 @@ class Job:
         if refused.generation != self.generation or self._announced is not None:
             # Another worker has reported this, or another generation is already announced.
             return result
-        self._forget_fruitless()
+        self.recoveries.forget_fruitless()
         cause = f"the checkpoint of step {refused.checkpoint.step} cannot be loaded"
         return result + self.announce(cause, True, now)
 
@@ -575,7 +433,7 @@ class Job:
                 self.ran, self.running_since = done.generation, done_at
                 if self.plan and self.plan.source_generation:
                     self.change_seconds = max(0.0, done_at - self.planned_at)
-                self._first_failure = None
+                self.failures.forget_first()
                 # Freeing so many answers takes time, so it is done now and not in a recovery.
                 self.quiescence = Quiescence((), 0.0, 0.0)
                 result.append(RunningEntry(generation=done.generation))
@@ -635,7 +493,7 @@ class Job:
         The outcome is ``saved`` if the checkpoint is complete within the grace period, and
         otherwise `outcome`. A job that is already ending only gets that deadline.
         """
-        deadline = now + self._checkpoints.grace_seconds
+        deadline = now + self.checkpoint_settings.grace_seconds
         if self.ending is None:
             # No step follows the last one.
             after = min(self.commits.newest, self.shape.steps - 2)
@@ -649,7 +507,7 @@ class Job:
         A request that was made because all steps are committed is ignored.
         """
         if request is not None and request.last and request.after < self.shape.steps - 2:
-            deadline = request.at + self._checkpoints.grace_seconds
+            deadline = request.at + self.checkpoint_settings.grace_seconds
             has_gone_back = request.generation < self.history_since
             after = self.commits.newest if has_gone_back else request.after
             self.ending = Ending(self.phases, "interrupted", request.reason, after, deadline)
@@ -672,80 +530,12 @@ class Job:
         if not self.plans:
             return self.ending.end(self.saves)
         running = self.generation if self.ran == self.generation else None
-        timeout = self._checkpoints.timeout_seconds
+        timeout = self.checkpoint_settings.timeout_seconds
         return self.ending.advance(self.saves, self.commits.newest, running, timeout, now)
 
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
-        """Handle a NaN, a loss spike, corrupted state or an error in user code.
-
-        The workers have already agreed on the diagnosis.
-        """
-        result = self.anomalies.record(anomaly)
-        is_current = anomaly.generation == self.generation and self._announced is None
-        if not result or not is_current:
-            return result
-        cause = f"{describe(anomaly)}: {anomaly.reason}"
-        if anomaly.is_open:
-            self.pending_reruns.open = PendingRerun(
-                anomaly.step, anomaly.kind, anomaly.suspects, has_moved=False
-            )
-        if anomaly.remedy is Remedy.REPAIR:
-            self._unsound = anomaly.suspects
-        if anomaly.is_open or anomaly.remedy is Remedy.REPAIR:
-            return result + self.announce(cause, True, now)
-        if anomaly.remedy is Remedy.ROLLBACK:
-            return result + self._roll_back(anomaly, cause, now)
-        if anomaly.remedy is not Remedy.HALT:
-            return result
-        if anomaly.kind is AnomalyKind.USER_CODE:
-            return result + self._stop_after(anomaly.step - 1, "halted", anomaly.reason, now)
-        undecided = anomaly.diagnosis is Diagnosis.UNDECIDED
-        outcome = "resume_to_disambiguate" if undecided else "failed_on_result_validation"
-        if undecided:
-            devices = tuple(member.device for member in anomaly.suspects)
-            self.saves.pending_rerun = PendingRerunRecord(anomaly.step, anomaly.kind, devices)
-        return result + self._stop_after(anomaly.step - 1, outcome, cause, now)
-
-    def _roll_back(self, anomaly: Anomaly, cause: str, now: float) -> list[Effect]:
-        """Roll back to a checkpoint from before the anomaly, or halt if that is impossible."""
-        settings = self.anomalies.settings
-        if not self.saves.is_on:
-            return self.halt(f"{cause}, and the job saves no checkpoints to roll back to", now)
-        if not self.saves.is_listed:
-            return self.halt(f"{cause}, and {self.saves.location_fails}", now)
-        if not self.anomalies.may_roll_back(anomaly.step):
-            return self.halt(
-                f"{cause}, after {settings.max_rollbacks} rollbacks within "
-                f"{settings.rollback_window_steps} steps; look at the data, lower "
-                "train.learning_rate, or raise rerun.max_rollbacks",
-                now,
-            )
-        checkpoint = self.saves.newest_before(anomaly.sound_before) or INITIAL
-        entries = self.pending_reruns.roll_back(
-            checkpoint, anomaly, cause, self._steps_to_skip(checkpoint, anomaly)
-        )
-        return entries + self.announce(cause, True, now)
-
-    def _steps_to_skip(self, checkpoint: CheckpointId, anomaly: Anomaly) -> tuple[int, int]:
-        """Return the first and the last data step to skip, counted in full batches.
-
-        The range covers all samples that were consumed since `checkpoint`.
-        """
-        shape, first = self.shape, self.tiers.next_sample(checkpoint)
-        next_sample = self.plans[anomaly.generation].first_of(anomaly.step + 1)
-        if next_sample is None:
-            return checkpoint.step + 1, anomaly.step
-        first = shape.first_sample(checkpoint.step + 1) if first is None else first
-        step = shape.full_step_of(first)
-        return step, step + (next_sample - first - 1) // shape.global_batch_size
-
-    def _stop_after(self, step: int, outcome: str, reason: str, now: float) -> list[Effect]:
-        """End the job with a checkpoint of `step`, after which all workers are waiting."""
-        if step < 0:
-            return end(self.phases, outcome, reason)
-        deadline = now + self._checkpoints.grace_seconds
-        self.ending = Ending(self.phases, outcome, reason, step - 1, deadline)
-        return self.end_if_saved(now)
+        """Handle a NaN, a loss spike, corrupted state or an error in user code."""
+        return handle_anomaly(self, anomaly, now)
 
     def halt_if_diverged(self, now: float) -> list[Effect]:
         """End the job if too many steps in a row had no update."""
@@ -763,58 +553,16 @@ class Job:
         """End a job that cannot continue, and add its first failure to the reason."""
         if self.ending is not None:
             return self.ending.end(self.saves, reason)
-        reason = self.with_first_failure(reason)
+        reason = self.failures.with_first_failure(reason)
         return [HaltEntry(reason=reason), *end(self.phases, "halted", reason)]
 
     def halt_for_crashes(self, reason: str, now: float) -> list[Effect]:
         """End the job because a step crashes on whichever workers run it."""
         return self.halt(f"{reason}, so replacing workers does not help", now)
 
-    def with_first_failure(self, reason: str) -> str:
-        """Return `reason`, followed by the first failure since the job last ran."""
-        first = self._first_failure
-        return reason if first is None else f"{reason}; {describe_first(first)}"
-
     def step_in_flight(self) -> int:
         """Return the step after the last one that is known to be committed."""
         return self.commits.newest + 1
-
-    def record_component_fault(self, fault: ComponentFault) -> None:
-        """Record a fault that was injected into a component, which may explain a lost agent."""
-        if fault.node is not None:
-            self._agent_faults[fault.node, fault.life] = fault
-
-    def record_losses(self, lost: Collection[Member], evidence: str, now: float) -> list[Effect]:
-        """Record workers that were lost with their agents, so that no agent reports them."""
-        effects: list[Effect] = []
-        for member in sorted(lost):
-            self.members.remove(member)
-            self.quiescence.record_lost(member)
-            gone = NodeGone(member.device, member.incarnation, evidence)
-            failure = classify(gone, device_healthy=False, now=now)
-            fault = self._agent_faults.get((member.device.node, member.life))
-            cause = (fault.fault, fault.at, None, fault.step) if fault else (None, None, None, None)
-            effects.append(self.failure_entry(Failed(failure, *cause)))
-            effects += self.quarantine.record_failure(failure, now)
-            if self.members.is_ready(member.device):
-                # The node's next agent already has a new worker on this GPU.
-                self.quarantine.record_return(member.device, now)
-        return effects
-
-    def failure_entry(self, failed: Failed | DeviceNotice) -> JournalEntry:
-        """Return the journal entry for a failure that the current event reports."""
-        placed = failed.member in self.involved() or not self.plans
-        if isinstance(failed, DeviceNotice):
-            placed = False
-        if placed and self._first_failure is None:
-            self._first_failure = failed.failure
-        return failure_entry(
-            failed,
-            phase=self.phases.at_event,
-            step_in_flight=self.step_in_flight(),
-            placed=placed,
-            generation=max(self.plans, default=0),
-        )
 
 
 def _members(plan: Plan | None) -> tuple[frozenset[Member], frozenset[Member]]:

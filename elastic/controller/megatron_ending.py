@@ -66,7 +66,7 @@ class MegatronEnding:
         if job.ending is not None:
             self._cannot_save = reason
         else:
-            self.begin("halted", job.with_first_failure(reason))
+            self.begin("halted", job.failures.with_first_failure(reason))
         if not job.plans or not self._saves.is_on:
             return self.finish(None)
         return self.store(now) + job.announce(reason, True, now)

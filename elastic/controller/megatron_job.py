@@ -254,7 +254,7 @@ class MegatronJob(Job):
         if self._announced or self.phases.is_interrupted:
             return result
         if self._refusal.reason and self._has_guests:
-            self._forget_fruitless()
+            self.recoveries.forget_fruitless()
             return result + self.announce(f"guests cannot run: {self._refusal.reason}", True, now)
         if self._restart_for is None:
             return result
@@ -347,7 +347,7 @@ class MegatronJob(Job):
             return super().plan_if_quiesced(now)
         if self.quiescence.awaited or self._awaits_agents(now):
             return []
-        return self._plan_now(now)
+        return self.plan_now(now)
 
     def _awaits_agents(self, now: float) -> bool:
         """Return whether to wait for a silent agent, whose memory may hold snapshots."""
@@ -360,7 +360,8 @@ class MegatronJob(Job):
         is_needed = state is None or state.step < self.committed
         return is_needed and waited < self.limits.quiesce_timeout_seconds
 
-    def _plan_now(self, now: float) -> list[Effect]:
+    def plan_now(self, now: float) -> list[Effect]:
+        """Plan with the workers that are ready. If no plan is possible, wait or halt."""
         result = self.updates.record_commit(self.committed)
         if ends := self._end.if_script_ended():
             return result + ends
@@ -372,7 +373,7 @@ class MegatronJob(Job):
         state = self._states.to_load()
         if isinstance(state, NoPlan):
             if self.ending is None:
-                self._end.begin("halted", self.with_first_failure(state.reason))
+                self._end.begin("halted", self.failures.with_first_failure(state.reason))
             return result + self._end.finish(None)
         result += self.updates.record_commit(state.step)
         result += self._judge_errors(state, now) + self._judge_recoveries()
@@ -450,29 +451,29 @@ class MegatronJob(Job):
         """Give up guests if no generation with them commits a step, as when they always hang."""
         attempts = min(GUEST_ATTEMPTS, self.limits.max_fruitless_recoveries)
         newest = [self.plans[number] for number in sorted(self.plans)[-attempts:]]
-        if self._fruitless < attempts or not all(plan.guests for plan in newest):
+        if self.recoveries.fruitless < attempts or not all(plan.guests for plan in newest):
             return []
         return self._refuse_guests(f"{attempts} generations in a row with guests committed no step")
 
     def _refuse_guests(self, reason: str) -> list[Effect]:
-        self._forget_fruitless()
+        self.recoveries.forget_fruitless()
         return self._refusal.refuse(max(self.plans), reason)
 
     def _await_devices(self, state: State, reason: str, now: float) -> list[Effect]:
         """Write the snapshot and wait for GPUs, because the job can neither shrink nor swap."""
         if not self.plans:
-            may_start = self._may_get_workers(now, self.limits.corroboration_seconds)
+            may_start = self.shortage.may_get_workers(now, self.limits.corroboration_seconds)
             return [] if may_start else self.halt(reason, now)
         seconds = self.shape.return_seconds or self.limits.spawn_timeout_seconds
         result: list[Effect] = []
-        if self._short_since is None:
-            self._short_since = now
+        if self.shortage.since is None:
+            self.shortage.since = now
             result.append(WaitingForDevicesEntry(step=state.step, reason=reason, seconds=seconds))
         if self._states.is_unsaved(state):
             result += self._states.writes.begin(state, now)
-        if self._states.writes.is_under_way or now < self._short_since + seconds:
+        if self._states.writes.is_under_way or now < self.shortage.since + seconds:
             return result
-        reason = self.with_first_failure(
+        reason = self.failures.with_first_failure(
             f"{reason}, and no GPUs arrived within {duration(seconds)}"
         )
         is_saved = self._states.is_saved(state)

@@ -135,7 +135,7 @@ class Scaling:
         self._failed.add(max(job.plans))
         if len(self._failed) < ATTEMPTS:
             return []
-        reason = job.with_first_failure(f"it could not train at a size of {size}: {cause}")
+        reason = job.failures.with_first_failure(f"it could not train at a size of {size}: {cause}")
         back = ScaleState(state.request, state.replicas, reason, state.replicas)
         job.shape = dataclasses.replace(job.shape, replicas=state.replicas)
         self.vacated = frozenset()

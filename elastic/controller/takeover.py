@@ -208,7 +208,7 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     recorded, members = event.recorded, job.members
     job.skipped.take_over(event.journaled, job.commits.newest)
     for fault in recorded.component_faults:
-        job.record_component_fault(fault)
+        job.failures.record_component_fault(fault)
     for node, life in recorded.dismissed:
         members.dismiss(node, life)
     for record in recorded.nodes:
@@ -216,11 +216,11 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     for request in recorded.drain_requests:
         members.ask_to_leave(request.node, request.reason)
     for failed in recorded.failures:
-        job.record_incident(failed)
+        job.failures.record_incident(failed)
         members.remove(failed.member)
     job.quarantine.take_over(recorded.failures, members.is_ready, now)
     result = _learn_history(job, recorded, event.journaled)
-    result += (job.failure_entry(failed) for failed in recorded.failures)
+    result += (job.failures.failure_entry(failed) for failed in recorded.failures)
     result += (drained_entry(node, life) for node, life in sorted(recorded.dismissed))
     gone = job.placed - members.alive()
     written_failures = {entry.id for entry in event.journaled.of(FailureEntry)}
@@ -230,7 +230,7 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
         if str(member) not in written_failures
     }
     evidence = "its agent was gone when another controller began to lead"
-    result += job.record_losses(unrecorded, evidence, now)
+    result += job.failures.record_losses(unrecorded, evidence, now)
     result += map(ForgetPlan, recorded.outdated)
     result += _missing_plan_entries(recorded, event.journaled, job.shape.sizes)
     written = [shard for status in recorded.statuses.values() for shard in status.written]

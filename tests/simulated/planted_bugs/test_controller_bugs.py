@@ -12,6 +12,7 @@ from everstep.elastic.agent.progress import PendingProgress
 from everstep.elastic.controller.adoption import Adoption
 from everstep.elastic.controller.draining import Draining
 from everstep.elastic.controller.events import Effect, ForgetPlan
+from everstep.elastic.controller.failures import Failures
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.phases import Transition
@@ -49,13 +50,15 @@ def test_a_take_over_that_leaves_a_plan_untold_is_found(monkeypatch: pytest.Monk
 def test_a_take_over_that_leaves_the_loss_of_a_node_untold_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    record_losses = Job.record_losses
+    record_losses = Failures.record_losses
 
-    def late(job: Job, lost: Collection[Member], evidence: str, now: float) -> list[Effect]:
+    def late(
+        failures: Failures, lost: Collection[Member], evidence: str, now: float
+    ) -> list[Effect]:
         found = "began to lead" in evidence
-        return [] if found else record_losses(job, lost, evidence, now)
+        return [] if found else record_losses(failures, lost, evidence, now)
 
-    monkeypatch.setattr(Job, "record_losses", late)
+    monkeypatch.setattr(Failures, "record_losses", late)
     found = first_violation()[0]
     assert "the journal lacks" in found and "'failure'" in found
 

@@ -1,0 +1,68 @@
+"""The wait of a job that lacks workers or nodes for its next plan. This module is pure."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from everstep.elastic.checkpoint.manifest import (
+    Tier,
+)
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.protocol.journal.recovery import (
+    DisksAwaitedEntry,
+)
+
+if TYPE_CHECKING:
+    from everstep.elastic.controller.generations import Job
+
+
+class Shortage:
+    """The wait of `job` for new workers, or for the disks of missing nodes."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self.since: float | None = None
+        """The time at which the wait began. The next plan resets it."""
+
+    def awaits_workers(self, now: float) -> bool:
+        """Return whether all of the job's workers are gone and others will be ready soon."""
+        job = self._job
+        alive = job.members.alive()
+        if job.involved() & alive:
+            return False
+        return self.may_get_workers(now, 0.0 if alive else job.limits.corroboration_seconds)
+
+    def may_get_workers(self, now: float, unannounced_seconds: float) -> bool:
+        """Return whether to wait for more workers, with which the job can resume from disk.
+
+        A failure may be reported before it is known that its GPU gets a new worker. The job waits
+        `unannounced_seconds` for that news.
+        """
+        job = self._job
+        if not job.saves.is_on or job.members.complete:
+            return False
+        if self.since is None:
+            self.since = now
+        waits = unannounced_seconds
+        if job.members.may_grow:
+            waits = job.shape.return_seconds or job.limits.spawn_timeout_seconds
+        return now < self.since + waits
+
+    def await_disks(self, resume_step: int, now: float) -> list[Effect] | None:
+        """Wait for a missing node whose disk may complete a checkpoint after `resume_step`.
+
+        Returns None if the job should not wait. Nobody knows whether a node will return, so the job
+        waits for as long as it would take to repeat the steps. That loses at most twice as much
+        time as the best choice in hindsight (the ski-rental rule: A. R. Karlin et al., "Competitive
+        snoopy caching", 1988).
+        """
+        job = self._job
+        newest = job.tiers[Tier.LOCAL].newest
+        if newest is None or newest.step < resume_step or not job.members.lacks_agent:
+            return None
+        seconds = (newest.step + 1 - resume_step) * job.saves.step_seconds
+        seconds = min(seconds, job.limits.spawn_timeout_seconds)
+        if self.since is None:
+            self.since = now
+            return [DisksAwaitedEntry(step=newest.step, resume_step=resume_step, seconds=seconds)]
+        return [] if now < self.since + seconds else None
