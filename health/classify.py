@@ -10,9 +10,6 @@ from everstep.health.formatting import duration
 from everstep.health.heartbeat import Activity
 from everstep.health.policy import Deadline
 
-RAISED = "; it raised "
-"""The text that precedes the worker's exception in the evidence of a failure."""
-
 
 @dataclass(frozen=True, slots=True)
 class ProcessExited:
@@ -120,6 +117,9 @@ def classify(signal: Signal, *, device_healthy: bool, now: float) -> FailureEven
         at=now,
         evidence=evidence,
     )
+    if isinstance(signal, ProcessExited):
+        is_segfault = signal.status == -signals.SIGSEGV
+        return replace(failure, crash="segmentation fault" if is_segfault else signal.raised)
     if not isinstance(signal, Fenced):
         return failure
     return replace(failure, scope=signal.scope, signals=signal.signals, same_as=signal.same_as)
@@ -130,7 +130,7 @@ def _kind_and_evidence(signal: Signal) -> tuple[FaultKind, str]:
         case ProcessExited():
             evidence = describe_exit(signal.status)
             if signal.raised:
-                evidence += RAISED + signal.raised
+                evidence += f"; it raised {signal.raised}"
             elif signal.last_words:
                 evidence += f"; its log ends: {signal.last_words}"
             return FaultKind.PROCESS_EXIT, evidence

@@ -101,6 +101,8 @@ class FailureEvent:
     """The identifiers of earlier failures that turned out to be the same failure."""
     log: tuple[str, ...] = ()
     """The lines of the worker's log that show the failure."""
+    crash: str = ""
+    """The exception or segmentation fault that ended the process by itself, if any."""
 
     @property
     def subject(self) -> str | None:

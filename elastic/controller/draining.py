@@ -12,17 +12,13 @@ from collections.abc import Collection
 
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.generations import Job
-from everstep.elastic.controller.journal_entries import (
-    drained_entry,
-)
+from everstep.elastic.controller.journal_entries import drained_entry
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.planner import can_replace, newcomers, still_needed
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.straggler_mitigation import best_left_out, gain_of_new_shares
 from everstep.elastic.protocol.journal.requests import DrainWaitsEntry
-from everstep.elastic.protocol.messages import (
-    Leave,
-)
+from everstep.elastic.protocol.messages import Leave
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
 

@@ -6,10 +6,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from everstep.elastic.controller.events import Effect
-from everstep.elastic.controller.journal_entries import (
-    describe_first,
-    failure_entry,
-)
+from everstep.elastic.controller.journal_entries import describe_first, failure_entry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import (
     ComponentFault,

@@ -13,9 +13,7 @@ from operator import itemgetter
 
 from msgspec.structs import replace
 
-from everstep.elastic.checkpoint.manifest import (
-    Tier,
-)
+from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.checkpoint.node_local import sources
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
@@ -60,10 +58,7 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import StalledEntry
 from everstep.elastic.protocol.journal.job import HaltEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
-from everstep.elastic.protocol.journal.recovery import (
-    PhaseDoneEntry,
-    RunningEntry,
-)
+from everstep.elastic.protocol.journal.recovery import PhaseDoneEntry, RunningEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -257,7 +252,7 @@ class Job:
             abort_all |= self._announced.abort_all
         reason = f"{cause}: {'stop at once' if urgent else 'stop after the current step'}"
         lost = tuple(sorted(self.involved() - self.members.alive()))
-        quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, abort_all)
+        quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, abort_all, cause)
         entry = self.quiesce(quiesce, now)
         self.phases.move(Transition.ANNOUNCE)
         return [*reverted, Send(quiesce), entry, *self.plan_if_quiesced(now)]
@@ -316,7 +311,8 @@ class Job:
         """Make `plan` the latest plan, and send it to the workers."""
         answers = self.quiescence.answers
         self.shortage.since, self.planned_at = None, now
-        cause = self._announced.reason.rpartition(": ")[0] if self._announced else ""
+        # The announcement of a leader with an older version has only a reason.
+        cause = (self._announced.cause or self._announced.reason) if self._announced else ""
         plan, updated = self.updates.hand_to(plan, self.failures.with_first_failure(cause))
         plan = self.scaling.hand_to(self.pending_reruns.hand_to(plan, self.members.workers()))
         published, before = publication(self.plans, plan), self.plan

@@ -10,18 +10,13 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from everstep.elastic.checkpoint.manifest import (
-    CheckpointId,
-    PendingRerunRecord,
-)
+from everstep.elastic.checkpoint.manifest import CheckpointId, PendingRerunRecord
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.data_order import data_step, merged
 from everstep.elastic.protocol.journal.training import RollbackEntry
-from everstep.elastic.protocol.messages import (
-    Anomaly,
-)
+from everstep.elastic.protocol.messages import Anomaly
 from everstep.elastic.protocol.plan import PendingRerun, Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId

@@ -7,18 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from everstep.elastic.checkpoint.manifest import (
-    INITIAL,
-    CheckpointId,
-    PendingRerunRecord,
-)
+from everstep.elastic.checkpoint.manifest import INITIAL, CheckpointId, PendingRerunRecord
 from everstep.elastic.controller.anomalies import describe
 from everstep.elastic.controller.ending import Ending, end
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
-from everstep.elastic.protocol.messages import (
-    Anomaly,
-)
+from everstep.elastic.protocol.messages import Anomaly
 from everstep.elastic.protocol.plan import PendingRerun
 
 if TYPE_CHECKING:

@@ -10,17 +10,15 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from signal import SIGSEGV
 
-from everstep.health.classify import RAISED, describe_exit
 from everstep.health.events import DeviceId, FailureEvent, Severity
 
 ATTEMPTS = 3
 """The number of crashed attempts that halts a job. Two GPUs can plausibly fail in a row, for
 example in a rack that overheats."""
 
-_SEGMENTATION_FAULT = describe_exit(-SIGSEGV)
 _OF_HARDWARE = re.compile(r"\b(ECC|NVLink|Xid)\b", re.IGNORECASE)
+"""The words by which exceptions of CUDA and NCCL name a hardware fault."""
 
 
 class SameError:
@@ -37,9 +35,7 @@ class SameError:
         A node that crashed in all attempts may itself be the cause, and so may a GPU in a
         single-node job. The result is then False, unless all other workers crashed too.
         """
-        error = re.sub(r"\d+", "", failure.evidence.partition(RAISED)[2])
-        if failure.evidence.startswith(_SEGMENTATION_FAULT):
-            error = _SEGMENTATION_FAULT
+        error = re.sub(r"\d+", "", failure.crash)
         if not error or failure.severity is Severity.FATAL or _OF_HARDWARE.search(error):
             return False
         attempts = self._crashes[step, error]

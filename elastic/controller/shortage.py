@@ -4,13 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from everstep.elastic.checkpoint.manifest import (
-    Tier,
-)
+from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.controller.events import Effect
-from everstep.elastic.protocol.journal.recovery import (
-    DisksAwaitedEntry,
-)
+from everstep.elastic.protocol.journal.recovery import DisksAwaitedEntry
 
 if TYPE_CHECKING:
     from everstep.elastic.controller.generations import Job

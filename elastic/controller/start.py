@@ -7,9 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from everstep.elastic.checkpoint.manifest import (
-    INITIAL,
-)
+from everstep.elastic.checkpoint.manifest import INITIAL
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.protocol.journal.job import LateStartEntry
 from everstep.health.formatting import duration

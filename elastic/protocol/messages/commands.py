@@ -28,6 +28,8 @@ class Quiesce(msgspec.Struct, frozen=True, tag="Quiesce", array_like=True):
     """Whether each agent must answer immediately with `NodeAlive`."""
     abort_all: bool = False
     """Whether to abort all process groups, because any group may be the one that hangs."""
+    cause: str = ""
+    """The event that led to this order: `reason` without the instruction how to stop."""
 
 
 class Adopt(msgspec.Struct, frozen=True, tag="Adopt", array_like=True):

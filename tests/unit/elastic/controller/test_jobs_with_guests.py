@@ -22,7 +22,6 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.steps import StepAssembler
-from everstep.health.classify import RAISED
 from everstep.health.events import DeviceId, Severity
 
 SHAPE = shape_of(tensor=3, batch=24, guests=GuestRules(degrees=(1, 2, 3), always=True))
@@ -187,8 +186,8 @@ def test_a_crash_that_repeats_with_guests_is_tried_without_them():
     for rank in (GUEST_RANK, 0, GUEST_RANK + 1):
         member = stage.ready.pop(stage.ranks[rank].device)
         crash = failed(member, stage.now)
-        evidence = f"it{RAISED}CUDA error: misaligned address"
-        failure = replace(crash.failure, evidence=evidence, severity=Severity.TRANSIENT)
+        error = "CUDA error: misaligned address"
+        failure = replace(crash.failure, crash=error, severity=Severity.TRANSIENT)
         stage.handle(structs.replace(crash, failure=failure))
         stage.replace(member)
         stage.answer()
