@@ -119,7 +119,9 @@ def test_a_writer_that_fails_in_any_way_costs_its_save_and_no_step(tmp_path: Pat
     beside = struck(2, journal)
     stopped = of("checkpoint_given_up", beside)[0]
     # The worker and the controller both look at the time.
-    assert re.search("has not written after 3 s|was not done after 3 s", stopped["reason"])
+    assert re.search(
+        "has not written its shard after 3 s|was not done after 3 s", stopped["reason"]
+    )
     skipped = of("checkpoint_skipped", beside[: beside.index(stopped)])
     assert skipped and all(entry["step"] > stopped["step"] for entry in skipped)
 

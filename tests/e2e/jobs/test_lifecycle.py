@@ -179,7 +179,8 @@ def test_a_halt_names_what_failed_first_and_its_log(tmp_path: Path) -> None:
     first = next(entry for entry in run.journal if entry["event"] == "failure")
     log = f"logs/node0-{first['device'][-1]}.1.log"
     assert halt["reason"] == (
-        f"no worker is left; first {first['device']} failed: process exited with code 1; it raised "
+        f"no worker is left; the first failure was on {first['device']}: "
+        "process exited with code 1; it raised "
         f"InjectedFault: fault 1 of the faults file (see {log})"
     )
     assert halt["reason"] in run.output and "Traceback" not in run.output

@@ -176,7 +176,7 @@ def test_a_row_of_failures_is_reported_once_and_a_location_that_hangs_too(
         assert await beside.next() == LocationFailed("away again")
         await beside.keeper._done.wait()
         beside.keeper.clean(order)
-        assert await beside.next() == LocationFailed("it does not answer for 0.01 s")
+        assert await beside.next() == LocationFailed("the location has not answered for 0.01 s")
         await beside.keeper.finish()
 
     run(Failing(), story)

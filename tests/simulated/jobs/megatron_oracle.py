@@ -211,7 +211,7 @@ class MegatronOracle(Oracle):
             check(is_done, "completed, but the script ended with %s", self._last_state)
             return
         is_short = "the job needs" in reason
-        is_asked = self.is_stopped or " to leave: " in reason
+        is_asked = self.is_stopped or " leaving: " in reason
         if outcome == "halted":
             is_lost = "there are no checkpoints" in reason and not world.checkpoints.is_on
             is_script = "the script failed" in reason and world.script.is_hopeless

@@ -501,14 +501,14 @@ class Oracle:
             check(not unwritten, f"completed, but no line tells of steps {unwritten}")
             return
         if finished.outcome == "saved":
-            check(" to leave: " in finished.reason, f"saved: {finished.reason}")
+            check(" leaving: " in finished.reason, f"saved: {finished.reason}")
             steps = (w.machine.session.committed for w in workers if w.machine.layout_generation)
             self.saves.holds(max(steps, default=-1))
             return
         if finished.outcome == "interrupted":
             # Something else went wrong, and the node left before its work could be saved.
             disturbed = self.calm_at > 0.0 or bool(self._failed)
-            is_true = disturbed and " to leave: " in finished.reason
+            is_true = disturbed and " leaving: " in finished.reason
             check(is_true, f"interrupted: {finished.reason}")
             return
         check(finished.outcome == "halted", f"ended as {finished.outcome}: {finished.reason}")

@@ -68,7 +68,7 @@ class DamagedWorld(worlds.World):
 
     def _observe(self, process, change, before):
         super()._observe(process, change, before)
-        if isinstance(change.value, Quiesce) and "gathered" in change.value.reason:
+        if isinstance(change.value, Quiesce) and "consolidated" in change.value.reason:
             self.announced += change.value != before
             if self.strikes_in_the_midst and self.announced == 1:
                 victim = self.rng.choice(self.workers())

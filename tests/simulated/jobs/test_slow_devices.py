@@ -71,4 +71,4 @@ def test_only_the_slow_are_named_no_replica_starves_and_nothing_flaps(monkeypatc
                 assert len(set(plans[-1].batch_split)) == 1, f"{seed}: work comes back with speed"
         assert seconds or not own or world.shape.split_batch_by is SplitBatchBy.SPEED
         remedies += own
-    assert any(("without" if seconds else "other shares") in each for each in remedies)
+    assert any(("without" if seconds else "rebalanced batch") in each for each in remedies)

@@ -71,4 +71,4 @@ def test_a_save_that_waits_for_a_lost_rank_is_found(monkeypatch: pytest.MonkeyPa
     followed = Saves.follow
     monkeypatch.setattr(Saves, "follow", follow)
     found = first_violation(seeds=SEEDS)[0]
-    assert "no checkpoint is complete for" in found or "that took too long" in found
+    assert "no checkpoint is complete for" in found or "saving took too long" in found

@@ -107,7 +107,7 @@ def test_the_long_waits_of_a_guest_do_not_delay_the_report_of_a_hang():
     stuck = beat(whole(0, False), Activity.VALIDATION, 11.0)
     assert stall_of(idle, stuck).device == stuck.device
     cause = cause_of([stuck], [idle])
-    assert "node0/0 in validation of step 4 for 11 s" in cause
+    assert "node0/0 has waited in validation of step 4 for 11 s" in cause
     assert "; rank 0 (node0/0) did not reach the collective" in cause
 
 

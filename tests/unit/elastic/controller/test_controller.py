@@ -105,7 +105,7 @@ def test_every_event_is_taken_in_every_phase(phase: Phase, event: type[Event]) -
 @pytest.mark.parametrize("phase", Phase)
 def test_a_foreign_event_is_a_protocol_error_that_names_event_and_phase(phase: Phase) -> None:
     foreign = Quiesce(1, True, (), "")
-    with pytest.raises(ProtocolError, match=f"Quiesce in phase {phase}"):
+    with pytest.raises(ProtocolError, match=f"Quiesce is not allowed in phase {phase}"):
         in_phase(phase).controller.handle(foreign, 0.0)  # type: ignore[arg-type]
 
 

@@ -89,8 +89,8 @@ def test_a_slow_guest_gets_fewer_microbatches_and_the_reasons_have_the_figures()
     assert restarts(stage, guests=1.5) == 1
     assert (stage.microbatches, stage.seconds(guests=1.5)) == ([12], 27)
     finding = (
-        "a step with guests took 36 s where 24 s were expected, so guests take 1.50 times their "
-        "estimate"
+        "a step with guests took 36 s instead of the expected 24 s, so guests take 1.50 times "
+        "their estimated time"
     )
     figures = {"step_seconds": 36.0, "expected_seconds": 24.0, "reason": finding}
     assert stage.entries("calibrated") == [{"generation": 2, "paces": {"guests": 1.5}} | figures]
@@ -179,7 +179,9 @@ def test_a_returning_gpu_is_compared_with_the_corrected_throughput():
     assert stage.controller.generation > stage.plan.generation
     stage.restart()
     assert stage.plan.layout.replica(0).degree == 3
-    assert stage.plan.reason.endswith("guests were measured to take 1.30 times their estimate")
+    assert stage.plan.reason.endswith(
+        "guests were measured to take 1.30 times their estimated time"
+    )
 
 
 def test_slow_whole_replicas_get_their_guest_back_after_one_generation():

@@ -191,7 +191,7 @@ def test_what_was_trained_under_torchrun_meanwhile_comes_before_the_journal(star
         stage.answer()
         assert older is None or stage.plan.checkpoint == older
     assert stage.finish.outcome == "halted"
-    assert "no checkpoint that is known in /save can be loaded" in stage.finish.reason
+    assert "no known checkpoint in /save can be loaded" in stage.finish.reason
 
 
 def test_a_start_loads_the_snapshot_that_the_last_one_wrote_unless_it_is_refused(start):

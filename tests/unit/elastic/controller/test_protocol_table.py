@@ -40,13 +40,13 @@ def test_a_move_that_the_row_does_not_allow_is_a_protocol_error_that_names_it(
     shape = job_shape()
     controller = Controller(shape, devices_of(shape), LIMITS, 0.0)
     monkeypatch.delitem(NEXT[Phase.QUIESCING], Transition.HALT)
-    with pytest.raises(ProtocolError, match="halt in phase quiescing"):
+    with pytest.raises(ProtocolError, match="halt is not allowed in phase quiescing"):
         controller.handle(StopRequested("enough"), 0.0)
     assert controller.phase is Phase.QUIESCING
 
 
 def functions_that_assign_a_phase(path: Path) -> list[str]:
-    """Those that assign an attribute that holds a phase, once for each assignment."""
+    """Return the functions that assign a phase to an attribute, once for each assignment."""
     return [
         function.name
         for function in ast.walk(ast.parse(path.read_text()))
@@ -57,9 +57,9 @@ def functions_that_assign_a_phase(path: Path) -> list[str]:
     ]
 
 
-def test_one_line_assigns_the_phase_behind_the_first_one() -> None:
-    room = Path(inspect.getfile(Controller)).parent
-    found = {path.name: functions_that_assign_a_phase(path) for path in room.glob("*.py")}
+def test_one_line_assigns_the_phase_after_the_first_one() -> None:
+    package = Path(inspect.getfile(Controller)).parent
+    found = {path.name: functions_that_assign_a_phase(path) for path in package.glob("*.py")}
     assert {name: functions for name, functions in found.items() if functions} == {
         "phases.py": ["__init__", "move"]
     }

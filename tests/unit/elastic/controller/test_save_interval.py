@@ -73,7 +73,7 @@ def test_only_a_material_change_is_explained() -> None:
     interval = SaveInterval(20_000, 0.0)
     assert interval.explain(0.0) == (
         FIRST_SECONDS,
-        "nothing is measured before the first save",
+        "the cost of a save is unknown until the first save",
     )
     assert interval.explain(1.0) is None
     interval.record_save(0, stall_seconds=2.0)

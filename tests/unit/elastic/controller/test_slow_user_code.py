@@ -54,7 +54,7 @@ def test_a_recovery_waits_for_it_for_as_long_as_it_reports():
     waits(stage, slow, 30)
     stage.connection_lost(others[-1])
     ((_, quiesce),) = entries(stage.wait(stage.limits.corroboration_seconds))
-    assert "timed out in a collective, as node0/0 has been waiting for" in quiesce["reason"]
+    assert "timed out in a collective, because node0/0 has been waiting for" in quiesce["reason"]
     stage.answers(dict.fromkeys(others, committed(3)))
     timeout = stage.limits.quiesce_timeout_seconds
     for _ in range(10):

@@ -53,8 +53,8 @@ def test_the_cause_names_the_longest_wait() -> None:
         assert stalls.cause(MEMBERS, now=5, grace_seconds=0) is None
         stalls.record_stall(node, stall(node, seconds=seconds))
     assert stalls.cause(MEMBERS, now=5, grace_seconds=0) == (
-        "everybody waits for others, "
-        "node1/0 in gradient_sync of step 4 for 12 s, more than 10 s (floor)"
+        "all workers wait for each other; "
+        "node1/0 has waited in gradient_sync of step 4 for 12 s, more than 10 s (floor)"
     )
 
 

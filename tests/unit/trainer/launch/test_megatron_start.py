@@ -265,7 +265,7 @@ def test_a_halt_after_too_many_rollbacks_voids_the_checkpoints_too(job, sound_be
         job.saves(stage, 20)
         stage.weights_differ(23, sound_before)
     assert "raise rerun.max_rollbacks" in stage.finish.reason
-    assert f"sound after iteration {sound_before}" in stage.finish.reason
+    assert f"intact after iteration {sound_before}" in stage.finish.reason
     assert job.controlled().plan.resume_step == iteration
 
 
@@ -455,7 +455,7 @@ def test_a_job_keeps_its_replicas_in_any_allocation(job):
 
     assert fitted(3) == (4, 3, 4)
     assert fitted(1, "cluster.start_timeout_seconds=60") == (4, 2, 0)
-    with pytest.raises(ConfigError, match=r"set cluster.start_timeout_seconds to begin with fewer"):
+    with pytest.raises(ConfigError, match=r"set cluster.start_timeout_seconds to start with fewer"):
         fitted(1)
 
 
