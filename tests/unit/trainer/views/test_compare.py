@@ -131,15 +131,15 @@ def test_an_infinite_loss_on_one_side_decides(first: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ('{"step": 5', "not JSON (line 1, column "),
-        ("[" * 100_000, "not JSON"),
+        ('{"step": 5', "This is not JSON (line 1, column "),
+        ("[" * 100_000, "This is not JSON"),
         ("[1]", "Expected a JSON object, but found a list"),
         (json.dumps(step_lines()[2] | {"generation": 1}), "Step 2 appears twice"),
-        ('{"step": true}', "field step must be int, but it is True"),
-        ('{"step": 5}', "field loss must be int or float, but it is missing"),
+        ('{"step": true}', "The field step must be int, but it is True"),
+        ('{"step": 5}', "The field loss must be int or float, but it is missing"),
         (
             '{"step": 5, "loss": 1.0, "sample_digest": null}',
-            "field sample_digest must be str or int, but it is None",
+            "The field sample_digest must be str or int, but it is None",
         ),
     ],
 )
@@ -155,7 +155,7 @@ def test_missing_and_empty_files_are_named(first: Path, tmp_path: Path) -> None:
     with pytest.raises(DamagedFile, match=r"none.steps\.jsonl does not exist"):
         compare_runs(first, tmp_path / "none", 0.0)
     (first / "summary.json").write_text("{}")
-    with pytest.raises(DamagedFile, match=r"summary\.json: field outcome must be str"):
+    with pytest.raises(DamagedFile, match=r"summary\.json: The field outcome must be str"):
         compare_runs(first, first, 0.0)
     (first / "steps.jsonl").write_text("")
     with pytest.raises(DamagedFile, match="has no committed step"):
