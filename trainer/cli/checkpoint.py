@@ -1,4 +1,4 @@
-"""``everstep checkpoint ls | verify | rm``: the checkpoints of a run, or of any location."""
+"""``everstep checkpoint ls``, ``verify`` and ``rm``, which manage stored checkpoints."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ RunDirOrLocation = Annotated[
     str,
     typer.Argument(
         metavar="RUN_DIR_OR_LOCATION",
-        help="Directory of a run, or path or URL with checkpoints, such as Megatron's --save.",
+        help="A run directory, or a path or URL with checkpoints, such as Megatron's --save "
+        "directory.",
     ),
 ]
 
@@ -24,26 +25,31 @@ RunDirOrLocation = Annotated[
 def list_checkpoints(where: RunDirOrLocation) -> None:
     """List checkpoints, newest first.
 
-    What has no manifest is a save that is under way or was given up; its job removes it. Of
-    Megatron's checkpoints, `latest` is the one that its tracker file names.
+    For a run directory, the command also lists the node-local checkpoints on this machine, and
+    shows how much of each is on other nodes. A checkpoint without a manifest is a save that is in
+    progress or was abandoned, and its job removes it.
+
+    For Megatron's `--save` directory or one `iter_N` in it, the command shows each checkpoint's
+    iteration, size and format, and whether its save finished. `latest` marks the checkpoint that
+    Megatron's tracker file names. Snapshots that everstep wrote to disk are listed too.
     """
     from everstep.trainer.views import megatron_checkpoints as megatron
     from everstep.trainer.views.checkpoint_list import HEADINGS, locations_of, rows
 
     try:
         found = {location: rows(location) for location in locations_of(where)}
-        of_megatron = [megatron.row(each) for each in megatron.found_in(where) or ()]
+        of_megatron = [megatron.row(saved) for saved in megatron.found_in(where) or ()]
     except (ValueError, ImportError, OSError) as error:
         refuse(str(error))
     if of_megatron:
         _print_table(megatron.HEADINGS, *of_megatron)
-    for location, described in found.items():
-        if described:
+    for location, listed in found.items():
+        if listed:
             if len(found) > 1:
                 typer.echo(f"{location}:")
-            _print_table(HEADINGS, *described)
+            _print_table(HEADINGS, *listed)
         elif not of_megatron:
-            typer.echo(f"no checkpoint in {location}", err=True)
+            typer.echo(f"There is no checkpoint in {location}.", err=True)
 
 
 def _print_table(*lines: tuple[str, ...]) -> None:
@@ -55,9 +61,15 @@ def _print_table(*lines: tuple[str, ...]) -> None:
 
 @app.command("verify")
 def verify_checkpoints(where: RunDirOrLocation) -> None:
-    """Read every byte of each checkpoint, and name what is not as it was written.
+    """Read every byte of each checkpoint, and report any damage.
 
-    Exit codes: 0 all are sound, 1 some are damaged, 2 refused.
+    In Megatron's `torch_dist`, `torch_dcp` and `fsdp_dtensor` checkpoints, the command finds
+    missing or truncated files and changed bytes. It finds changes in `.metadata` only if Megatron
+    saved with `--verify-integrity`. In Megatron's `torch` format, it does not notice a missing rank
+    directory. In a snapshot, it finds every changed byte.
+
+    The exit code is 0 if all checkpoints are intact, 1 if any is damaged, and 2 if the command was
+    refused.
     """
     from everstep.elastic.checkpoint.folder import folders
     from everstep.elastic.checkpoint.verify import verify
@@ -70,11 +82,11 @@ def verify_checkpoints(where: RunDirOrLocation) -> None:
         for location in locations:
             if len(locations) > 1:
                 typer.echo(f"{location}:")
-            for each in folders(location):
-                damages = verify(location, each)
+            for checkpoint in folders(location):
+                damages = verify(location, checkpoint)
                 state = "no manifest" if damages is None else "damaged" if damages else "sound"
-                elsewhere = missing_here(location, each) if damages == () else None
-                typer.echo(f"{each.folder}: {state}{f'; {elsewhere}' if elsewhere else ''}")
+                elsewhere = missing_here(location, checkpoint) if damages == () else None
+                typer.echo(f"{checkpoint.folder}: {state}{f'; {elsewhere}' if elsewhere else ''}")
                 for damage in damages or ():
                     typer.echo(str(damage))
                     damaged = True
@@ -87,12 +99,17 @@ def verify_checkpoints(where: RunDirOrLocation) -> None:
 def remove_checkpoints(
     where: RunDirOrLocation,
     names: Annotated[
-        list[str], typer.Argument(metavar="CHECKPOINT", help="Names, as `ls` prints them.")
+        list[str],
+        typer.Argument(
+            metavar="CHECKPOINT",
+            help="The names of the checkpoints, as `everstep checkpoint ls` prints them.",
+        ),
     ],
 ) -> None:
-    """Remove checkpoints, or what is left of saves. All names must exist, or nothing is removed.
+    """Remove checkpoints of everstep's loop, or the remains of unfinished saves.
 
-    Megatron's checkpoints are yours, and everstep removes none of them.
+    If one of the names does not exist, nothing is removed. The command never removes checkpoints or
+    snapshots in Megatron's `--save` directory.
     """
     from everstep.elastic.checkpoint.folder import join, remove
     from everstep.trainer.views.checkpoint_list import chosen, locations_of
@@ -102,15 +119,18 @@ def remove_checkpoints(
         locations = locations_of(where)
         for stored in found_in(where) or ():
             if stored.name in names:
-                keep = "; this one is the latest, so keep it" if stored.is_newest else ""
-                refuse(
-                    f"{stored.folder} belongs to Megatron's --save, where everstep removes "
-                    f"nothing; use rm -r, or Megatron's --save-retain-interval{keep}"
+                keep = (
+                    " This checkpoint is the latest, so you should keep it."
+                    if stored.is_newest
+                    else ""
                 )
-        for location, each in chosen(locations, names):
-            remove(location, each)
-            typer.echo(
-                f"removed {each.folder if len(locations) == 1 else join(location, each.folder)}"
-            )
+                refuse(
+                    f"{stored.folder} is in Megatron's --save directory, where everstep removes "
+                    f"nothing. Use rm -r, or Megatron's --save-retain-interval.{keep}"
+                )
+        for location, checkpoint in chosen(locations, names):
+            remove(location, checkpoint)
+            path = checkpoint.folder if len(locations) == 1 else join(location, checkpoint.folder)
+            typer.echo(f"Removed {path}.")
     except (ValueError, ImportError, OSError) as error:
         refuse(str(error))

@@ -1,4 +1,4 @@
-"""``everstep data build | checksum | inspect``: data sets from text, and what is in them."""
+"""``everstep data build``, ``checksum`` and ``inspect``, which create and examine datasets."""
 
 from __future__ import annotations
 
@@ -18,6 +18,9 @@ app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
 SHOWN_TOKENS = 100
 FORMATS = ("text", "jsonl", "json", "csv", "tsv", "plain-tsv", "parquet")
 TooLong = StrEnum("TooLong", ["refuse", "drop", "cut"])
+Prefix = Annotated[
+    str, typer.Argument(metavar="PREFIX", help="The dataset's path, without .bin or .idx.")
+]
 
 
 @app.command()
@@ -26,60 +29,102 @@ def build(
         list[Path],
         typer.Argument(
             metavar="FILE...",
-            help="JSON lines or arrays, CSV, TSV, Parquet, or one document a file; also packed.",
+            help="The input files, which may be compressed: JSONL, JSON arrays, CSV, TSV, Parquet, "
+            "or text with one document per file.",
         ),
     ],
     out: Annotated[
-        Path, typer.Option("--out", metavar="PREFIX", help="Write PREFIX.bin, .idx, .sums, .json.")
+        Path,
+        typer.Option(
+            "--out",
+            metavar="PREFIX",
+            help="Write the dataset to PREFIX.bin, PREFIX.idx, PREFIX.sums and PREFIX.json. "
+            "Existing files are never overwritten.",
+        ),
     ],
     tokenizer: Annotated[
         str,
         typer.Option(
-            help="byte, tiktoken:FILE (ranks), or hf: and a hub name, a folder or a tokenizer.json."
+            help="The tokenizer: `byte`, `tiktoken:FILE`, or `hf:` followed by a Hugging Face "
+            "model name, a directory or a tokenizer.json. You may omit `hf:` before a path or "
+            "OWNER/NAME. Truncation, padding and dropout in a tokenizer.json are ignored. An "
+            "unknown tiktoken file splits text as cl100k does."
         ),
     ] = "byte",
     key: Annotated[
-        str, typer.Option(help="The JSON key or the column with the text, or the list of messages.")
+        str,
+        typer.Option(help="The JSON key or the column that has the text or the list of messages."),
     ] = "text",
     append_eod: Annotated[
-        bool, typer.Option("--append-eod", help="End each document with the tokenizer's token.")
+        bool,
+        typer.Option(
+            "--append-eod",
+            help="End each document with the tokenizer's end-of-document token, and print its ID. "
+            "The ID is 256 for `byte`. For `hf:`, the token is the `eos_token` of "
+            "`tokenizer_config.json`, or else a common one such as `</s>`. For `tiktoken:`, the ID "
+            "is 50256 (r50k, p50k), 100257 (cl100k), 199999 (o200k), 128001 (Llama 3), or else a "
+            "new ID after the last one.",
+        ),
     ] = False,
     eod: Annotated[
-        str | None, typer.Option(metavar="TOKEN", help="End each document with this id or token.")
+        str | None,
+        typer.Option(
+            metavar="TOKEN", help="End each document with this token, given as its ID or its text."
+        ),
     ] = None,
     kind: Annotated[
         str | None,
-        typer.Option("--format", help=f"{', '.join(FORMATS)}; default: by content and name."),
+        typer.Option(
+            "--format",
+            help=f"The input format: {', '.join(FORMATS)}. By default it is detected from each "
+            "file's content and name. A CSV or TSV file must start with a header, which shows the "
+            "separator (comma, semicolon, vertical bar or tab). In plain-tsv, quotes are ordinary "
+            "text.",
+        ),
     ] = None,
     skip_broken: Annotated[
-        bool, typer.Option("--skip-broken", help="Leave lines out that cannot be read.")
+        bool,
+        typer.Option("--skip-broken", help="Skip lines that cannot be parsed, instead of failing."),
     ] = False,
     chat_template: Annotated[
         str | None,
         typer.Option(
-            metavar="FILE", help="A Jinja chat template to use instead of the tokenizer's."
+            metavar="FILE",
+            help="A Jinja chat template to use instead of the tokenizer's. The template also gets "
+            "a record's tools and all fields of each message. Exports of a model that was trained "
+            "on this dataset include the template.",
         ),
     ] = None,
     seq_length: Annotated[
-        int | None, typer.Option(min=1, help="The sequence length that conversations must fit.")
+        int | None,
+        typer.Option(min=1, help="The sequence length into which each conversation must fit."),
     ] = None,
     too_long: Annotated[
-        TooLong, typer.Option(help="What to do with a conversation that exceeds --seq-length.")
+        TooLong,
+        typer.Option(
+            help="How to handle a conversation that exceeds --seq-length. `cut` keeps its "
+            "beginning if that has a token with a loss, and otherwise drops it."
+        ),
     ] = TooLong.refuse,
     workers: Annotated[
         int | None,
-        typer.Option(min=1, help="Processes; default: one for each core.", show_default=False),
+        typer.Option(
+            min=1,
+            help="The number of tokenizer processes. The default is one per CPU core.",
+            show_default=False,
+        ),
     ] = None,
 ) -> None:
-    """Make a data set for `data.kind: megatron` from text or conversations.
+    """Tokenize text or conversations into a dataset for `data.kind: megatron`.
 
     For example: `everstep data build docs/*.md --out data/docs --append-eod`
 
-    Records with a list of `messages` are rendered with the chat template of an `hf:` tokenizer,
-    and the assistant's tokens are marked for the loss, in PREFIX.marks.bin.
+    Input text must be UTF-8, or UTF-16 or UTF-32 with a byte-order mark. All line endings become
+    line feeds. Records with a list of `messages` are rendered with the chat template of an `hf:`
+    tokenizer, and PREFIX.marks.bin marks the assistant's tokens for the loss.
 
-    After an end at any moment, the same command goes on where it was. The files are the same for
-    any number of workers.
+    If the command is interrupted, rerun it to resume from the work in PREFIX.parts. The output is
+    the same for any number of workers.
     """
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedColumn
 
@@ -89,9 +134,9 @@ def build(
 
     columns = ("{task.description}", BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     if kind not in (None, *FORMATS):
-        refuse(f"--format {kind}: write one of {', '.join(FORMATS)}")
+        refuse(f"--format {kind}: There is no such format. Choose from: {', '.join(FORMATS)}.")
     if too_long != TooLong.refuse and seq_length is None:
-        refuse(f"--too-long {too_long} needs --seq-length, the train.seq_length of the job")
+        refuse(f"--too-long {too_long} needs --seq-length. Give the job's train.seq_length.")
     rules = Rules(
         *(tokenizer, key, append_eod or eod is not None, skip_broken, eod, kind),
         *(chat_template, seq_length, too_long.value),
@@ -109,36 +154,40 @@ def build(
     except (DataError, OSError) as error:
         refuse(str(error))
     except KeyboardInterrupt:
-        typer.echo("interrupted; the same command goes on with what is done", err=True)
+        typer.echo("The build was interrupted. Rerun the same command to resume it.", err=True)
         raise typer.Exit(ExitCode.INTERRUPTED) from None
     record = built.record
-    skipped = f"; {built.broken} broken lines were left out" if built.broken else ""
+    skipped = f" Skipped {built.broken} broken lines." if built.broken else ""
     is_chat = record.marked_tokens is not None
     size = f"{record.documents:,} {'conversations' if is_chat else 'documents'}"
     marked = f", {record.marked_tokens:,} of them marked for the loss" if is_chat else ""
-    typer.echo(f"{out}: {size}, {record.tokens:,} tokens{marked}{skipped}")
+    typer.echo(f"{out}: {size}, {record.tokens:,} tokens{marked}.{skipped}")
     if too_long == TooLong.drop:
-        typer.echo(f"{built.dropped:,} conversations were too long, and were dropped")
+        typer.echo(f"{built.dropped:,} conversations were too long, and were dropped.")
     elif too_long == TooLong.cut:
         typer.echo(
-            f"{built.cut:,} conversations were cut, by {built.cut_tokens:,} tokens in all; "
-            f"{built.dropped:,} were dropped, as no token of an answer was left"
+            f"{built.cut:,} conversations were cut, by {built.cut_tokens:,} tokens in total. "
+            f"{built.dropped:,} were dropped, because no token of an answer was left."
         )
     if record.end_of_document is not None and eod is None:
-        typer.echo(f"each ends with id {record.end_of_document}; --eod chooses another one")
+        typer.echo(
+            f"Each document ends with token ID {record.end_of_document}. Use --eod to choose "
+            "another token."
+        )
     typer.echo(
-        f"to train on it: --set data.kind=megatron --set data.path={out} "
-        f"--set model.vocab_size={record.vocabulary}"
+        f"To train on this dataset, use: --set data.kind=megatron --set data.path={out} --set "
+        f"model.vocab_size={record.vocabulary}"
     )
 
 
 @app.command()
 def checksum(
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Of PREFIX.bin and PREFIX.idx.")],
+    prefix: Prefix,
 ) -> None:
-    """Write PREFIX.sums for a data set that is whole; jobs hold all that they read against it.
+    """Write the checksums of a dataset to PREFIX.sums, or verify the dataset against them.
 
-    Where that file exists, all of the data set is held against it.
+    Write the checksums while the dataset is known to be intact. Jobs then verify all data that they
+    read. If PREFIX.sums already exists, the command verifies the whole dataset instead.
     """
     from everstep.trainer.data.checksums import write_sums
     from everstep.trainer.data.conversations import open_marks
@@ -151,28 +200,33 @@ def checksum(
             path, data = located(f"{file.prefix}.bin"), file.data
             sums, written = path.with_suffix(".sums"), path.with_suffix(".sums.written")
             if data.has_sums:
-                for place in range(0, data.size, 1 << 20):
-                    data.read(place, min(1 << 20, data.size - place))
+                for offset in range(0, data.size, 1 << 20):
+                    data.read(offset, min(1 << 20, data.size - offset))
             else:
                 write_sums(path, written)
                 written.replace(sums)
-            typer.echo(f"all {data.size:,} bytes of {path} have their checksums in {sums}")
+            typer.echo(f"All {data.size:,} bytes of {path} match their checksums in {sums}.")
     except (DataError, OSError) as error:
         refuse(str(error))
 
 
 @app.command()
 def inspect(
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Of PREFIX.bin and PREFIX.idx.")],
-    document: Annotated[int, typer.Option(min=0, help="Which one to show.")] = 0,
+    prefix: Prefix,
+    document: Annotated[
+        int, typer.Option(min=0, help="The number of the document to show, counted from 0.")
+    ] = 0,
     tokenizer: Annotated[
         str | None,
-        typer.Option(help="To decode it; default: the one that made it.", show_default=False),
+        typer.Option(
+            help="The tokenizer for decoding. The default is the one that built the dataset.",
+            show_default=False,
+        ),
     ] = None,
 ) -> None:
-    """Print the size of a data set, and how a document begins.
+    """Print the size of a dataset, and the beginning of one document.
 
-    A conversation is printed whole, and shows which of its tokens have a loss.
+    A conversation is printed in full, with labels that show which tokens count toward the loss.
     """
     from everstep.trainer.data.builder.tokenizers import open_tokenizer
     from everstep.trainer.data.conversations import open_marks
@@ -186,7 +240,10 @@ def inspect(
         record = read_record(prefix)
         documents = len(tokens.lengths)
         if document >= documents:
-            raise DataError(f"{prefix} has {documents} documents; the last one is {documents - 1}")
+            raise DataError(
+                f"--document {document}: {prefix} has only {documents} documents. The last one is "
+                f"{documents - 1}."
+            )
         length = int(tokens.lengths[document])
         marks = open_marks(tokens)
         ids = tokens.read(document, 0, length if marks else min(length, SHOWN_TOKENS)).tolist()
@@ -194,22 +251,25 @@ def inspect(
         if marks is not None:
             pairs = zip(marks.read(document, 0, length).tolist(), ids, strict=True)
             runs = [
-                ("loss:    " if is_marked else "no loss: ", [each for _, each in run])
+                ("loss:    " if is_marked else "no loss: ", [token for _, token in run])
                 for is_marked, run in groupby(pairs, lambda pair: pair[0])
             ]
     except (DataError, OSError) as error:
         refuse(str(error))
     name = tokenizer or (record.tokenizer if record is not None else None)
     lines = [f"{label}{len(run):,} tokens" for label, run in runs if label]
-    text = "\n".join([*lines, "name its tokenizer to read it (--tokenizer)"])
+    text = "\n".join([*lines, "Give --tokenizer to decode the document."])
     if name is not None:
         try:
             decode = open_tokenizer(name).decode
             text = "\n".join(f"{label}{decode(run)!r}" for label, run in runs)
         except (ValueError, KeyError, OSError) as error:
-            text = f"it cannot be read: {error}; name another --tokenizer"
+            text = f"The document cannot be decoded ({error}). Give another --tokenizer."
     largest = record.largest_token if record is not None else tokens.largest_token(LOOKED_AT_BYTES)
-    typer.echo(f"documents: {documents:,} of {tokens.lengths.min():,} to {tokens.lengths.max():,}")
+    typer.echo(
+        f"documents: {documents:,}, with {tokens.lengths.min():,} to {tokens.lengths.max():,} "
+        "tokens each"
+    )
     typer.echo(f"tokens: {tokens.tokens:,} ({tokens.dtype.name}), the largest is {largest}")
     if record is not None:
         typer.echo(f"tokenizer: {record.tokenizer}, {record.vocabulary:,} ids")

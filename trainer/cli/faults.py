@@ -1,4 +1,4 @@
-"""The commands that make a job fail on purpose."""
+"""``everstep inject`` and ``everstep chaos``, which make a job fail on purpose."""
 
 from __future__ import annotations
 
@@ -12,60 +12,103 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from everstep.trainer.cli.options import Overrides, load_job, refuse, refusing, run_dir_or_new
+from everstep.trainer.cli.options import (
+    AsJson,
+    Overrides,
+    load_job,
+    refuse,
+    refusing,
+    run_dir_or_new,
+)
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.views.console import console
 
 if TYPE_CHECKING:
     from everstep.trainer.operations.running_job import RunningJob
 
-Yes = Annotated[bool, typer.Option("--yes", help="Also if the job lacks faults.allowed.")]
+Yes = Annotated[
+    bool,
+    typer.Option("--yes", help="Inject faults even if the job was started without faults.allowed."),
+]
 
 
 def inject(
-    run_dir: Annotated[Path, typer.Argument(help="Directory of a job that runs.")],
+    run_dir: Annotated[Path, typer.Argument(help="The directory of a running job.")],
     kind: Annotated[
         str,
-        typer.Argument(help="Such as sigkill, segfault, oom, stuck, slow, xid, nan_loss; or heal."),
+        typer.Argument(
+            help="The kind of fault, such as sigkill, segfault, oom, stuck, slow, xid or nan_loss "
+            "(see docs/fault-kinds.md), or `heal`."
+        ),
     ],
     slot: Annotated[
-        str | None, typer.Option(help="REPLICA.SLOT or REPLICA.STAGE.SLOT, from 0.")
+        str | None,
+        typer.Option(
+            help="Target one worker, as REPLICA.SLOT or REPLICA.STAGE.SLOT. A slot is a TP rank, "
+            "and all numbers count from 0."
+        ),
     ] = None,
-    node: Annotated[int | None, typer.Option(help="All workers of this node.")] = None,
+    node: Annotated[int | None, typer.Option(help="Target all workers of this node.")] = None,
     component: Annotated[
-        str | None, typer.Option(help="controller, agent (with --node), store, writer or job.")
+        str | None,
+        typer.Option(
+            help="Target a component: controller, agent (with --node), store, writer (of "
+            "checkpoints) or job (all processes)."
+        ),
     ] = None,
     phase: Annotated[
-        str | None, typer.Option(help="Such as forward, backward, grad_sync, vote, optimizer.")
+        str | None,
+        typer.Option(
+            help="The phase of the step in which the fault fires, such as forward, backward, "
+            "grad_sync, vote or optimizer."
+        ),
     ] = None,
-    at_step: Annotated[int | None, typer.Option(help="When it strikes; default now.")] = None,
+    at_step: Annotated[
+        int | None, typer.Option(help="The step in which the fault fires. By default it fires now.")
+    ] = None,
     heal_at_step: Annotated[
-        int | None, typer.Option(help="When the device is well again; 0: at once; default never.")
+        int | None,
+        typer.Option(
+            help="The step at which the GPU becomes healthy again, or 0 for immediately. By "
+            "default it never does."
+        ),
     ] = None,
     arg: Annotated[
-        list[str] | None, typer.Option(metavar="KEY=VALUE", help="Such as factor=1.3 or code=79.")
+        list[str] | None,
+        typer.Option(
+            metavar="KEY=VALUE",
+            help="An argument of the fault, such as factor=1.3 or code=79. You can repeat this "
+            "option.",
+        ),
     ] = None,
     yes: Yes = False,
 ) -> None:
-    """Make something fail in a job that runs, as an entry of a faults file does.
+    """Inject one fault into a running job, or heal injected faults.
 
     For example: `everstep inject runs/mine sigkill --slot 1.2 --heal-at-step 0`
 
-    `everstep inject runs/mine heal` returns the devices that injected faults have taken or slowed,
-    so that the job grows back. With `--slot` or `--node` it heals only the faults of that place.
+    The options correspond to an entry of a faults file. If you give an unknown kind or phase, the
+    command lists the valid ones.
 
-    A kind or a phase that is not known is answered with all that are. Exit codes: 0 the job has the
-    fault, or the devices are back; 2 refused; 6 a healed device has no worker in time.
+    `everstep inject runs/mine heal` returns the GPUs that injected faults have removed or slowed,
+    and waits until they have workers again. It also restarts killed agents and ends network
+    partitions. With `--slot` or `--node`, it heals only the faults of that slot or node. A fault of
+    a whole node is healed as a whole.
+
+    The exit code is 0 if the job accepted the fault or the GPUs are back, 2 if the command was
+    refused, and 6 if a healed GPU got no worker in time.
     """
     named = {"node": node, "component": component}
     target: dict[str, Any] = {name: value for name, value in named.items() if value is not None}
     if kind == "heal" and (component or phase or arg or {at_step, heal_at_step} != {None}):
-        refuse("heal acts at once, and takes only --slot or --node")
+        refuse(
+            "`heal` acts immediately, and takes only --slot or --node. Remove the other options."
+        )
     if bool(target) == (slot is not None) and (target or kind != "heal"):
-        refuse("whom is it to strike? Give one of --slot, --node and --component")
+        refuse("The fault needs exactly one target. Give one of --slot, --node and --component.")
     if slot is not None:
         if not (place := re.fullmatch(r"(?P<replica>\d+)(\.(?P<stage>\d+))?\.(?P<slot>\d+)", slot)):
-            refuse(f"--slot {slot}: write REPLICA.SLOT, as 1.2, or REPLICA.STAGE.SLOT")
+            refuse(f"--slot {slot}: Write REPLICA.SLOT, such as 1.2, or REPLICA.STAGE.SLOT.")
         target = place.groupdict("0")
     if kind == "heal":
         from everstep.trainer.operations.heal import heal
@@ -74,13 +117,15 @@ def inject(
             code = heal(run_dir, {name: int(value) for name, value in target.items()})
         raise typer.Exit(code)
     when = {"at_seconds": 0} if at_step is None else {"at_step": at_step}
-    args = {name: value for name, _, value in (each.partition("=") for each in arg or [])}
+    args = {name: value for name, _, value in (pair.partition("=") for pair in arg or [])}
     entry = {"kind": kind, "target": target, "phase": phase, "heal_at_step": heal_at_step}
     with refusing(ValueError, OSError):
-        job = _willing(run_dir, yes=yes)
-        typer.echo(f"asking job {job.config.job}, which is in step {job.step}", err=True)
+        job = _job_that_allows_faults(run_dir, yes=yes)
+        typer.echo(
+            f"Sending the fault to job {job.config.job}, which is in step {job.step}.", err=True
+        )
         number = job.inject(entry | when | {"args": args})
-    typer.echo(f"it has fault {number}; everstep status {run_dir} shows what follows")
+    typer.echo(f"The job accepted fault {number}. Follow it with `everstep status {run_dir}`.")
 
 
 def chaos(
@@ -88,30 +133,63 @@ def chaos(
         Path,
         typer.Argument(
             metavar="CONFIG|RUN_DIR",
-            help="A job to start on this machine, and to save in the end; or one that runs.",
+            help="A job file to start on this machine, or the directory of a running job. A job "
+            "that this command starts has short quarantines, and is saved and stopped at the end.",
         ),
     ],
     kinds: Annotated[
-        str, typer.Option(help="With commas: kinds, or processes, devices, nodes, everything.")
+        str,
+        typer.Option(
+            help="A comma-separated list of fault kinds, or of the groups processes, devices, "
+            "nodes and everything. Besides the kinds of a faults file, node, agent and controller "
+            "kill that component, and store stops the store."
+        ),
     ] = "processes",
-    mtbf: Annotated[str, typer.Option(help="Mean time from a recovery to the next fault.")] = "30s",
-    seed: Annotated[int, typer.Option(help="Of kinds, targets, phases and pauses.")] = 0,
-    duration: Annotated[str | None, typer.Option(help="End after this time, as 10m.")] = None,
-    faults: Annotated[
-        int | None, typer.Option(min=1, help="End after so many; default as many as kinds.")
+    mtbf: Annotated[
+        str,
+        typer.Option(help="The mean time from a recovery to the next fault, such as 30s or 10m."),
+    ] = "30s",
+    seed: Annotated[
+        int, typer.Option(help="The random seed for kinds, targets, phases and pauses.")
+    ] = 0,
+    duration: Annotated[
+        str | None, typer.Option(help="Stop after this time, such as 10m or 2h.")
     ] = None,
-    run_dir: Annotated[Path | None, typer.Option(help="For a CONFIG; default in runs/.")] = None,
+    faults: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="Stop after this many faults. Without --duration, the default is one for each "
+            "kind.",
+        ),
+    ] = None,
+    run_dir: Annotated[
+        Path | None,
+        typer.Option(
+            help="The run directory of a job that this command starts. The default is a new one in "
+            "runs/."
+        ),
+    ] = None,
     overrides: Overrides = None,
     reckless: Annotated[
-        bool, typer.Option("--reckless", help="Also take the last copy of the state.")
+        bool,
+        typer.Option(
+            "--reckless",
+            help="Also inject faults that destroy the last copy of the training state.",
+        ),
     ] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    as_json: AsJson = False,
     yes: Yes = False,
 ) -> None:
-    """Give a job one fault after the other, and report how each was found and survived.
+    """Inject random faults one after another, and report how the job detected and survived each.
 
-    Ctrl-C ends it with the report so far. Exit codes: 0; 1 a fault was missed, a committed step
-    lost, a process left over, or the job did not recover; 2 refused.
+    Each kind is drawn once before any repeats. Kinds that the job cannot survive by design are
+    skipped, such as the loss of a node in a job with a single expert-parallel group. A bitflip
+    fires in a step in which replicas are compared. On Megatron's loop, a job that already lacks
+    GPUs gets faults too. Ctrl-C stops the command and prints the report so far.
+
+    The exit code is 1 if a fault was not detected, a committed step was lost, a process was left
+    running, or the job did not recover. It is 2 if the command was refused.
     """
     from everstep.elastic.faults.campaign import PRESETS
     from everstep.trainer.operations.chaos import FORGIVING, Campaign, started
@@ -119,7 +197,8 @@ def chaos(
 
     names = [name for word in kinds.split(",") for name in PRESETS.get(word, [word])]
     if unknown := [name for name in names if name not in PRESETS["everything"]]:
-        refuse(f"--kinds {unknown[0]}: allowed: {', '.join([*PRESETS, *PRESETS['everything']])}")
+        allowed = ", ".join([*PRESETS, *PRESETS["everything"]])
+        refuse(f"--kinds {unknown[0]}: There is no such kind. Choose from: {allowed}.")
     say = partial(typer.echo, err=True)
     campaign = Campaign([*dict.fromkeys(names)], seed, _seconds("--mtbf", mtbf), reckless, say)
     seconds = _seconds("--duration", duration) if duration else math.inf
@@ -132,17 +211,20 @@ def chaos(
                 # The journal then names the first step after which replicas differ.
                 overrides = [*overrides, "train.weights_digest_every=1"]
             run_dir = holding.enter_context(run_dir_or_new(run_dir, f"{name}-chaos"))
-            say(f"starting job {name} in {run_dir}")
+            say(f"Starting job {name} in {run_dir}.")
             running = started(job, overrides, run_dir, campaign.left_over)
         elif run_dir or overrides:
-            refuse("--run-dir and --set are for a job that is to be started; leave them out")
+            refuse(
+                "--run-dir and --set apply only to a job file, and not to a running job. Remove "
+                "them."
+            )
         else:
-            running = nullcontext(_willing(job, yes=yes))
+            running = nullcontext(_job_that_allows_faults(job, yes=yes))
         with running as target:
             try:
                 campaign.run(target, faults or (math.inf if duration else len(names)), seconds)
             except KeyboardInterrupt:
-                campaign.ended = "it was interrupted"
+                campaign.ended = "the command was interrupted"
     report = campaign.report()
     if not as_json:
         console().print(table(report))
@@ -150,16 +232,19 @@ def chaos(
     raise typer.Exit(ExitCode.COMPLETED if report["passed"] else ExitCode.DIFFERENT)
 
 
-def _willing(run_dir: Path, *, yes: bool) -> RunningJob:
+def _job_that_allows_faults(run_dir: Path, *, yes: bool) -> RunningJob:
     from everstep.trainer.operations.running_job import RunningJob
 
     job = RunningJob(run_dir)
     if not (yes or job.config.faults.allowed):
-        refuse(f"job {job.config.job} was started without faults.allowed; add --yes if you mean it")
+        refuse(
+            f"Job {job.config.job} was started without faults.allowed. Add --yes to inject faults "
+            "anyway."
+        )
     return job
 
 
 def _seconds(option: str, text: str) -> float:
     if not (found := re.fullmatch(r"(\d+(?:\.\d+)?)([smh]?)", text)):
-        refuse(f"{option} {text}: write a time, as 30s, 10m or 2h")
+        refuse(f"{option} {text}: Write a duration, such as 30s, 10m or 2h.")
     return float(found[1]) * {"m": 60, "h": 3600}.get(found[2], 1)

@@ -1,4 +1,4 @@
-"""``everstep health check``: whether the devices of this host compute and copy as they should."""
+"""``everstep health check``, which tests the GPUs of this host."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from everstep.trainer.cli.options import refuse
+from everstep.trainer.cli.options import AsJson, refuse
 from everstep.trainer.views.console import console
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
@@ -15,35 +15,47 @@ app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
 
 @app.callback()
 def _health() -> None:
-    """Check the devices of this host."""
+    """Test the GPUs of this host."""
 
 
 @app.command()
 def check(
     config: Annotated[
         Path | None,
-        typer.Argument(help="Configuration of a job whose store has to answer too."),
+        typer.Argument(
+            help="A job file. If it is given, the command also checks that the job's etcd answers."
+        ),
     ] = None,
     long: Annotated[
         bool,
         typer.Option(
             "--long/--quick",
-            help="Check for minutes, which also finds rare errors; or for seconds.",
+            help="The long check takes minutes, and also finds rare errors and slow GPUs. The "
+            "quick check takes seconds.",
         ),
     ] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    as_json: AsJson = False,
     diagnostics: Annotated[
         int | None,
         typer.Option(
-            min=1, max=4, metavar="LEVEL", help="Run dcgmi diag at this level too, if it is there."
+            min=1,
+            max=4,
+            metavar="LEVEL",
+            help="Also run NVIDIA's `dcgmi diag` at this level, if it is installed.",
         ),
     ] = None,
 ) -> None:
-    """Check the products and the memory of each device of this host, and copies between them.
+    """Run matmul, memory and communication tests on the GPUs of this host.
 
-    Run it while no job uses the devices. Without accelerators the CPU is checked. The long form
-    compares speeds, too, with the other devices and with its last passes. Exit codes: 0 well, 1
-    something is slow, 2 something is wrong, 3 nothing could be tested.
+    Run this command while no job uses the GPUs. It tests matmuls with known results, 32 MiB of each
+    GPU's memory (512 MiB with `--long`), and copies and all-reduces between GPUs. Without GPUs, it
+    tests the CPU.
+
+    With `--long`, a GPU counts as slow if it takes 1.5 times as long as the other GPUs or as in its
+    earlier checks, which are kept in ~/.cache/everstep/speeds.json.
+
+    The exit code is 0 if all is healthy, 1 if something is slow, 2 if a test failed, and 3 if
+    nothing could be tested.
     """
     import json
     from dataclasses import asdict
@@ -80,10 +92,12 @@ def check(
         found = compare_speeds(found)
     code = exit_code(found)
     if as_json:
-        typer.echo(json.dumps({"exit_code": code, "findings": [asdict(each) for each in found]}))
+        typer.echo(
+            json.dumps({"exit_code": code, "findings": [asdict(result) for result in found]})
+        )
     else:
         table = Table("check", "device", "outcome", "detail")
-        for each in found:
-            table.add_row(each.check, each.device, each.outcome, each.detail)
+        for finding in found:
+            table.add_row(finding.check, finding.device, finding.outcome, finding.detail)
         console().print(table)
     raise typer.Exit(code)

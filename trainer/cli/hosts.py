@@ -1,4 +1,4 @@
-"""The commands for a job on many hosts."""
+"""The commands for multi-node jobs: controller, agent, stop, drain and slurm."""
 
 from __future__ import annotations
 
@@ -24,13 +24,14 @@ from everstep.trainer.cli.options import (
     refusing,
     with_new_stage,
 )
-from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 
 Linger = Annotated[
     bool,
     typer.Option(
         "--linger",
-        help="When the job is over, stay until SIGTERM, for managers that start what ends again.",
+        help="Keep running after the job ends, until SIGTERM. Use this under supervisors that "
+        "restart exited processes.",
     ),
 ]
 
@@ -39,21 +40,27 @@ def controller(
     config: ConfigFile,
     run_dir: Annotated[
         Path,
-        typer.Option(help="Where the run's files go; all controllers of a job share it."),
+        typer.Option(help="The run directory, which all controllers of a job must share."),
     ],
     overrides: Overrides = None,
     faults: FaultsFile = None,
     name: Annotated[
         str | None,
-        typer.Option(help="Name of this controller among others; default its host and process."),
+        typer.Option(
+            help="A unique name for this controller. The default is its host name and process ID."
+        ),
     ] = None,
     linger: Linger = False,
     new_stage: NewStage = False,
 ) -> None:
-    """Lead a job, or stand by until its leader is lost. Start any number, on any hosts.
+    """Run a controller, which coordinates a multi-node job and its recovery from failures.
 
-    Needs store.endpoints. SIGTERM and SIGINT give the lead up, and the job goes on. Exit codes:
-    those of run, once the job is over; 0 if it was asked to end before.
+    The job must set store.endpoints. You can start any number of controllers on any hosts. One of
+    them leads, and the others stand by to take over. On SIGTERM or SIGINT, a controller gives up
+    the leadership and exits, and the job continues.
+
+    When the job ends, the exit code is that of `everstep run`. A controller that is stopped earlier
+    exits with 0.
     """
     from everstep.trainer.launch.roles import run_controller
 
@@ -61,7 +68,7 @@ def controller(
     with refusing(ValueError, RuntimeError, OSError):
         finish = run_controller(loaded, injected, run_dir, name, typer.echo, lingers=linger)
     if finish is not None:
-        typer.echo(f"{finish.outcome}: {finish.reason}")
+        typer.echo(outcome_line(finish.outcome, finish.reason))
         raise typer.Exit(ExitCode.of(finish.outcome))
 
 
@@ -71,19 +78,26 @@ def agent(
         str | None,
         typer.Option(
             metavar="NUMBER|auto",
-            help="Number of this node, from 0 to cluster.nodes - 1, or higher for the optional "
-            "nodes of parallel.max_replicas. auto: EVERSTEP_NODE, "
-            "JOB_COMPLETION_INDEX, SLURM_NODEID, or the number at the end of the "
-            "host's name.",
+            help="The number of this node, from 0 to cluster.nodes - 1, or higher for the optional "
+            "nodes of parallel.max_replicas. `auto` takes the number from EVERSTEP_NODE, "
+            "JOB_COMPLETION_INDEX, SLURM_NODEID, or the end of the host name.",
         ),
     ] = None,
     run_dir: Annotated[
         Path | None,
-        typer.Option(help="Where this node's logs go; default runs/ and the name of CONFIG."),
+        typer.Option(
+            help="The run directory, which receives this node's logs. The default is runs/NAME for "
+            "the job file NAME.yaml."
+        ),
     ] = None,
     slurm: Slurm = False,
     torchrun: Annotated[
-        bool, typer.Option("--torchrun", help="The same for the nodes that variables PET_* name.")
+        bool,
+        typer.Option(
+            "--torchrun",
+            help="Run as one of the nodes that torchrun's `PET_*` environment variables describe. "
+            "The nodes find each other through --run-dir.",
+        ),
     ] = False,
     overrides: Overrides = None,
     faults: FaultsFile = None,
@@ -91,7 +105,8 @@ def agent(
         str | None,
         typer.Option(
             envvar="EVERSTEP_HOST",
-            help="Address of this node for the others; default that in cluster.network.",
+            help="The address at which other nodes reach this one. The default is this node's "
+            "address in cluster.network.",
             show_default=False,
         ),
     ] = None,
@@ -101,24 +116,26 @@ def agent(
         typer.Option(
             min=0,
             max=255,
-            help="Exit code once the node's work was handed over, for managers that take 0 for the "
-            "end of the job.",
+            help="The exit code after this node's work was handed over to other nodes. Use it "
+            "under supervisors that take 0 to mean that the job is complete.",
         ),
     ] = 0,
     new_stage: NewStage = False,
 ) -> None:
-    """Run the workers of one node, until the job is over. Start one on every node.
+    """Run the workers of one node of a multi-node job. Start one agent on every node.
 
-    `srun everstep agent --slurm job.yaml` and `torchrun OPTIONS -m everstep job.yaml` are a whole
-    job: the first nodes also run controllers and, without store.endpoints, an etcd. Exit codes are
-    then those of run, and 5 for a node that has left or has lost the store.
+    `srun everstep agent --slurm job.yaml` and `torchrun OPTIONS -m everstep job.yaml` each start a
+    whole job: the first nodes also run the controllers and, without store.endpoints, an etcd. The
+    exit code is then that of `everstep run`, or 5 on a node that left the job or lost etcd.
 
-    With `--node` it needs store.endpoints. SIGTERM and SIGINT ask it to leave: the step in flight
-    is finished and the node's work handed over, within health.drain_timeout_seconds; a second
-    signal ends it at once. If the others cannot go on without it, the job is saved and ends.
+    With `--node`, the job must set store.endpoints. On SIGTERM or SIGINT, the node finishes the
+    current step and hands its work over to the other nodes, within health.drain_timeout_seconds. If
+    they cannot continue without it, the job saves a checkpoint and ends. A second signal ends the
+    agent at once.
 
-    Exit codes: 0 the job is over or the work was handed over, 2 refused, 5 the work was not handed
-    over, 18 the job was saved, and goes on when it is started again.
+    With `--node`, the exit code is 0 if the job is over or the work was handed over, and 5 if the
+    work was not handed over. It is 2 if the node was rejected, for example because its code differs
+    from the job's, and 18 if the job saved a checkpoint and ended.
     """
     import socket
 
@@ -128,16 +145,19 @@ def agent(
     run_dir = run_dir or Path("runs", config.stem)
     overrides = with_new_stage(overrides, new_stage)
     if node is not None and (slurm or torchrun):
-        refuse("--node: the nodes of an allocation have their numbers; leave it out")
+        refuse("--node: The nodes of an allocation already have numbers. Remove this option.")
     if node is None:
         from everstep.trainer.launch.allocation_node import run_node
         from everstep.trainer.launch.read_job import read_job
         from everstep.trainer.launch.written_job import Use
 
         if (allocation := own_allocation(slurm=slurm, torchrun=torchrun)) is None:
-            refuse("which node is this? Give --node, or --slurm under srun, or use torchrun")
+            refuse(
+                "The agent does not know which node it is. Give --node, or give --slurm under "
+                "srun, or start it with torchrun."
+            )
         if linger or drained_exit_code:
-            refuse("--linger and --drained-exit-code are for an agent with --node; leave them out")
+            refuse("--linger and --drained-exit-code work only with --node. Remove them.")
         allocation = replace(allocation, host=host or allocation.host)
         use = Use(trains=True, run_dir=run_dir)
         read = partial(read_job, config, overrides, faults, allocation, use)
@@ -146,7 +166,7 @@ def agent(
     with refusing(ValueError, RuntimeError, OSError):
         number = node_number(node, os.environ, socket.gethostname())
         departure = run_agent(loaded, injected, run_dir, number, host, typer.echo, lingers=linger)
-    typer.echo(f"node{number} left: {departure or 'it was asked to end at once'}")
+    typer.echo(f"node{number} left because {departure or 'it was asked to end at once'}.")
     codes: dict[Departure | None, int] = {
         Departure.JOB_OVER: ExitCode.COMPLETED,
         Departure.SAVED: ExitCode.SAVED,
@@ -157,23 +177,23 @@ def agent(
 
 def stop(
     config: ConfigFile,
-    overrides: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="KEY=VALUE", help="Override one key, as job=other."),
-    ] = None,
+    overrides: Overrides = None,
     wait: Annotated[
-        bool, typer.Option("--wait/--no-wait", help="Wait until all of its processes have ended.")
+        bool,
+        typer.Option("--wait/--no-wait", help="Wait until all processes of the job have ended."),
     ] = True,
     save: Annotated[
         bool,
         typer.Option("--save", help="Save a checkpoint first, within checkpoint.grace_seconds."),
     ] = False,
 ) -> None:
-    """End a job that runs on etcd, and free its name in the store.
+    """Stop a job that uses etcd, and free its name so that it can be started again.
 
-    Also for a job whose processes were killed, and for one that is over, before it is started
-    again on many hosts. Exit codes: 0 the job is over, or was asked to end with `--no-wait`; 2
-    refused, as there is no such job; 6 its processes did not answer.
+    The job must set store.endpoints. Also use this command before you restart a multi-node job that
+    has ended, or whose processes were killed.
+
+    The exit code is 0 if the job has ended or, with `--no-wait`, was asked to end. It is 2 if there
+    is no such job, and 6 if the job's processes did not answer.
     """
     from everstep.elastic.launch.stored_job import Unanswered
     from everstep.trainer.launch.roles import stop_job
@@ -190,58 +210,70 @@ def stop(
 
 def drain(
     config: ConfigFile,
-    node: Annotated[int, typer.Argument(help="Number of the node, from 0.", show_default=False)],
+    node: Annotated[
+        int, typer.Argument(help="The number of the node, counted from 0.", show_default=False)
+    ],
     reason: Annotated[
-        str, typer.Option(help="Why, for the journal.", show_default=False)
+        str, typer.Option(help="The reason to record in the job's journal.", show_default=False)
     ] = "a user asked for it",
-    undo: Annotated[bool, typer.Option("--undo", help="Let the node work again.")] = False,
+    undo: Annotated[bool, typer.Option("--undo", help="Return the node to service.")] = False,
     overrides: Overrides = None,
 ) -> None:
-    """Hand a node's work over to the others, for as long as you like.
+    """Move a node's work to the other nodes, until you undo it.
 
-    For a job that runs on etcd. Its step in flight is finished and nothing is redone; the node's
-    workers stay ready. If the job cannot do without the node, it goes on there, and its journal
-    says why. Exit codes: 0 it was asked for; 2 refused.
+    The job must set store.endpoints. It finishes the current step, and repeats no work. The node's
+    workers stay ready. If the job cannot continue without the node, it keeps using the node and
+    records the reason in its journal.
+
+    The exit code is 0 if the request was sent, and 2 if it was refused.
     """
     from everstep.trainer.launch.roles import drain_node
 
     loaded, _ = load_job(config, overrides or [], None)
     with refusing(ValueError, RuntimeError, OSError):
         drain_node(loaded, node, "" if undo else reason)
-    asked = "may work again" if undo else "is to hand its work over"
-    typer.echo(f"asked job {loaded.job}: node{node} {asked}; everstep status shows what follows")
+    asked = f"return node{node} to service" if undo else f"drain node{node}"
+    typer.echo(f"Asked job {loaded.job} to {asked}. Follow it with `everstep status`.")
 
 
 def slurm(
     config: ConfigFile,
     options: Annotated[
-        list[str] | None, typer.Argument(help="Options of sbatch.", show_default=False)
+        list[str] | None,
+        typer.Argument(help="Options for sbatch, such as -N and --time.", show_default=False),
     ] = None,
     run_dir: Annotated[
         Path | None,
-        typer.Option(help="A directory that all nodes see; default runs/ and the name of CONFIG."),
+        typer.Option(
+            help="The run directory, which all nodes must see. The default is runs/NAME for the "
+            "job file NAME.yaml. On Megatron's loop, a directory whose run has a different --save "
+            "is rejected."
+        ),
     ] = None,
     overrides: Overrides = None,
-    submit: Annotated[bool, typer.Option("--submit", help="Give it to sbatch instead.")] = False,
+    submit: Annotated[
+        bool, typer.Option("--submit", help="Submit the script with sbatch instead of printing it.")
+    ] = False,
     new_stage: NewStage = False,
 ) -> None:
-    """Print the batch script of a job, which survives lost nodes and requeues at the time limit.
+    """Print a Slurm batch script that survives lost nodes, and requeues at the time limit.
 
     For example: `everstep slurm job.yaml -N 34 --gpus-per-node 8 --time 4:00:00 > job.sh`
 
-    Nodes beyond those that the job needs are spares. The job reads CONFIG at each start.
+    Nodes beyond those that the job needs are spares. Each time the job starts, it reads the job
+    file again and resumes from its latest checkpoint.
     """
     from everstep.trainer.launch.batch_script import batch_script, planned
 
     command = [sys.executable, "-m", "everstep", "agent", "--slurm", str(config)]
-    command += [f"--set={each}" for each in with_new_stage(overrides, new_stage)]
+    command += [f"--set={setting}" for setting in with_new_stage(overrides, new_stage)]
     with refusing(ValueError):
         loaded = planned(config, overrides or [], options or [])
         script = batch_script(loaded, command, run_dir or Path("runs", config.stem), options or [])
     if (spares := loaded.cluster.spare_devices) > (used := loaded.parallel.devices):
         typer.echo(
-            f"WARNING: the job uses {used} of {used + spares} devices, and the others are idle "
-            "spares; raise parallel.replicas, or ask for fewer nodes",
+            f"WARNING: The job uses {used} of {used + spares} devices, and the others are idle "
+            "spares. Raise parallel.replicas, or ask for fewer nodes.",
             err=True,
         )
     if not submit:
@@ -250,6 +282,9 @@ def slurm(
     try:
         subprocess.run(["sbatch"], input=script, text=True, check=True)
     except OSError as error:
-        refuse(f"--submit: sbatch cannot be started ({error.strerror}); call this on a login node")
+        refuse(
+            f"--submit: sbatch cannot be started ({error.strerror}). Run this command on a login "
+            "node."
+        )
     except subprocess.CalledProcessError:
-        refuse("sbatch did not take the script; leave --submit out to read it")
+        refuse("sbatch rejected the script. Remove --submit to read the script.")

@@ -1,7 +1,7 @@
-"""The command line: ``everstep init | run | demo | plan | controller | agent | stop | ...``.
+"""The entry point of the ``everstep`` program, and its smaller commands.
 
 `trainer.launch.exit_codes` lists the exit codes. Commands import what they need when they run, so
-that ``--help`` stays quick; only `trainer.cli.weights` ever loads torch.
+that ``--help`` stays fast. Only `trainer.cli.weights` ever loads torch.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
 )
 CONFIGS = Path(everstep.__file__).with_name("configs")
-"""The files that come with everstep."""
+"""The directory of the job files that come with everstep."""
 MUCH_BYTES = 100_000_000
-"""Files of a run that take seconds to read."""
+"""The size from which reading a run's files takes seconds, and so is announced."""
 
 
 def _print_version(asked: bool) -> None:
@@ -59,8 +59,8 @@ def _print_version(asked: bool) -> None:
     from platform import python_version
 
     parts = ("torch", "megatron-core")
-    beside = ", ".join(f"{part} {version(part)}" for part in parts)
-    typer.echo(f"everstep {everstep.__version__} ({beside}, Python {python_version()})")
+    versions = ", ".join(f"{part} {version(part)}" for part in parts)
+    typer.echo(f"everstep {everstep.__version__} ({versions}, Python {python_version()})")
     raise typer.Exit
 
 
@@ -73,7 +73,7 @@ def options(
         ),
     ] = False,
 ) -> None:
-    """Pretraining that keeps stepping through failures."""
+    """Fault-tolerant training for Megatron-LM: jobs continue when GPUs or nodes fail."""
 
 
 _LIKE_TORCHRUN: dict[str, Any] = {
@@ -84,22 +84,32 @@ app.command()(run)
 app.command(**_LIKE_TORCHRUN)(megatron)
 app.command(
     "script",
-    help="Run a script that calls `everstep.train` as a job, with the options of `megatron`.",
+    help="Run a script that calls `everstep.train` as a fault-tolerant job.\n\nThis command takes "
+    "the same options as `everstep megatron`, and uses everstep's training loop by default.",
     **_LIKE_TORCHRUN,
 )(megatron)
 
 
 @app.command()
 def compare(
-    run_a: Annotated[Path, typer.Argument(help="Directory of a run.")],
-    run_b: Annotated[Path, typer.Argument(help="Directory of another run of the same job.")],
+    run_a: Annotated[Path, typer.Argument(help="The run directory.")],
+    run_b: Annotated[Path, typer.Argument(help="The directory of another run of the same job.")],
     tolerance: Annotated[
-        float, typer.Option(help="Largest loss difference that still counts as equal.")
+        float,
+        typer.Option(help="The largest difference between two losses that still counts as equal."),
     ] = 0.0,
 ) -> None:
-    """Hold two runs against each other: losses, samples, weights, steps, settings.
+    """Compare the losses, samples, weights and settings of two runs, step by step.
 
-    Exit code 1 where losses differ beyond --tolerance, or samples or step counts differ.
+    A run that started from a checkpoint is compared from its first step. Megatron's loop records no
+    digests of the weights, so they are compared only on everstep's loop.
+
+    With train.batch_tolerance, each step is compared with the other run's step that contains its
+    middle sample, and the samples are checked for gaps. Different batches need a larger
+    `--tolerance`.
+
+    The exit code is 1 if losses differ by more than `--tolerance`, or if the samples or the numbers
+    of steps differ.
     """
     from everstep.trainer.views.compare import compare_runs, render
 
@@ -115,21 +125,47 @@ def status(
         Path,
         typer.Argument(
             metavar="RUN_DIR|CONFIG",
-            help="Directory of a run; or the YAML file of a job with store.endpoints.",
+            help="A run directory, or a job file that sets store.endpoints.",
         ),
     ],
     overrides: Overrides = None,
     watch: Annotated[
-        bool, typer.Option("--watch", help="Repeat it every two seconds until the job ends.")
+        bool,
+        typer.Option(
+            "--watch",
+            help="Update the status every two seconds until the job ends, also while the job is "
+            "silent. In a pipe, print one line per change.",
+        ),
     ] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    as_json: Annotated[
+        bool,
+        typer.Option(
+            "--json",
+            help="Print one JSON object, with null for unknown values. Besides the keys in "
+            "docs/monitoring.md, it has `job`, `loop`, `generation` (the number of the latest "
+            "plan), `pods` (why Kubernetes pods have no agent), `slowest_nodes` and "
+            "`slowest_devices` (step times relative to peers), `snapshot_copies`, "
+            "`snapshot_interval`, `why_no_snapshots`, `script_error`, `guests` and `why_no_guests` "
+            "(whether replicas that lost a GPU continue), `replicas`, `wanted_replicas` and "
+            "`wanted_reason` (after scaling), and `leader` and `standbys` (from etcd).",
+        ),
+    ] = False,
 ) -> None:
-    """Show how a job is doing: state, speed, time left, losses, failures, and who is slow.
+    """Show a job's state, throughput, remaining time, loss, failures and stragglers.
 
-    The store knows who leads and who stands by; the files of a run have its history.
+    Given a run directory, the command reads the job's history from its files. Given a job file, it
+    asks etcd, which also knows the leading and the standby controllers.
 
-    Exit codes: 0 training or completed, 1 recovering or with devices missing, 2 refused, 3 halted,
-    failed or interrupted, 4 silent, though it has not ended.
+    Rates are averaged over up to 50 steps since the last recovery, without validation. The gradient
+    norm is measured before clipping, and the remaining time assumes no further failures. On
+    everstep's loop, a replica is named as the slowest if it was so in at least 80% of those steps,
+    among replicas with the same TP degree and local batch. Waiting for data is shown from 1% of the
+    step time. After `everstep scale`, the status shows the requested size, and a job that has all
+    GPUs of its current size is healthy.
+
+    The exit code is 0 if the job is training, completed or saved, and 1 if it is starting,
+    recovering or missing GPUs. It is 2 if the command was refused, 3 if the job halted, failed or
+    was interrupted, and 4 if the job is silent but has not ended.
     """
     import msgspec
 
@@ -151,28 +187,29 @@ def status(
             console().print(render(found))
         else:
             with suppress(KeyboardInterrupt):
-                for each in watched(found, read):
-                    found = each
+                for newer in watched(found, read):
+                    found = newer
     raise typer.Exit(EXIT_CODES[found.condition])
 
 
 @app.command()
 def report(
-    run_dir: Annotated[Path, typer.Argument(help="Directory of a run.")],
-    output: Annotated[Path, typer.Option(help="The page.")] = Path("report.html"),
+    run_dir: Annotated[Path, typer.Argument(help="The run directory.")],
+    output: Annotated[Path, typer.Option(help="The HTML file to write.")] = Path("report.html"),
     compare: Annotated[
-        Path | None, typer.Option(help="Another run of the job, to draw beneath the curves.")
+        Path | None,
+        typer.Option(help="The directory of another run of the job, to add to the charts."),
     ] = None,
 ) -> None:
-    """Write a run as one HTML page: loss, throughput, goodput, and failures with their cost.
+    """Write an HTML report of a run's loss, throughput, goodput and failures.
 
-    It needs no network, and the run may still go on.
+    The report is a single file that needs no network. The job may still be running.
     """
     from everstep.trainer.views.report import report as page
 
     is_new = not output.exists()
     try:
-        # Reading may take long: whether the page can be written is found out first.
+        # Reading may take long, so check first that the file can be written.
         output.open("a").close()
         with _reading(run_dir):
             content = page(run_dir, compare)
@@ -181,38 +218,51 @@ def report(
         if is_new:
             output.unlink(missing_ok=True)
         refuse(str(error))
-    typer.echo(f"the report is in {output} ({len(content) / 1000:.0f} kB)")
+    typer.echo(f"Wrote the report to {output} ({len(content) / 1000:.0f} kB).")
 
 
 @app.command()
 def init(
-    config: Annotated[Path, typer.Argument(help="The file; it must not be there yet.")] = Path(
-        "job.yaml"
-    ),
+    config: Annotated[
+        Path, typer.Argument(help="The job file to write. It must not exist yet.")
+    ] = Path("job.yaml"),
 ) -> None:
-    """Write the configuration of a small job, with comments, to start your own from."""
+    """Write a small, commented job file to start your own job from."""
     try:
         with config.open("x", encoding="utf-8") as file:
             file.write((CONFIGS / "job.yaml").read_text(encoding="utf-8"))
     except OSError as error:
-        refuse(f"{config} cannot be written: {error.strerror}")
-    typer.echo(f"{config} is a small job that runs as it is: everstep run {config}")
+        refuse(f"{config} cannot be written: {error.strerror}. Choose another path.")
+    typer.echo(
+        f"Wrote {config}, a small job that is ready to run. Start it with: everstep run {config}"
+    )
 
 
 @app.command()
 def demo(
     config: Annotated[
-        Path, typer.Option(help="The job.", show_default="a small GPT on 8 workers")
+        Path, typer.Option(help="The job file.", show_default="a small GPT on 8 workers")
     ] = CONFIGS / "demo.yaml",
     faults: Annotated[
-        Path, typer.Option(help="What goes wrong.", show_default="a worker is killed, and heals")
+        Path,
+        typer.Option(
+            help="A YAML file with the faults to inject.",
+            show_default="a worker is killed, and its device returns",
+        ),
     ] = CONFIGS / "demo-faults.yaml",
-    runs: Annotated[Path, typer.Option(help="Where demo and demo-reference go.")] = Path("runs"),
-    overrides: Annotated[
-        list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override one key.")
-    ] = None,
+    runs: Annotated[
+        Path,
+        typer.Option(
+            help="The parent of the run directories demo and demo-reference, which are replaced."
+        ),
+    ] = Path("runs"),
+    overrides: Overrides = None,
 ) -> None:
-    """Kill a worker in the middle of a job, return its device, and compare with a run without."""
+    """Kill a worker of a small job, and compare the result with a run without failures.
+
+    The job continues without the lost device, and uses it again when it returns. The demo needs no
+    GPU.
+    """
     from everstep.trainer.launch.prepare import RunRefused
     from everstep.trainer.operations.demo import run_demo
 
@@ -242,25 +292,25 @@ for command in (
     app.command()(command)
 app.command(context_settings={"ignore_unknown_options": True})(hosts.slurm)
 checkpoint.command()(export)
-app.add_typer(model, name="model", help="Measure and check a model.")
-app.add_typer(data, name="data", help="Make data sets from text, and look into them.")
-app.add_typer(health, name="health", help="Check the devices of this host.")
+app.add_typer(model, name="model", help="Check that a model can be trained with uneven shards.")
+app.add_typer(data, name="data", help="Tokenize text into datasets, and inspect them.")
+app.add_typer(health, name="health", help="Test the GPUs of this host.")
 app.add_typer(checkpoint, name="checkpoint", help="List, verify, export and remove checkpoints.")
 
 
 @app.command("config")
 def show_config(
     schema: Annotated[
-        bool, typer.Option("--schema", help="Print a JSON Schema instead, for editors.")
+        bool, typer.Option("--schema", help="Print a JSON Schema for editors instead.")
     ] = False,
 ) -> None:
-    """Print every setting of a configuration: its default, its meaning, what is allowed.
+    """Print every setting of a job file, with its default, meaning and allowed values.
 
-    In a pipe each is one line: `everstep config | grep lease`
+    In a pipe, each setting is one line, so you can search them: `everstep config | grep lease`
 
-    With `everstep config --schema > everstep.schema.json`, and `# yaml-language-server:
-    $schema=everstep.schema.json` as the first line of a YAML file beside it, editors complete and
-    check that file.
+    To have an editor complete and check a job file, run `everstep config --schema >
+    everstep.schema.json` in the file's directory, and make `# yaml-language-server:
+    $schema=everstep.schema.json` the file's first line.
     """
     import json
 
@@ -274,7 +324,7 @@ def show_config(
 
 
 def main() -> None:
-    """Entry point of the ``everstep`` command."""
+    """Run the ``everstep`` program with the arguments of this process."""
     if os.getpid() == 1:
         from everstep.elastic.launch.init_process import heed_sigterm
 
@@ -282,7 +332,7 @@ def main() -> None:
     survive_lost_output()
     words = sys.argv[1:]
     if TORCHRUN in os.environ and words:
-        # torchrun starts this for each device, and `run` would be a job for each.
+        # torchrun starts one process per GPU, and `run` would start a whole job in each.
         if words[0] == "run":
             words[0] = "agent"
         elif Path(words[0]).suffix or Path(words[0]).is_file():
@@ -292,13 +342,13 @@ def main() -> None:
 
 @contextmanager
 def _reading(run_dir: Path, known_bytes: int = 0) -> Iterator[None]:
-    """Read the files of a run in this block; if they are long, say so."""
+    """Speed up a block that reads a run's files, and announce it if the files are large."""
     import gc
 
     size = sum(path.stat().st_size for path in run_dir.glob("*.jsonl")) - known_bytes
     if size > MUCH_BYTES:
-        typer.echo(f"reading {size / 1e6:.0f} MB in {run_dir}", err=True)
-    # Millions of short-lived objects, none of them in a cycle.
+        typer.echo(f"Reading {size / 1e6:.0f} MB in {run_dir}.", err=True)
+    # Reading creates millions of short-lived objects, and no reference cycles.
     gc.disable()
     try:
         yield

@@ -1,4 +1,4 @@
-"""``everstep megatron`` and ``everstep script``: a script and its arguments, run as a job."""
+"""``everstep megatron`` and ``everstep script``, which run a training script as a job."""
 
 from __future__ import annotations
 
@@ -41,42 +41,55 @@ PerNode = Annotated[
         "--nproc-per-node",
         "--nproc_per_node",
         min=0,
-        help="Workers of a node; default its GPUs, or else one replica.",
+        help="The number of worker processes per node. The default is the number of GPUs or, "
+        "without GPUs, the size of one replica.",
         show_default=False,
     ),
 ]
 Nodes = Annotated[
-    int | None, typer.Option(min=1, help="Nodes of the job; default 1, or all of an allocation.")
+    int | None,
+    typer.Option(
+        min=1,
+        help="The number of nodes. The default is 1, or all nodes of an allocation. torchrun's "
+        "MIN:MAX form works only on several hosts.",
+    ),
 ]
 RunDir = Annotated[
     Path | None,
     typer.Option(
-        help="Where the run's files go; default SAVE/run, or runs/JOB-TIME. Under srun or "
-        "torchrun, and on several hosts, the default is runs/SCRIPT."
+        help="The directory for the run's logs and other files. The default is SAVE/run if the "
+        "script has --save, and otherwise runs/JOB-TIME. Under srun or torchrun, and on several "
+        "hosts, it is runs/SCRIPT."
     ),
 ]
 DryRun = Annotated[
     bool,
     typer.Option(
         "--dry-run",
-        help="Print the job file, with its loop and what a lost GPU would cost, and train nothing. "
-        "It assumes GPUs, and needs none.",
+        help="Print the job file, the chosen loop and the cost of a lost GPU, without training. "
+        "The dry run assumes that the job will have GPUs, but needs none itself.",
     ),
 ]
 WhichLoop = Annotated[
     Loop,
     typer.Option(
-        help="megatron: Megatron's own training loop, on GPUs, with any of its flags and its "
-        "checkpoints. everstep: everstep's loop, also on CPUs. auto: the loop that the run began "
-        "on; for a new run Megatron's, unless only everstep's can run the command."
+        help="The training loop. `megatron` is Megatron's own loop, which needs GPUs and supports "
+        "all of Megatron's flags and checkpoints. `everstep` is everstep's loop, which also runs "
+        "on CPUs. With `auto`, a run stays on the loop that it began on, and a new run gets "
+        "Megatron's loop unless only everstep's loop can run the command."
     ),
 ]
 
 
 def megatron(
     context: typer.Context,
-    script: Annotated[Path, typer.Argument(help="Python file.", show_default=False)],
-    arguments: Annotated[list[str] | None, typer.Argument(help="Those of the script.")] = None,
+    script: Annotated[
+        Path,
+        typer.Argument(help="The training script, such as pretrain_gpt.py.", show_default=False),
+    ],
+    arguments: Annotated[
+        list[str] | None, typer.Argument(help="The arguments of the script.")
+    ] = None,
     nproc_per_node: PerNode = 0,
     nnodes: Nodes = None,
     overrides: Overrides = None,
@@ -86,17 +99,22 @@ def megatron(
     loop: WhichLoop = Loop.AUTO,
     slurm: Slurm = False,
 ) -> None:
-    """Run a script of Megatron-LM or Megatron Bridge, unchanged, as a job on this machine.
+    """Run a Megatron-LM or Megatron Bridge script, unchanged, as a fault-tolerant job.
 
-    In the place of torchrun: `everstep megatron --nproc-per-node 8 pretrain_gpt.py --num-layers
-    ...`. These options, and torchrun's own, come before the script. The same command resumes the
-    job. On many hosts, with a `--run-dir` that all see: give `--nnodes`, `--node-rank` and
-    `--master-addr` on each, or use `srun everstep megatron --slurm ...` or `torchrun OPTIONS -m
-    everstep megatron ...`. Exit codes: those of run.
+    Use this command in place of torchrun: `everstep megatron --nproc-per-node 8 pretrain_gpt.py
+    --num-layers ...`. The options below, and torchrun's own options, come before the script. To
+    resume the job, repeat the command.
 
-    On GPUs the job runs Megatron's own loop: it is stock Megatron while nothing fails, and recovers
-    from snapshots in host memory. `--set cluster.spare_devices=N` keeps N of the GPUs as spares.
-    Without a spare, a replica that loses a GPU continues on its other GPUs, or is dropped.
+    On GPUs, the job runs Megatron's own training loop. It is stock Megatron while nothing fails,
+    and it recovers from snapshots in host memory. `--set cluster.spare_devices=N` keeps N of the
+    GPUs as spares. Without a spare, a data-parallel replica that loses a GPU continues on its other
+    GPUs, or is dropped.
+
+    A multi-node job needs a `--run-dir` that all nodes see. Give `--nnodes`, `--node-rank` and
+    `--master-addr` on each node, or use `srun everstep megatron --slurm ...` or `torchrun OPTIONS
+    -m everstep megatron ...`.
+
+    The exit codes are those of `everstep run`.
     """
     from everstep.trainer.launch.preflight import count_accelerators
     from everstep.trainer.launch.script_command import Launch
@@ -109,7 +127,7 @@ def megatron(
     nnodes = torchrun.nnodes or nnodes
     launch = Launch(
         script,
-        [each for each in arguments or [] if each != "--dry-run"],
+        [word for word in arguments or [] if word != "--dry-run"],
         per_node=torchrun.nproc_per_node or nproc_per_node,
         nodes=nnodes or 1,
         loop=Loop.EVERSTEP if loop is Loop.AUTO and context.info_name == "script" else loop,
@@ -126,7 +144,7 @@ def megatron(
 
 
 def _run_node(launch: Launch, allocation: Allocation) -> int:
-    """Serve one node of a job on many hosts; returns the exit code."""
+    """Run one node of a multi-node job, and return the exit code."""
     from everstep.trainer.launch.allocation_node import run_node
     from everstep.trainer.launch.script_job_file import read_fitted
 

@@ -1,4 +1,4 @@
-"""Options that several commands have, and how they become a job."""
+"""Options that several commands share, and helpers that load their job or refuse the command."""
 
 from __future__ import annotations
 
@@ -20,41 +20,52 @@ if TYPE_CHECKING:
     from everstep.trainer.launch.written_job import Use
 
 TORCHRUN = "TORCHELASTIC_RUN_ID"
-"""Environment variable of a process that torchrun has started."""
+"""An environment variable that torchrun sets in the processes that it starts."""
 
 Slurm = Annotated[
     bool,
     typer.Option(
-        "--slurm", help="Under srun: all nodes of the allocation find each other in --run-dir."
+        "--slurm",
+        help="Run under srun as one node of a Slurm allocation. The nodes find each other through "
+        "--run-dir, which all of them must see.",
     ),
 ]
-ConfigFile = Annotated[Path, typer.Argument(help="YAML file with the job's configuration.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
+ConfigFile = Annotated[Path, typer.Argument(help="The job file, in YAML.")]
 Overrides = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="KEY=VALUE", help="Override one key, as train.steps=100."),
+    typer.Option(
+        "--set",
+        metavar="KEY=VALUE",
+        help="Override a setting, as in train.steps=100. You can repeat this option.",
+    ),
 ]
 NewStage = Annotated[
     bool,
     typer.Option(
         "--new-stage",
-        help="Confirm that changed data, batch size, sequence length, rotary base or learning rate "
-        "begin a new training stage where the run resumes.",
+        help="When resuming, confirm that a changed dataset, batch size, sequence length, rotary "
+        "base or learning rate begins a new training stage.",
     ),
 ]
 FaultsFile = Annotated[
-    Path | None, typer.Option(help="YAML file with failures to inject, for trying things out.")
+    Path | None,
+    typer.Option(
+        help="A YAML file with faults to inject, for testing. Faults that have fired do not fire "
+        "again when the run is resumed."
+    ),
 ]
 
 
 def with_new_stage(overrides: list[str] | None, new_stage: bool) -> list[str]:
-    """The settings of --set, and the one that --new-stage stands for."""
+    """Return the overrides of --set, plus the setting that --new-stage stands for."""
     return [*(overrides or []), *(["checkpoint.new_stage=true"] if new_stage else [])]
 
 
 def load_job(
     config: Path, overrides: list[str], faults: Path | None, use: Use | None = None
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
-    """`read_job`, or refuse the command."""
+    """Read a job file and its faults, or refuse the command if they are invalid."""
     from everstep.trainer.launch.read_job import read_job
 
     with refusing(ValueError):
@@ -62,7 +73,7 @@ def load_job(
 
 
 def run_dir_or_new(run_dir: Path | None, name: str) -> AbstractContextManager[Path]:
-    """The directory that --run-dir gives, or else a new one, runs/NAME-TIME."""
+    """Return a context with the directory of --run-dir, or else with a new one, runs/NAME-TIME."""
     from everstep.elastic.run_files.run_dir import reserved
 
     if run_dir is not None:
@@ -71,7 +82,10 @@ def run_dir_or_new(run_dir: Path | None, name: str) -> AbstractContextManager[Pa
 
 
 def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:
-    """That of this process, if there is one. Ends all processes of a node but the first."""
+    """Return the Slurm or torchrun allocation of this process, or None if it has none.
+
+    Only the first process of each node continues. The others exit here.
+    """
     if not (slurm or torchrun or TORCHRUN in os.environ):
         return None
     from everstep.elastic.allocation.slurm import forget_pty_port, slurm_allocation
@@ -79,7 +93,7 @@ def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:
     from everstep.trainer.launch.preflight import count_accelerators
 
     if slurm and (torchrun or TORCHRUN in os.environ):
-        refuse("--slurm needs no torchrun; leave one of them out")
+        refuse("--slurm cannot be combined with torchrun. Use only one of them.")
     with refusing(ValueError):
         found = slurm_allocation(os.environ) if slurm else torchrun_allocation(count_accelerators())
     if found is None:
@@ -89,14 +103,14 @@ def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:
 
 
 def refuse(problem: str) -> NoReturn:
-    """End a command that cannot do what it was asked to, and say why."""
+    """Print why the command cannot run, and exit with code 2."""
     typer.echo(f"refused: {problem}", err=True)
     raise typer.Exit(ExitCode.REFUSED)
 
 
 @contextmanager
 def refusing(*kinds: type[Exception]) -> Iterator[None]:
-    """Refuse the command with the message of such an error."""
+    """Refuse the command if the block raises an error of one of these `kinds`."""
     try:
         yield
     except typer.Exit:

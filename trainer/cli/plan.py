@@ -19,33 +19,45 @@ def plan(
         typer.Option(
             "--fail",
             metavar="SLOT|DEVICE",
-            help="What is lost; repeat it for more. 1.2 is slot 2 of replica 1, both counted from "
-            "0, in all its pipeline stages; node0/5 is device 5 of node 0.",
+            help="A GPU to lose. Repeat the option to lose more. 1.2 is slot (TP rank) 2 of "
+            "replica 1 in all its pipeline stages, both counted from 0. node0/5 is GPU 5 of node "
+            "0.",
         ),
     ] = None,
     lose: Annotated[
-        int | None, typer.Option(min=1, help="Lose so many devices at random instead.")
+        int | None,
+        typer.Option(
+            min=1, help="Lose this many randomly chosen GPUs, instead of those of --fail."
+        ),
     ] = None,
-    seeds: Annotated[int, typer.Option(min=1, help="Draws for --lose.")] = 20,
+    seeds: Annotated[int, typer.Option(min=1, help="The number of random trials for --lose.")] = 20,
     overrides: Overrides = None,
-    svg: Annotated[Path | None, typer.Option(help="Draw it too, into this file.")] = None,
+    svg: Annotated[
+        Path | None, typer.Option(help="Also draw the layouts into this SVG file.")
+    ] = None,
     gpu_memory: Annotated[
         float | None,
         typer.Option(
             min=1e-6,
             max=1e6,
             metavar="GB",
-            help="All memory of one GPU. The state and activations of each training stage are "
-            "checked against it.",
-            show_default="80, and only warn",
+            help="Check each training stage against this total memory of one GPU, and suggest "
+            "settings that would make the stage fit. The estimate covers weights, gradients, "
+            "optimizer state and activations (Korthikanti et al. 2022, with fused kernels), at "
+            "full size and after the loss of one GPU or of --fail. It omits the CUDA context, "
+            "NCCL's buffers and fragmentation, so keep a margin.",
+            show_default="80, with only a warning",
         ),
     ] = None,
 ) -> None:
-    """Show what losing slots would do, before it happens: owners, moves, batch split, throughput.
+    """Preview how a job would continue after losing GPUs, without running it.
 
-    With train.stages or --gpu-memory, also list the training stages and check the memory of each.
+    The command shows the new shard layout, the state that would move, the split of the batch and
+    the expected throughput. The bytes that optimizer shards move are estimates. With train.stages
+    or `--gpu-memory`, it also lists the training stages and checks the memory of each.
 
-    Exit codes: 0, 2 refused, 3 the job would halt, wait for GPUs, or exceed --gpu-memory.
+    The exit code is 2 if the command was refused, and 3 if the job would halt, wait for GPUs or
+    exceed `--gpu-memory`.
     """
     from everstep.elastic.planning.forecast import Plans, failed_places, forecast
     from everstep.elastic.protocol.plan import NoPlan
@@ -63,56 +75,64 @@ def plan(
     with refusing(ValueError):
         shape, devices = job_shape(loaded), cluster_devices(loaded)
     if gpu_memory and (loaded.on_megatron_loop or lose):
-        refuse("--gpu-memory works only on everstep's loop, and without --lose; leave it out")
+        refuse("--gpu-memory works only on everstep's loop, and not with --lose. Remove it.")
     if lose is not None:
         if failures or svg:
-            refuse("--lose draws what is lost; leave it out for --fail and --svg")
+            refuse("--lose cannot be combined with --fail or --svg. Remove one of them.")
         if lose >= shape.workers:
-            refuse(f"--lose {lose}: the job has {shape.workers} devices in slots; lose fewer")
+            refuse(
+                f"--lose {lose}: The job trains on only {shape.workers} GPUs. Give a smaller "
+                "number."
+            )
     try:
-        places = failed_places(failures or [], shape, devices)
+        positions = failed_places(failures or [], shape, devices)
     except ValueError as error:
         refuse(f"--fail {error}")
     if loaded.on_megatron_loop:
         if svg is not None:
-            refuse("--svg draws how shards move, and none do on Megatron's loop; leave it out")
-        shown, trains_on = forecast_losses(loaded, places, lose, seeds)
+            refuse("--svg draws how shards move, and no shards move on Megatron's loop. Remove it.")
+        shown, trains_on = forecast_losses(loaded, positions, lose, seeds)
         console().print(shown)
         raise typer.Exit(0 if trains_on else ExitCode.HALTED)
     if lose is not None:
         console().print(random_losses(loaded, lose, seeds))
         return
-    ahead = forecast(shape, devices, places)
-    if isinstance(ahead, NoPlan):
-        typer.echo(f"the job would halt: {ahead.reason}", err=True)
+    expected = forecast(shape, devices, positions)
+    if isinstance(expected, NoPlan):
+        typer.echo(f"The job would halt: {expected.reason}", err=True)
         raise typer.Exit(ExitCode.HALTED)
     element = element_bytes(loaded)
     if svg is not None:
         try:
-            svg.write_text(draw(loaded.job, ahead, element), encoding="utf-8")
+            svg.write_text(draw(loaded.job, expected, element), encoding="utf-8")
         except OSError as error:
-            refuse(f"--svg {svg} cannot be written: {error}")
-    helps = what_would_help(loaded, places, Plans(ahead.before, ahead.after, ahead.gathered))
-    helps += ep_group_figures(ahead, devices, loaded.train.seq_length)
-    console().print(render(loaded.job, ahead, element, helps))
+            refuse(f"--svg {svg}: The file cannot be written ({error}). Choose another path.")
+    helps = what_would_help(
+        loaded, positions, Plans(expected.before, expected.after, expected.gathered)
+    )
+    helps += ep_group_figures(expected, devices, loaded.train.seq_length)
+    console().print(render(loaded.job, expected, element, helps))
     whole, frozen = model_metadata(loaded).parameters, model_metadata(loaded).frozen_parameters
     typer.echo(
-        f"the model has {whole:,} parameters" + f", {frozen:,} of them frozen" * bool(frozen)
+        f"The model has {whole:,} parameters{f', {frozen:,} of them frozen' if frozen else ''}."
     )
     if svg is not None:
-        typer.echo(f"the drawing is in {svg}")
+        typer.echo(f"Wrote the drawing to {svg}.")
     if loaded.train.stages or gpu_memory:
         gpu_bytes = round(gpu_memory * 1e9) if gpu_memory else None
-        shown, fits = stage_report(loaded, ahead, devices, gpu_bytes)
+        shown, fits = stage_report(loaded, expected, devices, gpu_bytes)
         console().print(shown)
         raise typer.Exit(0 if fits else ExitCode.HALTED)
 
 
 def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
-    """Measure a job's model, list its tensors by axis, and try it with uneven shards.
+    """Check that a job's model trains correctly with uneven tensor-parallel shards.
 
-    A narrow copy trains three steps on CPUs in float64, in one piece and at an uneven degree;
-    losses and gradients must agree. Exit codes: 0 they do, 1 they do not, 2 refused.
+    The command lists the model's tensors by their sharded dimension. It then trains a narrow copy
+    of the model for three steps on CPUs in float64, once unsharded and once with uneven shards.
+
+    The exit code is 0 if the losses and gradients agree, 1 if they differ, and 2 if the command was
+    refused.
     """
     from everstep.trainer.launch.script_job import tried
     from everstep.trainer.launch.written_job import Use
@@ -122,7 +142,10 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
 
     loaded, _ = load_job(config, overrides or [], None, Use(option="`model check`"))
     if loaded.on_megatron_loop:
-        refuse("on Megatron's loop the script builds the model, and everstep has nothing to check")
+        refuse(
+            "This job runs on Megatron's loop, where the script builds the model, so there is "
+            "nothing to check. The command is only for jobs on everstep's loop."
+        )
     found = inspect_model(loaded)
     if found.description is None:
         refuse(str(found.refusal))
@@ -135,4 +158,4 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
         refuse("\n".join(problems))
     if loaded.script.path:
         with refusing(ValueError):
-            typer.echo(f"the script's data: {tried(loaded, checked=True).data}")
+            typer.echo(f"The script's dataset: {tried(loaded, checked=True).data}")

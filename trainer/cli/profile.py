@@ -1,4 +1,4 @@
-"""`everstep profile`: have ranks of a running job record a trace, and say where it is."""
+"""``everstep profile``, which records profiler traces of a running job."""
 
 from __future__ import annotations
 
@@ -12,34 +12,49 @@ from everstep.trainer.cli.options import refusing
 from everstep.trainer.launch.exit_codes import ExitCode
 
 MOST_STEPS = 50
-"""A trace is held in memory, and grows by up to hundreds of megabytes with each step."""
+"""The most steps of one trace, which grows in memory by up to hundreds of megabytes per step."""
 
 
 def profile(
     run_dir: Annotated[
-        Path, typer.Argument(help="Directory of a running job.", show_default=False)
+        Path, typer.Argument(help="The directory of a running job.", show_default=False)
     ],
-    steps: Annotated[int, typer.Option(min=1, max=MOST_STEPS, help="Steps to record.")] = 3,
+    steps: Annotated[
+        int, typer.Option(min=1, max=MOST_STEPS, help="The number of steps to record.")
+    ] = 3,
     rank: Annotated[
         list[str] | None,
         typer.Option(
             metavar="RANKS",
-            help="Global ranks, as 4, 0,4, 0-7 or all; may be repeated.",
+            help="The global ranks to profile, such as `4`, `0,4`, `0-7` or `all`. You can repeat "
+            "this option.",
             show_default="0",
         ),
     ] = None,
     timeout: Annotated[
-        float | None, typer.Option(min=0, metavar="SECONDS", help="Stop waiting then.")
+        float | None,
+        typer.Option(
+            min=0,
+            metavar="SECONDS",
+            help="Stop waiting after this time. The ranks still write their traces.",
+        ),
     ] = None,
 ) -> None:
     """Record a torch profiler trace of the next steps of a running job, on either loop.
 
-    Each rank writes its CPU operators and CUDA kernels to a file under RUN_DIR/logs, which Perfetto
-    opens. The losses do not change. Training pauses while torch exports the trace, and that takes
-    longer with more steps.
+    Each rank writes its CPU operators and CUDA kernels to
+    `RUN_DIR/logs/profile-STEP-ID/rank-N.pt.trace.json.gz`, which Perfetto opens. If the hosts do
+    not share the run directory, run the command on the leading controller's host. It prints
+    HOST:PATH for traces on other hosts.
 
-    Exit codes: 0 all traces are written; 2 refused; 4 a rank has no trace, as after a failure; 6
-    the job ended or fell silent first, or the timeout is over.
+    Profiling does not change the losses. Training pauses while torch exports the trace, which may
+    take health.progress_initial_seconds per three steps before the rank counts as hung. Straggler
+    detection ignores the profiled steps, and hang detection is more lenient for up to 64 steps
+    afterward.
+
+    The exit code is 0 if all traces were written, and 2 if the command was refused. It is 4 if a
+    rank has no trace, for example after a failure or because the script profiles that rank itself.
+    It is 6 if the job ended or fell silent first, or the timeout expired.
     """
     from everstep.trainer.operations.profile import ProfileProgress, profile_request
     from everstep.trainer.operations.running_job import RunningJob
@@ -47,10 +62,13 @@ def profile(
     try:
         with refusing(ValueError, OSError):
             job = RunningJob(run_dir)
-            following = ProfileProgress(job, math.inf if timeout is None else timeout)
-            following.wait(lambda: job.figures.phase == "running" and job.figures.line)
-            following.ask(profile_request(job, rank or ["0"], steps))
+            progress = ProfileProgress(job, math.inf if timeout is None else timeout)
+            progress.wait(lambda: job.figures.phase == "running" and job.figures.line)
+            progress.ask(profile_request(job, rank or ["0"], steps))
     except KeyboardInterrupt:
-        typer.echo(f"ranks that have the request still write to {run_dir / 'logs'}", err=True)
+        typer.echo(
+            f"Ranks that received the request will still write their traces to {run_dir / 'logs'}.",
+            err=True,
+        )
         raise typer.Exit(ExitCode.INTERRUPTED) from None
-    raise typer.Exit(following.conclude())
+    raise typer.Exit(progress.conclude())

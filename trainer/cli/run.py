@@ -1,4 +1,4 @@
-"""``everstep run``: a whole job on this machine."""
+"""``everstep run``, which runs a whole job on this machine."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from everstep.trainer.cli.options import (
     run_dir_or_new,
     with_new_stage,
 )
-from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 
 
 def run(
@@ -26,33 +26,45 @@ def run(
     faults: FaultsFile = None,
     run_dir: Annotated[
         Path | None,
-        typer.Option(help="Where the run's files go; default runs/JOB-TIME.", show_default=False),
+        typer.Option(
+            help="The directory for the run's logs and other files. The default is runs/JOB-TIME.",
+            show_default=False,
+        ),
     ] = None,
     from_step: Annotated[
         int | None,
         typer.Option(
             metavar="STEP",
-            help="Go back to the checkpoint of this step; `everstep checkpoint ls` lists them. "
-            "The same command goes back only once.",
+            help="Roll back to the checkpoint of this step, which `everstep checkpoint ls` lists. "
+            "If you repeat the command later, it resumes without rolling back again.",
         ),
     ] = None,
     new: Annotated[
-        bool, typer.Option("--new", help="Refuse a directory or a location that has a run already.")
+        bool,
+        typer.Option(
+            "--new",
+            help="Refuse to start if the run directory or the checkpoint location already has a "
+            "run.",
+        ),
     ] = False,
     new_stage: NewStage = False,
 ) -> None:
-    """Run a job on this machine: controller, one agent per node, one worker process per device.
+    """Run a job on this machine, with one worker process per GPU, or on CPUs.
 
     For example: `everstep run job.yaml --set train.steps=200 --run-dir runs/mine`
 
-    With a `--run-dir` that has a run already, the job resumes from its newest checkpoint, however
-    it ended. Settings that leave its steps so far as they were may change. Other data, another
-    batch size or another learning rate are shown as a new stage, which `--new-stage` confirms.
+    If `--run-dir` already has a run, the job resumes from its latest checkpoint, no matter how the
+    run ended. You may change settings that would not have affected the completed steps. A different
+    dataset, batch size or learning rate begins a new training stage, which you confirm with
+    `--new-stage`.
 
-    Ctrl-C, SIGTERM, SIGUSR1 and SIGUSR2 end the job, but first it finishes the step and saves a
-    checkpoint, which may take checkpoint.grace_seconds; a second one ends it at once. Closing the
-    terminal does not end it. Exit codes: 0 completed, 2 refused, 3 halted, 4 failed, 18 saved
-    before the end, 130 interrupted without that.
+    On Ctrl-C, SIGTERM, SIGUSR1 or SIGUSR2, the job finishes its step, saves a checkpoint within
+    checkpoint.grace_seconds, and ends. A second signal ends it at once. Closing the terminal does
+    not end the job.
+
+    The exit code is 0 if the job completed, 2 if it was refused, 3 if it halted, and 4 if it
+    failed. A job that was stopped early exits with 18 if it saved a checkpoint, and with 130
+    otherwise.
     """
     from everstep.trainer.launch.local import run_job
     from everstep.trainer.launch.prepare import Existing, RunRefused
@@ -62,18 +74,22 @@ def run(
     back = [] if from_step is None else [f"checkpoint.from_step={from_step}"]
     use = Use(trains=True, run_dir=run_dir)
     loaded, injected = load_job(config, [*with_new_stage(overrides, new_stage), *back], faults, use)
-    existing = Existing.REFUSE if new else Existing.GO_ON
+    existing = Existing.REFUSE if new else Existing.RESUME
     try:
         with run_dir_or_new(run_dir, loaded.job) as target:
             ended = run_job(loaded, injected, target, loaded.job, existing=existing)
     except RunRefused as error:
         refuse(with_arguments(str(error)) if loaded.adapts_megatron_script else str(error))
     skipped = ended.summary.get("skipped_updates", 0)
-    warning = f"; WARNING: {skipped} updates were skipped, as loss or gradients were not finite"
+    warning = (
+        f" WARNING: {skipped} updates were skipped because the loss or the gradients were not "
+        "finite."
+    )
     typer.echo(
-        f"{ended.outcome}: {ended.reason}{warning if skipped else ''}; files are in {target}"
+        f"{outcome_line(ended.outcome, ended.reason)}{warning if skipped else ''} "
+        f"The run's files are in {target}."
     )
     if ended.outcome != "completed" and loaded.checkpoint.is_on:
         without = " and without --new" if new else ""
-        typer.echo(f"to resume it, call the same command with --run-dir {target}{without}")
+        typer.echo(f"To resume the run, repeat the command with --run-dir {target}{without}.")
     raise typer.Exit(ExitCode.of(ended.outcome))

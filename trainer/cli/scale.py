@@ -1,4 +1,4 @@
-"""`everstep scale`: ask a running job for another number of replicas, and follow what it does."""
+"""``everstep scale``, which changes the number of replicas of a running job."""
 
 from __future__ import annotations
 
@@ -17,39 +17,49 @@ def scale(
     run: Annotated[
         Path,
         typer.Argument(
-            help="Directory of the run, or a job file with store.endpoints.", show_default=False
+            help="The directory of a running job, or a job file that sets store.endpoints.",
+            show_default=False,
         ),
     ],
     replicas: Annotated[
         str,
         typer.Option(
             metavar="NUMBER|auto",
-            help="Data-parallel replicas (DP x CP), within parallel.min_replicas and "
-            "parallel.max_replicas. auto: as many as the job's nodes hold.",
+            help="The new number of replicas (DP x CP), from parallel.min_replicas to "
+            "parallel.max_replicas. `auto` means as many as fit on the job's nodes.",
             show_default=False,
         ),
     ],
     reason: Annotated[
-        str, typer.Option(help="Why, for the journal.", show_default=False)
+        str, typer.Option(help="The reason to record in the job's journal.", show_default=False)
     ] = "a user asked for it",
     wait: Annotated[
-        bool, typer.Option("--wait/--no-wait", help="Wait until the job trains at that size.")
+        bool, typer.Option("--wait/--no-wait", help="Wait until the job trains at the new size.")
     ] = True,
     timeout: Annotated[
         float | None,
-        typer.Option(min=0, metavar="SECONDS", help="Stop waiting then; the request stays."),
+        typer.Option(
+            min=0,
+            metavar="SECONDS",
+            help="Stop waiting after this time. The request stays in effect.",
+        ),
     ] = None,
     overrides: Overrides = None,
 ) -> None:
-    """Change the number of replicas of a running job, with the same global batch.
+    """Change the number of data-parallel replicas of a running job, keeping its global batch size.
 
-    The job pauses between two steps, and loses none. To grow it needs nodes: on one machine its
-    launcher starts them, and on many hosts you start `everstep agent` there. When it shrinks, it
-    moves onto the fewest nodes, and the others are named as free.
+    The job pauses between two steps, and loses no work. To grow, it needs more nodes. On one
+    machine its launcher starts them, and on a cluster you start `everstep agent` on each new node.
+    When the job shrinks, it moves onto the fewest nodes, and the command lists the nodes that
+    became free. Among equally healthy nodes, the job keeps those with the lowest numbers.
 
-    Exit codes: 0 the job has that size, or has accepted with `--no-wait` or auto; 2 refused, and
-    nothing changed; 4 it could not train at that size, and returns to the one before; 6 it did not
-    get there before the timeout, its end, or another request.
+    The request survives Ctrl-C, a timeout and a change of the leading controller, and ends with the
+    job. The command warns if the new size leaves only one copy of the training state.
+
+    The exit code is 0 if the job reached the size or, with `--no-wait` or `auto`, accepted the
+    request. It is 2 if the request was refused, and 4 if the job could not train at that size and
+    returns to its previous size. It is 6 if the timeout expired, the job ended or another request
+    came first.
     """
     from everstep.elastic.protocol.messages import ScaleRequested
     from everstep.trainer.operations.scale import (
@@ -59,18 +69,22 @@ def scale(
     )
 
     if replicas != "auto" and not (replicas.isdecimal() and 0 < int(replicas) < 10**9):
-        refuse(f"--replicas {replicas}: give a number of replicas from 1 on, or auto")
+        refuse(f"--replicas {replicas}: Give a positive number of replicas, or auto.")
     if overrides and not run.is_file():
-        refuse("--set is for a job file, and a run's directory has its settings; leave it out")
+        refuse("--set applies only to a job file, and not to a run directory. Remove it.")
     request = ScaleRequested(uuid4().hex[:8], 0 if replicas == "auto" else int(replicas), reason)
-    answers = ScaleProgress(request, wait, math.inf if timeout is None else timeout)
+    progress = ScaleProgress(request, wait, math.inf if timeout is None else timeout)
     try:
         with refusing(ValueError, RuntimeError, OSError):
             if run.is_file():
-                scale_through_store(load_job(run, overrides or [], None)[0], answers)
+                scale_through_store(load_job(run, overrides or [], None)[0], progress)
             else:
-                scale_through_directory(run, answers)
+                scale_through_directory(run, progress)
     except KeyboardInterrupt:
-        typer.echo(f"a request that the job has taken stays; see everstep status {run}", err=True)
+        typer.echo(
+            "If the job has accepted the request, it stays in effect. See `everstep status "
+            f"{run}`.",
+            err=True,
+        )
         raise typer.Exit(ExitCode.INTERRUPTED) from None
-    raise typer.Exit(answers.code or ExitCode.COMPLETED)
+    raise typer.Exit(progress.code or ExitCode.COMPLETED)

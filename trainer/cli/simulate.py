@@ -1,4 +1,4 @@
-"""The command `everstep simulate`."""
+"""``everstep simulate``, which estimates a job's goodput under failures."""
 
 from __future__ import annotations
 
@@ -18,56 +18,140 @@ from everstep.trainer.views.console import console
 def simulate(
     job: ConfigFile,
     failures: Annotated[
-        str, Option(help="llama3, meta-32k, ntp-paper, or a trace: InfiniteHBD's JSON, or CSV.")
+        str,
+        Option(
+            help="The source of failures: the preset llama3, meta-32k or ntp-paper, or a trace "
+            "file in CSV or in InfiniteHBD's JSON format. In an InfiniteHBD trace, faults of the "
+            "class GPU take one GPU, and all others take their node."
+        ),
     ] = "llama3",
-    rate: Annotated[float | None, Option(help="A preset's failures per 1,000 node-days.")] = None,
-    trace_nodes: Annotated[
-        int, Option(min=0, max=10**6, help="All nodes that the trace observed.")
-    ] = 0,
-    trace_days: Annotated[float | None, Option(help="The trace's length in days.")] = None,
-    replay: Annotated[bool, Option("--replay", help="Do not resample the trace.")] = False,
-    single_gpu_share: Annotated[
-        list[float] | None, Option(help="Share of failures that take one GPU; repeat to sweep it.")
+    rate: Annotated[
+        float | None,
+        Option(help="Replace a preset's rate with this many failures per 1,000 node-days."),
     ] = None,
-    days: Annotated[float, Option(help="The days to simulate.")] = 30,
-    spares: Annotated[int | None, Option(min=0, help="Spare nodes, instead of the job's.")] = None,
+    trace_nodes: Annotated[
+        int,
+        Option(
+            min=0,
+            max=10**6,
+            help="The number of nodes that the trace observed, including nodes that never failed.",
+        ),
+    ] = 0,
+    trace_days: Annotated[float | None, Option(help="The length of the trace in days.")] = None,
+    replay: Annotated[
+        bool,
+        Option(
+            "--replay",
+            help="Play the trace once from its first day instead of resampling it. The cluster "
+            "must be no larger than the trace's.",
+        ),
+    ] = False,
+    single_gpu_share: Annotated[
+        list[float] | None,
+        Option(
+            help="The fraction of failures that take only one GPU. Repeat the option to compare "
+            "several values."
+        ),
+    ] = None,
+    days: Annotated[float, Option(help="The number of days to simulate.")] = 30,
+    spares: Annotated[
+        int | None,
+        Option(min=0, help="The number of spare nodes. The default is the job's own spares."),
+    ] = None,
     batch: Annotated[
         Literal["shrink", "keep", "pause"],
         Option(
-            help="Without all replicas, drop and restart shrink or keep the batch, or all pause."
+            help="What happens to the global batch while replicas are missing. With `shrink`, the "
+            "drop and restart policies use a smaller batch. With `keep`, they run more "
+            "microbatches instead. With `pause`, no policy trains below full speed, including "
+            "everstep's."
         ),
     ] = "shrink",
     interval: Annotated[
-        float | None, Option(help="Seconds between checkpoints.", show_default="the best")
+        float | None,
+        Option(
+            help="The number of seconds between checkpoints.",
+            show_default="Daly's optimal interval",
+        ),
     ] = None,
-    cost: Annotated[list[str] | None, Option(help="Replace a cost, as restart=600.")] = None,
-    calibrate: Annotated[Path | None, Option(help="Take costs from this run directory.")] = None,
+    cost: Annotated[
+        list[str] | None,
+        Option(help="Replace an assumed cost, as in restart=600. You can repeat this option."),
+    ] = None,
+    calibrate: Annotated[
+        Path | None,
+        Option(
+            help="Measure the costs from this run directory, whose job has recovered from failures."
+        ),
+    ] = None,
     verify: Annotated[
-        int, Option(min=0, help="Only compare with the real planner, in so many random states.")
+        int,
+        Option(
+            min=0,
+            help="Instead of simulating, compare the simulator's layouts with the real planner's "
+            "in this many random cluster states, and exit with 1 if any differ. Also print the "
+            "error of the estimate that large jobs use.",
+        ),
     ] = 0,
     planner: Annotated[
         bool | None,
         Option(
             "--planner/--estimate",
-            help="Ask the real planner for each layout, or estimate it.",
+            help="Get each parallel layout of the job from the real planner, or estimate it. The "
+            "search for spares and the other cluster sizes are always estimated above 512 GPUs.",
             show_default="the planner up to 2,048 GPUs",
         ),
     ] = None,
-    target: Annotated[float, Option(help="Find the spares for this goodput.")] = 0.95,
-    price: Annotated[float, Option(help="Dollars for a GPU-hour.")] = 2.0,
+    target: Annotated[
+        float,
+        Option(
+            help="Find the fewest spare nodes that reach this goodput, searching up to a quarter "
+            "of the job's nodes."
+        ),
+    ] = 0.95,
+    price: Annotated[float, Option(help="The price of one GPU-hour in dollars.")] = 2.0,
     up_to: Annotated[
-        int, Option(min=0, max=2**21, help="Compare sizes up to so many GPUs; 0: none.")
+        int,
+        Option(
+            min=0,
+            max=2**21,
+            help="Also simulate the job halved, and doubled up to this many GPUs, with the batch "
+            "and the spares in proportion. 0 turns this off.",
+        ),
     ] = 131072,
-    seeds: Annotated[int, Option(min=2, max=10**5, help="The number of runs to average.")] = 20,
-    seed: Annotated[int, Option(min=0, help="The first random seed.")] = 0,
+    seeds: Annotated[
+        int, Option(min=2, max=10**5, help="The number of simulated runs to average.")
+    ] = 20,
+    seed: Annotated[
+        int,
+        Option(
+            min=0, help="The random seed of the first run. The same seed gives the same output."
+        ),
+    ] = 0,
     overrides: Overrides = None,
-    as_json: Annotated[bool, Option("--json", help="Print one JSON object.")] = False,
-    plot: Annotated[Path | None, Option(help="Plot goodput by size: .svg, .png or .pdf.")] = None,
+    as_json: Annotated[
+        bool,
+        Option(
+            "--json",
+            help="Print one JSON object. Its fields include `policies.*.goodput` with its 95% "
+            "`margin`, `policies.*.lost` (time lost by cause), `gpu_hours_saved` and "
+            "`dollars_saved` (compared with restarts), `least_spares`, `by_size`, and `wins` (the "
+            "sizes at which everstep's gain exceeds its 95% interval).",
+        ),
+    ] = False,
+    plot: Annotated[
+        Path | None,
+        Option(
+            help="Plot goodput by cluster size into this .svg, .png or .pdf file. This needs "
+            "matplotlib, which is in everstep's `plot` extra."
+        ),
+    ] = None,
 ) -> None:
     """Simulate weeks of failures, and compare everstep with dropping replicas and with restarts.
 
-    It needs no GPU. It prints goodput, time lost by cause, savings, the spares for --target, the
-    cluster sizes at which everstep wins, and all its assumptions. See docs/simulate.md.
+    The command needs no GPU. It prints goodput, time lost by cause, savings, the spare nodes needed
+    for `--target`, the cluster sizes at which everstep wins, and all its assumptions. See
+    docs/simulate.md.
     """
     import msgspec
     from rich.console import Console
@@ -80,27 +164,27 @@ def simulate(
     from everstep.trainer.views.simulate_text import assumptions, draw, render, verdict
 
     if plot and (plot.suffix not in (".svg", ".png", ".pdf") or not plot.parent.is_dir()):
-        refuse(f"--plot {plot}: name a .svg, .png or .pdf file in a folder that exists")
+        refuse(f"--plot {plot}: Give a .svg, .png or .pdf file in a directory that exists.")
     if verify and (plot or as_json):
-        refuse("--verify only compares layouts; leave --plot and --json out")
+        refuse("--verify only compares layouts. Remove --plot and --json.")
     if plot and not find_spec("matplotlib"):
-        refuse("--plot needs matplotlib: pip install 'everstep[plot]'")
+        refuse("--plot needs matplotlib. Install it with: pip install 'everstep[plot]'")
     with refusing(ValueError):
         given = simulation_costs.calibrate(calibrate) if calibrate else {}
     sources = dict.fromkeys(given, f"measured in {calibrate}")
-    for name, _, value in (each.partition("=") for each in cost or ()):
+    for name, _, value in (pair.partition("=") for pair in cost or ()):
         try:
             given[name], sources[name] = float(value), "from --cost"
         except ValueError:
-            refuse(f"--cost {name}={value}: write a name and a number, as restart=600")
-    config, shares = load_job(job, overrides or [], None)[0], single_gpu_share or []
-    status = Console(stderr=True).status("measuring the model")
+            refuse(f"--cost {name}={value}: Write a name and a number, such as restart=600.")
+    config, fractions = load_job(job, overrides or [], None)[0], single_gpu_share or []
+    status = Console(stderr=True).status("Measuring the model")
 
     def track(what: str, items: Sequence[int]) -> Iterator[int]:
         if not status.console.is_terminal:
-            status.console.print(f"simulating {what}")
+            status.console.print(f"Simulating {what}.")
         for done, item in enumerate(items):
-            status.update(f"simulating {what}: {done} of {len(items)}")
+            status.update(f"Simulating {what}: {done} of {len(items)}")
             yield item
 
     with refusing(ValueError, OSError), status:
@@ -110,7 +194,7 @@ def simulate(
             spare_nodes=spares,
             failures=source,
             days=days,
-            single_gpu_share=shares.pop() if len(shares) == 1 else None,
+            single_gpu_share=fractions.pop() if len(fractions) == 1 else None,
             costs=given,
             interval=interval,
             batch=Batch(batch),
@@ -122,9 +206,9 @@ def simulate(
             )
             checks = list(verification.verify(scenario, states))
             typer.echo("\n".join(verdict(checks)))
-            agree = all(verification.agree(each.simulated, each.planned) for each in checks)
+            agree = all(verification.agree(check.simulated, check.planned) for check in checks)
             raise typer.Exit(ExitCode.COMPLETED if agree else ExitCode.DIFFERENT)
-        found = answer(scenario, range(seed, seed + seeds), target, price, up_to, shares, track)
+        found = answer(scenario, range(seed, seed + seeds), target, price, up_to, fractions, track)
     assumed = assumptions(scenario, found, sources)
     if as_json:
         typer.echo(msgspec.json.encode(msgspec.to_builtins(found) | {"assumptions": assumed}))

@@ -21,7 +21,7 @@ GIVEN = "everstep.torchrun_options"
 COUNTS = ("--nnodes", "--nproc-per-node", "--nproc_per_node")
 """The options that the commands have in common with torchrun."""
 NO_SCRIPT = "\0"
-"""Ends the words for torchrun's parser, which insists on a script even before --help."""
+"""A placeholder for the script, which torchrun's parser requires even with --help."""
 
 RENDEZVOUS = (
     *("node_rank", "master_addr", "master_port"),
@@ -29,7 +29,7 @@ RENDEZVOUS = (
 )
 USED = ("nnodes", "nproc_per_node", "standalone", "local_addr", "run_path", *RENDEZVOUS)
 WITHOUT_EFFECT = {
-    "everstep starts, watches and replaces its workers itself": (
+    "everstep starts, monitors and replaces its workers itself": (
         *("max_restarts", "monitor_interval", "start_method", "role"),
         *("signals_to_handle", "shutdown_timeout"),
     ),
@@ -39,10 +39,10 @@ WITHOUT_EFFECT = {
     ),
 }
 REMEDIES = {
-    "module": "give the path of the script's file",
-    "no_python": "give the path of a Python script",
-    "numa_binding": "remove it, and put numactl before everstep",
-    "virtual_local_rank": "remove it; each worker takes its own GPU of CUDA_VISIBLE_DEVICES",
+    "module": "Give the path of the script's file instead.",
+    "no_python": "Give the path of a Python script instead.",
+    "numa_binding": "Remove it, and put numactl before everstep.",
+    "virtual_local_rank": "Remove it. Each worker selects its own GPU from CUDA_VISIBLE_DEVICES.",
 }
 
 
@@ -50,8 +50,11 @@ class InPlaceOfTorchrun(TyperCommand):
     """A command that also takes torchrun's options before its script."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Take torchrun's options out of `args`. Its parser needs torch, which takes seconds to
-        import, so it is only asked if there are any."""
+        """Take torchrun's options out of `args`, and parse the rest.
+
+        torchrun's parser imports torch, which takes seconds, so it is used only if there are such
+        options.
+        """
         takes_value = {
             name: not parameter.is_flag
             for parameter in self.get_params(ctx)
@@ -71,7 +74,7 @@ class InPlaceOfTorchrun(TyperCommand):
 
 
 def _has_other_options(args: Sequence[str], takes_value: Mapping[str, bool]) -> bool:
-    """Whether an option or a value before the script is one that only torchrun knows."""
+    """Return whether only torchrun knows one of the options or values before the script."""
     words = iter(args)
     for word in words:
         if not word.startswith("-") or word in ("--", "--help"):
@@ -88,53 +91,68 @@ def _has_other_options(args: Sequence[str], takes_value: Mapping[str, bool]) -> 
 
 @dataclass(frozen=True, slots=True)
 class TorchrunOptions:
-    """The options that were `given`, by their names in torchrun's parser, and `unknown` ones."""
+    """The torchrun options of a command line.
+
+    `given` uses the names of torchrun's parser. `unknown` has the options that no parser knows.
+    """
 
     given: Mapping[str, str] = field(default_factory=dict)
     unknown: Sequence[str] = ()
 
     def check(self, *, is_allocated: bool) -> None:
-        """Raise one ValueError that names all options that cannot be honoured. In an allocation of
-        Slurm or torchrun, that decides which node is which."""
-        problems = [f"{word}: neither everstep nor torchrun has it" for word in self.unknown]
+        """Raise one ValueError that lists all options that cannot be used.
+
+        With `is_allocated`, Slurm or torchrun numbers the nodes, so the rendezvous options are not
+        checked.
+        """
+        problems = [
+            f"{word}: Neither everstep nor torchrun has this option." for word in self.unknown
+        ]
         harmless = {*USED}.union(*WITHOUT_EFFECT.values())
         problems += [
-            f"{_option(name)}: not supported; {REMEDIES.get(name, 'remove it')}"
+            f"{_option(name)}: This option is not supported. {REMEDIES.get(name, 'Remove it.')}"
             for name in self.given
             if name not in harmless
         ]
         if self.nproc_per_node is None:
             count = self.given["nproc_per_node"]
-            problems.append(f"--nproc-per-node {count}: give a number, gpu, cpu or auto")
+            problems.append(f"--nproc-per-node {count}: Give a number, gpu, cpu or auto.")
         if "nnodes" in self.given and self.nnodes is None:
-            problems.append(f"--nnodes {self.given['nnodes']}: give a number from 1, or MIN:MAX")
+            problems.append(f"--nnodes {self.given['nnodes']}: Give a positive number, or MIN:MAX.")
         elif not is_allocated:
             problems += self._rendezvous_problems()
         if problems:
-            raise ValueError("\n  ".join(["these options cannot be used:", *problems]))
+            raise ValueError("\n  ".join(["These options cannot be used:", *problems]))
 
     def _rendezvous_problems(self) -> Iterator[str]:
         nodes, rank = self.nnodes or 1, int(self.given.get("node_rank", 0))
-        remedy = "use torchrun OPTIONS -m everstep megatron, or srun everstep megatron --slurm"
+        remedy = (
+            "Alternatively, use `torchrun OPTIONS -m everstep megatron` or `srun everstep megatron "
+            "--slurm`."
+        )
         if self._is_on_many_hosts and self.given.get("rdzv_backend", "static") != "static":
             yield (
-                f"--rdzv-backend {self.given['rdzv_backend']}: on several hosts, remove it and "
-                f"give --node-rank and --master-addr; or {remedy}"
+                f"--rdzv-backend {self.given['rdzv_backend']}: On several hosts, only the static "
+                "backend is supported. Remove this option, and give --node-rank and --master-addr. "
+                f"{remedy}"
             )
         if self._is_elastic and not self._is_on_many_hosts:
-            yield f"--nnodes {self.given['nnodes']}: on one host, give one number; or {remedy}"
+            yield f"--nnodes {self.given['nnodes']}: On one host, give a single number. {remedy}"
         if not 0 <= rank < nodes:
-            yield f"--node-rank {rank}: with --nnodes {nodes} it must be from 0 to {nodes - 1}"
+            yield (
+                f"--node-rank {rank}: With --nnodes {nodes}, the rank must be from 0 to "
+                f"{nodes - 1}."
+            )
 
     def notes(self) -> Iterator[str]:
-        """Sentences about the options that are accepted and change nothing."""
+        """Yield a sentence for each group of options that are accepted but have no effect."""
         for why, names in WITHOUT_EFFECT.items():
             if ignored := [_option(name) for name in names if name in self.given]:
-                yield f"ignoring {', '.join(ignored)}: {why}"
+                yield f"Ignoring {', '.join(ignored)}, because {why}."
 
     @property
     def nproc_per_node(self) -> int | None:
-        """Workers of a node. 0 is the command's default, its GPUs. None: the value is invalid."""
+        """The number of workers per node. It is 0 for one per GPU, and None if it is invalid."""
         count = self.given.get("nproc_per_node", "auto")
         if count.isdecimal():
             return int(count)
@@ -142,13 +160,15 @@ class TorchrunOptions:
 
     @property
     def nnodes(self) -> int | None:
-        """The largest number of nodes; None if it is not given, or invalid."""
+        """The largest number of nodes, or None if --nnodes is missing or invalid."""
         least, most = self._node_range
         return most if 0 < least <= most else None
 
     def allocation(self, gpus: int | None) -> Allocation | None:
-        """The hosts on each of which this command is started, as for torchrun's static rendezvous;
-        None if it runs on this host alone. This host has so many `gpus`."""
+        """Return the allocation that torchrun's static rendezvous options describe.
+
+        Returns None if the job runs on this host alone. `gpus` is this host's number of GPUs.
+        """
         from everstep.elastic.allocation.allocation import Allocation
 
         if not self._is_on_many_hosts:
@@ -177,8 +197,10 @@ class TorchrunOptions:
 
     @property
     def _is_on_many_hosts(self) -> bool:
-        meets = "standalone" not in self.given and not self.given.keys().isdisjoint(RENDEZVOUS)
-        return meets and (self.nnodes or 1) > 1
+        has_rendezvous = "standalone" not in self.given and not self.given.keys().isdisjoint(
+            RENDEZVOUS
+        )
+        return has_rendezvous and (self.nnodes or 1) > 1
 
 
 def _option(name: str) -> str:

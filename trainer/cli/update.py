@@ -1,4 +1,4 @@
-"""``everstep update``: new settings, arguments or code for a running job."""
+"""``everstep update``, which gives a running job new settings, arguments or code."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ from everstep.trainer.launch.exit_codes import ExitCode
 
 
 def update(
-    run_dir: Annotated[Path, typer.Argument(help="Directory of the run.", show_default=False)],
+    run_dir: Annotated[
+        Path, typer.Argument(help="The directory of a running job.", show_default=False)
+    ],
     arguments: Annotated[
         list[str] | None,
         typer.Argument(
             metavar="[-- FLAGS]",
-            help="On Megatron's loop, flags of the script. Each is added, or replaces the flag of "
-            "the same name.",
+            help="New flags for the script, on Megatron's loop. Each flag is added, or replaces "
+            "the flag of the same name.",
             show_default=False,
         ),
     ] = None,
@@ -29,39 +31,49 @@ def update(
         typer.Option(
             "--set",
             metavar="KEY=VALUE",
-            help="On everstep's loop: data.path, data.blend, model.rotary_base, train.seq_length, "
-            "train.global_batch_size, a setting of the learning-rate schedule, or train.stages for "
-            "the stages that have not begun. On Megatron's loop: script.path, "
-            "parallel.min_replicas, megatron.damaged_replicas or megatron.network_gbps.",
+            help="Change a setting. On everstep's loop, you can change data.path, data.blend, "
+            "model.rotary_base, train.seq_length, train.global_batch_size, the settings of the "
+            "learning-rate schedule, and the train.stages that have not begun. On Megatron's loop, "
+            "you can change script.path, parallel.min_replicas, megatron.damaged_replicas and "
+            "megatron.network_gbps.",
         ),
     ] = None,
     file: Annotated[
         Path | None,
-        typer.Option("--file", help="On everstep's loop, the edited job file.", show_default=False),
+        typer.Option(
+            "--file",
+            help="Take the changes from this edited job file, on everstep's loop.",
+            show_default=False,
+        ),
     ] = None,
     replace: Annotated[
-        bool, typer.Option("--replace", help="FLAGS are the whole command line of the script.")
+        bool, typer.Option("--replace", help="Replace the script's whole command line with FLAGS.")
     ] = False,
     keep_code: Annotated[
-        bool, typer.Option("--keep-code", help="Ignore edits of the script and its modules.")
+        bool,
+        typer.Option(
+            "--keep-code",
+            help="Keep the job's current code, and ignore edits to the script and its modules.",
+        ),
     ] = False,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Check the update and show it, but change nothing.")
+        bool, typer.Option("--dry-run", help="Check and show the update, but do not apply it.")
     ] = False,
 ) -> None:
-    """Give a running job a new learning rate, data blend or other change, between two steps.
+    """Change the learning rate, data blend or other settings of a running job, between two steps.
 
-    One worker checks the change while the job trains. If the first steps with it fail, the job
-    returns to its old settings. A run that is stopped and resumed keeps its updates.
+    One worker checks the change while the job trains. If the first steps with the change fail, the
+    job returns to its old settings. A run that is stopped and resumed keeps its updates.
 
-    On everstep's loop: `everstep update RUN --set train.learning_rate=1e-4`. The change becomes a
-    new training stage from the next step on, and no worker restarts.
+    On everstep's loop, run `everstep update RUN_DIR --set train.learning_rate=1e-4`. The change
+    begins a new training stage at the next step, and no worker restarts.
 
-    On Megatron's loop: `everstep update RUN -- --lr 1e-4`. The job also takes its script and
-    modules as they are on the disk now, and the ranks restart from memory.
+    On Megatron's loop, run `everstep update RUN_DIR -- --lr 1e-4`. The job also picks up edits to
+    its script and modules, and the command prints their diff. The check runs the new command on a
+    CPU up to its call of `pretrain`. The ranks then restart from their snapshots in host memory.
 
-    Exit codes: 0 applied or nothing to do, 2 refused, 4 the job returned to the old command or
-    ended.
+    The exit code is 0 if the update was applied or changed nothing, 2 if it was refused, and 4 if
+    the job reverted it or ended first.
     """
     from everstep.elastic.protocol.journal.entry import JournalEntry
     from everstep.elastic.protocol.journal.requests import (
@@ -92,8 +104,10 @@ def update(
             code = code_of.get(type(entry))
             typer.echo(sentence, err=bool(code))
             if isinstance(entry, UpdateCheckedEntry) and not dry_run:
-                does = "restart with it" if job.config.on_megatron_loop else "switch to it"
-                typer.echo(f"the ranks {does} after their step, and try it")
+                does = "restart with" if job.config.on_megatron_loop else "switch to"
+                typer.echo(
+                    f"The ranks will {does} the update after their current step, and test it."
+                )
             if code is not None:
                 codes.append(code)
 
@@ -102,14 +116,15 @@ def update(
         if job.config.on_megatron_loop:
             if file is not None:
                 refuse(
-                    f"--file: the job in {run_dir} runs Megatron's loop; give its new flags, as in "
-                    f"`everstep update {run_dir} -- --lr 1e-4`"
+                    f"--file: The job in {run_dir} runs Megatron's loop, which takes flags instead "
+                    f"of a job file. Give the new flags, as in `everstep update {run_dir} -- --lr "
+                    "1e-4`."
                 )
         elif arguments or replace or keep_code or not (file or settings):
             refuse(
-                f"the job in {run_dir} runs everstep's own loop, which takes settings, and neither "
-                "a script's flags nor new code; give --file with the edited job file, or --set, as "
-                f"in `everstep update {run_dir} --set train.learning_rate=1e-4`"
+                f"The job in {run_dir} runs everstep's loop, where an update changes settings, and "
+                "not a script's flags or code. Give --file with the edited job file, or --set, as "
+                f"in `everstep update {run_dir} --set train.learning_rate=1e-4`."
             )
         elif file is not None:
             settings, replace = overrides_of(file, settings, job.config), True
@@ -119,8 +134,11 @@ def update(
     try:
         job.wait(lambda: codes, math.inf)
     except KeyboardInterrupt:
-        typer.echo(f"the job continues with update {request.id}; its journal will tell", err=True)
+        typer.echo(
+            f"The job continues with update {request.id}, and records the result in its journal.",
+            err=True,
+        )
         raise typer.Exit(ExitCode.INTERRUPTED) from None
     if not codes:
-        typer.echo(f"the job ended ({job.figures.condition}) without the update", err=True)
+        typer.echo(f"The job ended ({job.figures.condition}) without the update.", err=True)
     raise typer.Exit(codes[0] if codes else ExitCode.FAILED)

@@ -1,4 +1,4 @@
-"""``everstep checkpoint export`` and ``everstep sample``. They launch nothing, and load torch."""
+"""``everstep checkpoint export`` and ``everstep sample``, the only commands that load torch."""
 
 from __future__ import annotations
 
@@ -19,40 +19,71 @@ Where = Annotated[
     str,
     typer.Argument(
         metavar="RUN_OR_CHECKPOINT",
-        help="A run's directory, the folder of --save, or the path or URL of a checkpoint.",
+        help="A run directory, Megatron's --save directory, or the path or URL of a checkpoint.",
     ),
 ]
 Step = Annotated[
     int | None,
     typer.Option(
-        min=0, help="Step or iteration of a checkpoint in `checkpoint ls`; by default the newest."
+        min=0,
+        help="The step or iteration of the checkpoint, as `everstep checkpoint ls` lists it. The "
+        "default is the latest checkpoint.",
     ),
 ]
 Tokenizer = Annotated[
-    str | None, typer.Option(help="As for `data build`; by default that of the data.")
+    str | None,
+    typer.Option(
+        help="The tokenizer, written as for `everstep data build`. The default is the tokenizer of "
+        "the training data."
+    ),
 ]
 
 
 def export(
     run_dir: Where,
-    out: Annotated[Path, typer.Argument(help="The folder to make.")],
+    out: Annotated[Path, typer.Argument(help="The output directory to create.")],
     to: Annotated[
-        Format, typer.Option(help="For Hugging Face, for Megatron, or LoRA and DoRA adapters.")
+        Format,
+        typer.Option(
+            help="The output format: `hf` for Hugging Face, `torch_dist` for Megatron, or `peft` "
+            "for LoRA and DoRA adapters."
+        ),
     ],
     step: Step = None,
-    dtype: Annotated[Precision | None, typer.Option(help="By default that of training.")] = None,
+    dtype: Annotated[
+        Precision | None,
+        typer.Option(help="The dtype of the exported weights. The default is the training dtype."),
+    ] = None,
     tokenizer: Tokenizer = None,
-    optimizer: Annotated[bool, typer.Option(help="Adam's state too, for torch_dist.")] = False,
+    optimizer: Annotated[
+        bool,
+        typer.Option(
+            help="With --to torch_dist, also write Adam's moments and the master weights, under "
+            "the keys of megatron-core's non-distributed optimizers. `dist_checkpointing.load` "
+            "reads them, but Megatron-LM's --load reads only the weights."
+        ),
+    ] = False,
     base: Annotated[
         str | None,
-        typer.Option(help="Hugging Face model of a Bridge checkpoint; by default that of the run."),
+        typer.Option(
+            help="The Hugging Face model that a Megatron Bridge checkpoint is based on. The "
+            "default is the run's model."
+        ),
     ] = None,
 ) -> None:
-    """Write the weights of a checkpoint for other programs."""
+    """Export a checkpoint to Hugging Face, Megatron or PEFT format.
+
+    The output directory appears only when it is complete. The export holds two shards in host
+    memory, each of 128 MiB or of one larger tensor. All experts of a layer count as one tensor.
+    """
     if to == "peft" and (dtype or tokenizer or optimizer):
-        refuse("--to peft takes none of --dtype, --tokenizer and --optimizer")
+        refuse(
+            "--to peft cannot be combined with --dtype, --tokenizer or --optimizer. Remove them."
+        )
     if base and to == "torch_dist":
-        refuse("--base is only for --to peft and --to hf, and this is --to torch_dist")
+        refuse(
+            "--base works only with --to peft and --to hf, and not with --to torch_dist. Remove it."
+        )
     from everstep.trainer.weights import commands
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -69,23 +100,28 @@ def export(
 
 def sample(
     run_dir: Where,
-    prompt: Annotated[str, typer.Argument(help="Text to continue.")] = "",
-    prompts: Annotated[Path | None, typer.Option(help="File with a prompt in each line.")] = None,
-    tokens: Annotated[int, typer.Option(min=1, help="Most tokens to add.")] = 64,
-    temperature: Annotated[float, typer.Option(min=0, help="0: the likeliest token.")] = 0.8,
-    seed: Annotated[int, typer.Option(min=0, max=2**32, help="Random seed.")] = 0,
+    prompt: Annotated[str, typer.Argument(help="The text to continue.")] = "",
+    prompts: Annotated[Path | None, typer.Option(help="A file with one prompt per line.")] = None,
+    tokens: Annotated[
+        int, typer.Option(min=1, help="The maximum number of tokens to generate.")
+    ] = 64,
+    temperature: Annotated[
+        float,
+        typer.Option(min=0, help="The sampling temperature. 0 always picks the most likely token."),
+    ] = 0.8,
+    seed: Annotated[int, typer.Option(min=0, max=2**32, help="The random seed for sampling.")] = 0,
     tokenizer: Tokenizer = None,
     step: Step = None,
 ) -> None:
-    """Continue a text with the weights of a checkpoint, on the CPU."""
+    """Generate text from a checkpoint on the CPU, to check what the model has learned."""
     if tokens > MOST_SAMPLED_TOKENS:
-        refuse(f"--tokens: {tokens:,} given; the limit is {MOST_SAMPLED_TOKENS:,}")
+        refuse(f"--tokens {tokens}: The limit is {MOST_SAMPLED_TOKENS:,}. Give a smaller number.")
     # megatron-core would put its rotary embedding on any GPU that it sees.
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
     try:
         lines = read_limited(prompts).decode("utf-8-sig").splitlines() if prompts else []
-        texts = [each for each in (prompt, *lines) if each]
-        # Importing torch takes seconds, which a wrong file need not wait for.
+        texts = [text for text in (prompt, *lines) if text]
+        # Importing torch takes seconds, so an unreadable file is reported first.
         from everstep.trainer.weights import commands
 
         commands.sample(run_dir, texts, tokens, temperature, seed, tokenizer, step=step)

@@ -1,7 +1,7 @@
-"""One node of an allocation, from the command line to its exit code.
+"""Runs one node of a Slurm or torchrun allocation, from its checks to its exit code.
 
-Every node checks the job for itself, and brings what is wrong to the roll call, so that the user
-gets one message. Only node 0 shows the job; the others write to their logs.
+Every node checks the job for itself, and reports its problems at the rendezvous, so that the user
+gets a single message. Only node 0 prints the job's output. The other nodes write to their logs.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import PrivateEtcd, find_etcd
 from everstep.health.node_signals import NodeState
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.launch.job_code import join_allocation
 from everstep.trainer.launch.local import PASSWORD
 from everstep.trainer.launch.new_stage import as_asked
@@ -64,19 +64,21 @@ from everstep.trainer.launch.roles import KUBE_NODE
 from everstep.trainer.views.job_output import shown_job, shown_node
 
 END_FILE = "EVERSTEP_END_FILE"
-"""Environment variable with a file that gets the job's exit code, and `again` if it is to be queued
-again: the exit code of srun is that of its worst task, such as one that was lost a week ago."""
+"""The environment variable with the file that receives the job's exit code, followed by `again` if
+the job is to be requeued. srun's own exit code is that of its worst task, which may have been lost
+a week earlier."""
 FINAL = (ExitCode.COMPLETED, ExitCode.REFUSED, ExitCode.FAILED_ON_RESULT_VALIDATION)
+"""The exit codes after which a job is never requeued."""
 
 ReadJob = Callable[[], tuple[RunConfig, tuple[Fault, ...]]]
 
 
 class _NodeLeft(End, frozen=True):
-    """The end of one node's part in a job that continues without it."""
+    """The departure of one node from a job that continues without it."""
 
 
 def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
-    """Serve this node until the job ends there; returns the exit code."""
+    """Run this node until the job ends or the node leaves it, and return the exit code."""
     outlive_terminal()
     run_dir = run_dir.absolute()
     with (
@@ -88,9 +90,12 @@ def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
             os.dup2(log, STDOUT)
             os.dup2(log, STDERR)
         try:
-            end, tells = _take_part(allocation, read_job, run_dir, stdout.fileno())
+            end, tells = _participate(allocation, read_job, run_dir, stdout.fileno())
         except OSError as error:
-            says = f"refused: {allocation.node_name} cannot use --run-dir {run_dir}: {error}"
+            says = (
+                f"refused: {allocation.node_name} cannot use --run-dir {run_dir} ({error}). Choose "
+                "a directory that all nodes can write to."
+            )
             end, tells = End(ExitCode.REFUSED, says), not allocation.node
         if tells or allocation.node:
             print(end.says, file=output if tells else sys.stderr)
@@ -100,41 +105,50 @@ def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
     return end.exit_code
 
 
-def _take_part(
+def _participate(
     allocation: Allocation, read_job: ReadJob, run_dir: Path, stdout: int
 ) -> tuple[End, bool]:
-    """How it ended for this node, and whether this one is to tell the user. `stdout` is the job's
-    output, also where the node's own goes to its log."""
+    """Join the job, and return how it ended and whether this node must tell the user.
+
+    `stdout` is the job's output, even if this node's own output goes to its log.
+    """
     is_first = not allocation.node
-    _say(f"{allocation.name}: {allocation.nodes} nodes check the job, and meet in {run_dir}")
+    _say(
+        f"Starting {allocation.name}: {allocation.nodes} nodes check the job, and rendezvous in "
+        f"{run_dir}."
+    )
     for warning in missing_options(os.environ) if is_first and allocation.is_slurm else ():
         _say(f"WARNING: {warning}")
     folder = current_start(run_dir)
-    card, job = _check(allocation, read_job, run_dir)
+    info, job = _check(allocation, read_job, run_dir)
     if job is not None and job.found.is_done(job.config):
-        says = f"completed: all {job.config.train.steps} steps were committed before"
+        says = f"completed: all {job.config.train.steps} steps were already committed."
         return End(ExitCode.COMPLETED, says), is_first
     seconds = (job.config.health if job else HealthConfig()).spawn_timeout_seconds
     seconds = (job and job.config.cluster.start_timeout_seconds) or seconds
-    was_called = folder.read(NodeMembership)
-    call = partial(_call, allocation, job, folder, f"in {run_dir} within {seconds:g} s")
-    roll = was_called or folder.attend(allocation, card, seconds, call)
+    decided = folder.read(NodeMembership)
+    call = partial(
+        _decide_membership, allocation, job, folder, f"in {run_dir} within {seconds:g} s"
+    )
+    roll = decided or folder.attend(allocation, info, seconds, call)
     if roll.allocation != allocation.name:
         says = (
-            f"refused: {roll.allocation} runs in {run_dir}; end it, wait for it (sbatch "
-            "--dependency=singleton), or choose another --run-dir"
+            f"refused: {run_dir} is in use by {roll.allocation}. End that job, wait for it (sbatch "
+            "--dependency=singleton), or choose another --run-dir."
         )
         return End(ExitCode.REFUSED, says), is_first
     if roll.end is not None:
-        # Nodes that see another directory have a roll of their own.
+        # Nodes that see a different directory decide their own membership.
         is_heard = 2 * len(roll.cards) > allocation.nodes or not roll.cards[0].node
         return roll.end, is_heard and roll.caller == allocation.node
     if absent := [f"node{n}" for n in {*range(allocation.nodes)} - {c.node for c in roll.cards}]:
-        _say(f"WARNING: the job begins without {', '.join(few(absent))}")
-    own = None if was_called else next((c for c in roll.cards if c.node == card.node), None)
+        _say(f"WARNING: The job starts without {', '.join(few(absent))}.")
+    own = None if decided else next((c for c in roll.cards if c.node == info.node), None)
     if job is None:
-        return _NodeLeft(ExitCode.UNDRAINED, f"{card.name} takes no part: {card.problem}"), True
-    host = (own or reachable([card, *roll.cards])[0]).host
+        return _NodeLeft(
+            ExitCode.UNDRAINED, f"{info.name} does not join the job: {info.problem}"
+        ), True
+    host = (own or reachable([info, *roll.cards])[0]).host
     return _serve(_work(allocation, job, folder, roll, host, is_late=own is None), job, stdout)
 
 
@@ -151,14 +165,14 @@ def _serve(work: NodeWork, job: Prepared, stdout: int) -> tuple[End, bool]:
             result = asyncio.run(serve_node(work, say if is_first else _say))
     except (ValueError, OSError, ProcessRefused, StoreRefused, StoreUnavailable) as error:
         if work.is_late or _steps_bytes(job) != before:
-            # The job runs, and goes on without this node.
+            # The job is running, and continues without this node.
             return _NodeLeft(ExitCode.UNDRAINED, f"{name} has left the job: {error}"), True
-        result = End(ExitCode.REFUSED, f"refused: on {name}: {error}")
+        result = End(ExitCode.REFUSED, f"refused: On {name}: {error}")
     if (end := work.folder.read(End)) is not None:
         return end, False
     if result is None or (work.is_late and isinstance(result, End)):
-        return result or End(ExitCode.UNDRAINED, f"{name} has left the job"), False
-    end = _judged(result, job, work, has_trained=_steps_bytes(job) != before)
+        return result or End(ExitCode.UNDRAINED, f"{name} has left the job."), False
+    end = _end_of_job(result, job, work, has_trained=_steps_bytes(job) != before)
     tells = is_first
     with suppress(OSError):
         tells = work.folder.decide(end)
@@ -176,9 +190,9 @@ def _steps_bytes(job: Prepared) -> int:
 def _check(
     allocation: Allocation, read_job: ReadJob, run_dir: Path
 ) -> tuple[NodeInfo, Prepared | None]:
-    """This node's card, and the job unless it has a problem."""
+    """Return this node's NodeInfo, and the prepared job unless the node has a problem."""
     node = allocation.node
-    card = NodeInfo(node, allocation.node_name, f"{everstep.__version__} (protocol {PROTOCOL})")
+    info = NodeInfo(node, allocation.node_name, f"{everstep.__version__} (protocol {PROTOCOL})")
     try:
         if allocation.problem:
             raise ValueError(allocation.problem)
@@ -197,8 +211,8 @@ def _check(
             find_etcd()
             check_programs()
         address = str(socket.getaddrinfo(host, 0)[0][4][0])
-        card = msgspec.structs.replace(
-            card,
+        info = msgspec.structs.replace(
+            info,
             host=address,
             addresses=tuple(interfaces()),
             ports=(reserved_port(address), reserved_port(address)),
@@ -206,23 +220,23 @@ def _check(
             settings=xxh3_64_hexdigest(job.run.payload.encode()),
         )
     except (ValueError, OSError) as error:
-        return msgspec.structs.replace(card, problem=str(error)), None
-    return card, job
+        return msgspec.structs.replace(info, problem=str(error)), None
+    return info, job
 
 
-def _call(
+def _decide_membership(
     allocation: Allocation,
     job: Prepared | None,
     folder: StartFolder,
     where: str,
     cards: Sequence[NodeInfo],
 ) -> NodeMembership:
-    """The roll of these cards, and the certificate of its etcd."""
+    """Decide which of the registered nodes form the job, and create its etcd's certificate."""
     needed = None
     if job is not None and job.config.cluster.start_timeout_seconds is None:
         needed = -(-job.config.parallel.devices // job.config.cluster.devices_per_node)
     cards = without_unfit(cards, allocation.nodes, needed) if job else cards
-    absent = sorted({*range(allocation.nodes)} - {card.node for card in cards})
+    absent = sorted({*range(allocation.nodes)} - {info.node for info in cards})
     known = dict(enumerate(step_nodes(os.environ) if absent and allocation.is_slurm else ()))
     cards = reachable(cards)
     end = verdict(cards, [known.get(n, NodeState(f"node{n}")) for n in absent], needed, where)
@@ -233,8 +247,8 @@ def _call(
 
 
 def _members(folder: StartFolder, roll: NodeMembership) -> EtcdMembers:
-    places = {card.node: (card.host, card.ports[0], card.ports[1]) for card in roll.members}
-    # Whoever calls a roll makes one, and only that of the first is used.
+    places = {info.node: (info.host, info.ports[0], info.ports[1]) for info in roll.members}
+    # Each node that proposes a membership creates a certificate. Only the winner's is used.
     name = xxh3_64_hexdigest(f"{roll.allocation} {roll.caller}".encode())
     return EtcdMembers(places, folder.path / f"etcd-{name}.pem")
 
@@ -251,7 +265,7 @@ def _work(
     node, run, members = allocation.node, job.run, _members(folder, roll)
     is_private = not job.config.store.endpoints
     store = members.access() if is_private else job.config.store
-    is_server = any(card.node == node for card in roll.servers)
+    is_server = any(info.node == node for info in roll.servers)
     etcd = None
     if is_private and node in members.places and not is_late:
         etcd = PrivateEtcd(run.logs / f"etcd{node}.log", among=(members, node))
@@ -272,7 +286,7 @@ def _work(
 
 
 def _controller(job: Prepared, store: StoreConfig, path: Path) -> tuple[str, ...]:
-    """The command of a controller, whose configuration is written to `path`."""
+    """Write a controller's job file to `path`, and return the controller's command line."""
     if store.password is not None:
         os.environ[PASSWORD] = store.password.get_secret_value()
         store = store.model_copy(update={"password_env": PASSWORD})
@@ -285,31 +299,39 @@ def _controller(job: Prepared, store: StoreConfig, path: Path) -> tuple[str, ...
     return as_child(sys.executable, "-m", "everstep", *words, is_deaf=True)
 
 
-def _judged(result: JobOver | End, job: Prepared, work: NodeWork, *, has_trained: bool) -> End:
-    """The end of the job. It is to go on only if this allocation brought it further or lost nodes:
-    nothing else would be different next time."""
+def _end_of_job(result: JobOver | End, job: Prepared, work: NodeWork, *, has_trained: bool) -> End:
+    """Return the job's exit code and last message, and whether Slurm is to requeue the job.
+
+    A job is requeued only if this allocation saved progress or lost nodes. Otherwise the next
+    allocation would end in the same way.
+    """
     if isinstance(result, End):
         code, says, by_user = result.exit_code, result.says, False
     else:
         stop, by_user = result.stop, result.by_user
-        code, says = ExitCode.of(stop.outcome), f"{stop.outcome}: {stop.reason}"
+        code, says = ExitCode.of(stop.outcome), outcome_line(stop.outcome, stop.reason)
     if not work.allocation.is_slurm:
-        # torchrun and Kubernetes start again whatever fails.
+        # torchrun and Kubernetes restart every process that fails.
         return End(ExitCode.COMPLETED if by_user else code, says)
     if code in FINAL or by_user:
         return End(code, says)
     now = newest_saved(job.config, job.run.run_dir)
-    is_further = now is not None and now.step > max(card.saved for card in work.roll.cards)
-    # Slurm takes minutes to notice.
+    has_progressed = now is not None and now.step > max(info.saved for info in work.roll.cards)
+    # Slurm takes minutes to notice that a node is lost.
     lost_servers = code == NODES_LOST and has_trained
-    if is_further or lost_servers or any(each.is_unreachable for each in step_nodes(os.environ)):
+    if (
+        has_progressed
+        or lost_servers
+        or any(state.is_unreachable for state in step_nodes(os.environ))
+    ):
         return End(code, says, again=True)
-    return End(code, f"{says}; it has saved no new step, and is not to be queued again")
+    return End(code, f"{says} The job saved no new step, so it is not requeued.")
 
 
 @contextmanager
 def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
-    """Show what the files of the run record, within the block. Yields what says more."""
+    """Show the job's progress from its files during the block. Yield a function that adds a
+    line."""
     config, run_dir, over = job.config, job.run.run_dir, threading.Event()
     if sentence := job.found.describe(run_dir):
         _say(sentence)

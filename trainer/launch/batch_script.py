@@ -1,4 +1,4 @@
-"""``everstep slurm``: the batch script of a job."""
+"""Writes the Slurm batch script that ``everstep slurm`` prints."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.written_job import Use, load_for
 
 RETRIES = 3
-"""Requeues after srun has died, as long as the job saves no new checkpoint."""
+"""The most requeues after srun has died, counted since the job's latest checkpoint."""
 SCRIPT = """\
 #!/bin/bash
 #SBATCH --job-name={job}
@@ -24,19 +24,19 @@ SCRIPT = """\
 #SBATCH --nodes={nodes}
 # A lost node does not end the job.
 #SBATCH --no-kill
-# Before the time limit the job is saved. With B: only this shell would hear of it.
+# The job saves a checkpoint before the time limit. With B:, only this shell would get the signal.
 #SBATCH --signal=USR1@{notice}
-# It goes on in another allocation, and in the same file of output.
+# The job resumes in a new allocation, and appends to the same output file.
 #SBATCH --requeue
 #SBATCH --open-mode=append
 {options}
 cd {folder} || exit 2
-# All nodes must see this directory. Each has its log there.
+# All nodes must see this directory. Each node writes its log there.
 run_dir={run_dir}
-# The job writes here how it ended: srun only knows how its worst task did.
+# The job writes its exit code to this file, because srun reports only that of its worst task.
 export EVERSTEP_END_FILE=$run_dir/allocations/end-$SLURM_JOB_ID-${{SLURM_RESTART_COUNT:-0}}
 
-# After scancel or a preemption this shell has to stay until the job is saved.
+# After scancel or a preemption, this shell must keep running until the job has saved.
 trap : TERM USR1 USR2
 # With these variables, a reset connection to one node or a worker that runs out of host memory
 # does not make Slurm kill the tasks on all nodes.
@@ -56,7 +56,7 @@ elif [ "$code" != 0 ] && [ "$code" != {refused} ]; then
   [ "$again" ] || echo "Not requeued: no new checkpoint after {retries} requeues." >&2
 fi
 
-# A job that was cancelled, or that Slurm requeues by itself, is not RUNNING any more.
+# A job that was cancelled, or that Slurm requeues by itself, is no longer RUNNING.
 if [ "$again" ] && [ "$(squeue --noheader --format=%T --jobs "$SLURM_JOB_ID")" = RUNNING ]; then
   scontrol requeue "$SLURM_JOB_ID"
 fi
@@ -65,7 +65,10 @@ exit "$code"
 
 
 def planned(path: Path, overrides: Sequence[str], options: Sequence[str]) -> RunConfig:
-    """The job in the most nodes that `options` ask for. Raises ValueError if it does not fit."""
+    """Return the job as it would run on the most nodes that the sbatch `options` ask for.
+
+    Raises ValueError if the job does not fit on them.
+    """
     words = " ".join(("", *options, ""))
     nodes = re.findall(r" (?:-N|--nodes)[= ]?(?:\d+-)?(\d+) ", words)
     gpus = re.findall(r" (?:--gpus-per-node[= ]|--gres[= ]gpu:)(?:\S+:)?(\d+) ", words)
@@ -78,13 +81,13 @@ def planned(path: Path, overrides: Sequence[str], options: Sequence[str]) -> Run
 def batch_script(
     config: RunConfig, command: Sequence[str], run_dir: Path, options: Sequence[str]
 ) -> str:
-    """The script that runs `command` on each node. `options` of sbatch overrule its own.
+    """Return the batch script that runs `command` on each node.
 
-    Raises ValueError for words that are none.
+    The sbatch `options` override those of the script. Raises ValueError if they are not options.
     """
     if options and (not options[0].startswith("-") or "\n" in "".join(options)):
         raise ValueError(
-            f"{shlex.join(options)}: these are no options of sbatch, such as -t 4:00:00"
+            f"{shlex.join(options)}: These are not sbatch options. Give options such as -t 4:00:00."
         )
     variables = dict(SRUN_VARIABLES)
     if any(word.startswith("--oom-kill-step") for word in options):

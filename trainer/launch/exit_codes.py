@@ -6,32 +6,35 @@ from enum import IntEnum
 
 
 class ExitCode(IntEnum):
-    """How a command ended.
-
-    COMPLETED: the command did what it was asked to; a job ran to its end. DIFFERENT: two runs that
-    should be equal are not, or a checkpoint is not as it was written. REFUSED: configuration,
-    faults file, run directory or arguments cannot be used. HALTED, FAILED, INTERRUPTED: how a job
-    ended; `plan`: HALTED if it would. UNDRAINED: an agent left before its node's work was handed
-    over, as nobody took it in time, or as a second signal ended it at once. UNANSWERED: a job that
-    was asked to end, or to scale, does not. RESUME_TO_DISAMBIGUATE: a wrong result can only be
-    explained by other devices, on which the same command goes on. FAILED_ON_RESULT_VALIDATION: data
-    or model gave a wrong result, and the job is set to end then. SAVED: a job was asked to end, and
-    saved a checkpoint first, from which the same command goes on.
-    """
+    """The exit code of a command."""
 
     COMPLETED = 0
+    """The command succeeded, or the job trained to its last step."""
     DIFFERENT = 1
+    """A comparison or check failed, as for two runs that differ or a damaged checkpoint."""
     REFUSED = 2
+    """The job file, faults file, run directory or arguments cannot be used."""
     HALTED = 3
+    """The job halted or, for `everstep plan`, would halt."""
     FAILED = 4
     UNDRAINED = 5
+    """An agent left before its node's work was handed over, after a timeout or a second signal."""
     UNANSWERED = 6
+    """The job did not carry out a request in time, such as one to stop or to scale."""
     RESUME_TO_DISAMBIGUATE = 16
+    """A suspicious result needs a rerun on other GPUs. The same command resumes the job there."""
     FAILED_ON_RESULT_VALIDATION = 17
+    """The data or the model gave an invalid result, and the job is configured to end then."""
     SAVED = 18
+    """The job was asked to end, and saved a checkpoint from which the same command resumes."""
     INTERRUPTED = 130
 
     @classmethod
     def of(cls, outcome: str) -> ExitCode:
-        """The code of a job's outcome, as in its summary.json."""
+        """Return the exit code for a job's outcome, as summary.json names it."""
         return cls[outcome.upper()]
+
+
+def outcome_line(outcome: str, reason: str) -> str:
+    """Return the line that reports how a job ended. `reason` may be a clause or sentences."""
+    return f"{outcome}: {reason.removesuffix('.')}."

@@ -1,8 +1,8 @@
-"""Which snapshot of the user's code a launcher, controller or agent works with.
+"""Chooses the snapshot of the user's code that a launcher, controller or agent uses.
 
-A process that starts a job takes a snapshot of the files. One that joins a running job, such as a
-pod that was started again, uses the job's snapshot from the run directory. If it cannot, it takes
-its own, and `elastic.launch.same_job` refuses it unless the imported files are the same.
+A process that starts a job takes a snapshot of the files. A process that joins a running job, such
+as a restarted pod, uses the job's snapshot from the run directory. If it cannot, it takes its own
+snapshot, and `elastic.launch.same_job` rejects it unless the imported files are the same.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.script import snapshot, user_files
 
 STORE_SECONDS = 10.0
-"""How long a process waits for the store to learn whether its job is running already."""
+"""The time that a process waits for the store to tell whether its job is already running."""
 
 
 def keep_script(script: str) -> None:
-    """Take a snapshot of a script before it first runs, unless this process has one of it."""
+    """Take a snapshot of a script before it first runs, unless this process already has one."""
     if not _has(snapshot.absolute(script)):
         snapshot.release()
-        # Whoever runs a script that cannot be read says so.
+        # An unreadable script is reported when it is run.
         with suppress(OSError):
             snapshot.hold(user_files.of_script(script))
 
 
 def keep_code(config: RunConfig) -> None:
-    """The same for the script or the model provider of a job."""
+    """Take a snapshot of a job's script or model provider, unless this process already has one."""
     if config.script.path:
         keep_script(config.script.path)
     elif not (provider := config.model.provider) or provider == BRIDGE_MODEL:
@@ -49,8 +49,11 @@ def keep_code(config: RunConfig) -> None:
 
 
 def final_code(files: Iterable[str], search_path: Sequence[str]) -> Code | None:
-    """The code that the job runs, given the `files` that it imported when it was tried, and its
-    `sys.path` then. None: it has no code of the user's."""
+    """Complete the snapshot, and return the job's code, or None if the job has no user code.
+
+    `files` are the modules that the code imported in its trial, and `search_path` was its
+    `sys.path`.
+    """
     if (kept := snapshot.current()) is None:
         return None
     if not kept.is_complete:
@@ -62,20 +65,20 @@ def final_code(files: Iterable[str], search_path: Sequence[str]) -> Code | None:
 def join_allocation(run_dir: Path) -> None:
     """Use the code of the job that is running in an allocation in `run_dir`, if there is one."""
     with suppress(OSError):
-        if not _is_settled() and current_start(run_dir).read(NodeMembership) is not None:
+        if not _has_complete_snapshot() and current_start(run_dir).read(NodeMembership) is not None:
             _use(snapshot.read_archive(run_dir / CODE_FILE), run_dir)
 
 
 def join_stored_job(config: RunConfig, run_dir: Path) -> None:
-    """Use the code of the job, if the store has the job and `run_dir` has its snapshot."""
+    """Use the running job's code, if the store has the job and `run_dir` has its snapshot."""
 
     async def ask() -> Mapping[str, str] | None:
         async with asyncio.timeout(STORE_SECONDS), open_store(config.store, Path(os.devnull)) as at:
             return await stored_digests(at, config.job)
 
-    # The process meets a problem with the store again when it joins, and reports it then.
+    # A problem with the store recurs when the process joins, and is reported then.
     with suppress(OSError, ValueError, StoreUnavailable, StoreRefused):
-        if (config.script.path or config.model.provider) and not _is_settled():
+        if (config.script.path or config.model.provider) and not _has_complete_snapshot():
             saved = snapshot.read_archive(run_dir / CODE_FILE)
             if saved.digests() == asyncio.run(ask()):
                 _use(saved, run_dir)
@@ -86,9 +89,8 @@ def _has(entry: str) -> bool:
     return kept is not None and kept.entry == entry
 
 
-def _is_settled() -> bool:
-    """Whether this process has its job's snapshot, as it has if another process of it is its
-    parent."""
+def _has_complete_snapshot() -> bool:
+    """Return whether this process has its job's snapshot, for example from its parent process."""
     kept = snapshot.current()
     return kept is not None and kept.is_complete
 
@@ -99,8 +101,8 @@ def _use(saved: snapshot.Snapshot, run_dir: Path) -> None:
         name for name, path in saved.imported.items() if _read(path) != saved.files[path]
     ]:
         print(
-            f"{', '.join(few(edited))} changed after the job started; this process runs the job's "
-            f"own code, from {run_dir / CODE_FILE}",
+            f"{', '.join(few(edited))} changed after the job started. This process runs the job's "
+            f"original code, from {run_dir / CODE_FILE}.",
             file=sys.stderr,
         )
 

@@ -44,9 +44,9 @@ from everstep.trainer.script import snapshot
 from everstep.trainer.views.job_output import shown_job
 
 PASSWORD = "EVERSTEP_STORE_PASSWORD"
-"""Environment variable in which the launcher passes a password of the configuration on."""
+"""The environment variable in which the launcher passes the store's password to its children."""
 REFUSALS = (OtherJob, NetworkRefused, EtcdMissing, StoreRefused, StoreUnavailable)
-"""What keeps a run on etcd from starting."""
+"""The errors that prevent a run with etcd from starting."""
 
 
 def run_job(
@@ -55,24 +55,24 @@ def run_job(
     run_dir: Path,
     title: str,
     *,
-    existing: Existing = Existing.GO_ON,
+    existing: Existing = Existing.RESUME,
 ) -> RunResult:
     """Run a job on this machine, and show it on the terminal under `title`.
 
-    `existing`: what becomes of a run that is in `run_dir`. Raises RunRefused if the job cannot
-    start.
+    `existing` says how to handle a run that is already in `run_dir`. Raises RunRefused if the job
+    cannot start.
     """
     outlive_terminal()
     with contextlib.ExitStack() as holding:
         holding.callback(snapshot.release)
         try:
-            # A directory that is not there yet is made once all else is in order.
+            # A new directory is created only after all checks have passed.
             is_there = run_dir.exists()
             if is_there:
                 holding.enter_context(held(run_dir))
             config, run, found = prepare(config, faults, run_dir, Role.launcher(config, existing))
             if found.is_done(config):
-                reason = f"all {config.train.steps} steps were committed before"
+                reason = f"all {config.train.steps} steps were already committed"
                 return RunResult("completed", reason, read_summary(run_dir))
             if not is_there:
                 holding.enter_context(held(run_dir))
@@ -89,8 +89,11 @@ def run_job(
 
 
 def _owner(run: RunSpec) -> Owner:
-    """A run as the owner of its location. It has the same name when it is started again, so that it
-    does not wait for itself: its directory has one launcher at a time."""
+    """Return the run as the owner of its checkpoint location.
+
+    A resumed run keeps its owner name, so that it does not wait for its own earlier claim. This is
+    safe because a run directory has only one launcher at a time.
+    """
     location, run_dir = run.checkpoint.location, run.run_dir.resolve()
     who = f"job {run.job} in {run_dir} on {socket.gethostname()}"
     is_within = "://" not in location and Path(location).resolve().is_relative_to(run_dir)
@@ -98,7 +101,7 @@ def _owner(run: RunSpec) -> Owner:
 
 
 def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunResult:
-    """Run a job whose directory is held. Raises RunRefused if it cannot start after all."""
+    """Run a job whose directory is locked. Raises RunRefused if the job cannot start after all."""
     run_dir = run.run_dir
     try:
         reopen(run_dir) if found.earlier else claim(run_dir)
@@ -107,7 +110,7 @@ def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunRe
             if run.code is not None:
                 run.code.save(run_dir)
         except OSError:
-            # The run itself does without them, and writes them once it can.
+            # A run without etcd does not need these files, and writes them once it can.
             if config.store.kind != "memory":
                 raise
     except OSError as error:
@@ -127,21 +130,21 @@ def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunRe
 
 
 def _run_on_etcd(run: RunSpec, config: RunConfig, listener: Listener) -> RunResult:
-    """Run on this machine with etcd; each controller and agent is a process of its own."""
-    # gRPC takes longer to import than all that a run without etcd needs.
+    """Run a job on this machine with etcd, with one process for each controller and agent."""
+    # gRPC takes longer to import than everything that a run without etcd needs.
     from everstep.elastic.launch.process_keeper import ProcessSpec
     from everstep.elastic.launch.processes import run_processes
 
     password = config.store.password
     environment = {PASSWORD: password.get_secret_value()} if password is not None else {}
     if run.code is not None:
-        # In a private network they are in another user namespace, and cannot read our memory.
+        # In a private network, the children have another user namespace and cannot read our memory.
         environment[snapshot.ARCHIVE] = str(run.run_dir.absolute() / CODE_FILE)
     shared = [str(run.run_dir / "config.yaml"), "--run-dir", str(run.run_dir)]
     if password is not None:
         shared += ["--set", f"store.password_env={PASSWORD}"]
     if run.faults:
-        # The launcher was allowed to, be it because it starts an etcd of the run's own.
+        # The launcher accepted these faults, perhaps only because the run has a private etcd.
         shared += ["--faults", str(run.run_dir / "faults.yaml"), "--set", "faults.allowed=true"]
 
     def make_specs(endpoints: tuple[str, ...], network: Network) -> list[ProcessSpec]:
@@ -162,7 +165,7 @@ def _run_on_etcd(run: RunSpec, config: RunConfig, listener: Listener) -> RunResu
                 frozenset({ExitCode.COMPLETED, ExitCode.UNDRAINED, ExitCode.SAVED}),
             )
 
-        # The launcher has the figures of the job, whoever leads it.
+        # The launcher serves the job's metrics, whichever controller leads.
         silent = ("--set", "metrics.port=0")
         names = [f"controller{number}" for number in range(config.store.controllers)]
         return [

@@ -1,7 +1,7 @@
-"""Which training loop a script runs on, if its command does not say (docs/loops.md).
+"""Chooses the training loop for a script whose command does not name one (docs/loops.md).
 
-Megatron's loop is the default. A run that has begun stays on its loop, and a command that worked on
-everstep's loop, but cannot on Megatron's, gets everstep's.
+Megatron's loop is the default. A run that has begun stays on its loop. A command that only
+everstep's loop can run gets everstep's loop.
 """
 
 from __future__ import annotations
@@ -31,34 +31,40 @@ NO_GPUS: Final = "this machine has no GPUs"
 
 
 class ScriptJob(NamedTuple):
-    """A job with the notes on its flags. `flags` are those that were read for Megatron's loop.
-    `why` is the reason for its loop, if that was chosen, and `is_default` says that Megatron's loop
-    was chosen for no other reason."""
+    """A script's job on one loop, with notes about the script's flags."""
 
     config: RunConfig
     notes: list[str]
     flags: Flags | None = None
+    """The flags that were read for Megatron's loop."""
     why: str = ""
+    """A clause that says why this loop was chosen. It is empty if the command named the loop."""
     is_default: bool = False
+    """Whether Megatron's loop was chosen only because it is the default."""
 
     @property
     def default_run_dir(self) -> Path | None:
-        """The folder beside the checkpoints, if there are any. Megatron looks only at the folders
-        iter_N and release, and at its tracker files."""
+        """The directory `run` next to the checkpoints, or None if the job has no --save.
+
+        Megatron looks only at its tracker files and at the directories iter_N and release.
+        """
         location = Path(self.config.checkpoint.location)
         return location / "run" if location.is_absolute() else None
 
     @property
     def choice(self) -> str:
-        """The sentence that names its loop, and why."""
+        """A sentence that names the job's loop and the reason for it."""
         name = "Megatron" if self.config.on_megatron_loop else "everstep"
-        return f"the job runs on {name}'s loop, as {self.why}"
+        return f"The job runs on {name}'s loop, because {self.why.removesuffix('.')}."
 
 
 @dataclass(frozen=True, kw_only=True)
 class Command(ABC):
-    """A command for a script that may run on either loop. `run_dir` is None for the default. A dry
-    run trains nothing, and may be for another machine."""
+    """A command for a script that may run on either loop.
+
+    `run_dir` is None for the default. A dry run does not train, and may be meant for another
+    machine.
+    """
 
     overrides: Sequence[str] = ()
     faults: Path | None = None
@@ -67,11 +73,11 @@ class Command(ABC):
 
     @abstractmethod
     def on(self, loop: str) -> ScriptJob:
-        """The job on this loop. Raises ModelRefused or ConfigError if the loop refuses it."""
+        """Return the job on `loop`. Raises ModelRefused or ConfigError if that loop refuses it."""
 
 
 def chosen_job(command: Command) -> ScriptJob:
-    """The job on the loop that fits the command. Raises ValueError."""
+    """Return the job on the loop that fits the command. Raises ValueError."""
     if command.run_dir is not None and (begun := loop_of_run(command.run_dir)):
         return command.on(begun)._replace(why=f"the run in {command.run_dir} began on it")
     job = _new_job(command)
@@ -115,23 +121,23 @@ def _on_everstep(command: Command, why: str) -> ScriptJob:
         return command.on("everstep")._replace(why=why)
     except ModelRefused as error:
         raise ModelRefused(
-            f"{error}\nthe job got everstep's loop, as {why}; on GPUs, Megatron's own loop takes "
-            "any flags"
+            f"{error}\nThe job was given everstep's loop, because {why.removesuffix('.')}. On "
+            "GPUs, Megatron's loop accepts all flags."
         ) from None
 
 
 def _after_refusal(command: Command, refusal: str) -> ScriptJob:
-    """The job on everstep's loop, after Megatron's loop has refused it."""
+    """Return the job on everstep's loop, after Megatron's loop has refused it."""
     try:
         return command.on("everstep")._replace(why=f"Megatron's loop refuses it: {refusal}")
     except (ModelRefused, ConfigError) as error:
         if str(error) != refusal:
-            refusal = f"on Megatron's loop: {refusal}\non everstep's loop: {error}"
+            refusal = f"On Megatron's loop: {refusal}\nOn everstep's loop: {error}"
         raise ModelRefused(refusal) from None
 
 
 def _obstacles(config: RunConfig, faults: Path | None) -> Iterator[str]:
-    """What only everstep's loop has, although Megatron accepts the flags."""
+    """Yield the reasons why the job needs everstep's loop although Megatron accepts its flags."""
     load = config.megatron.load
     for folder in filter(None, (load.folder, load.pretrained)):
         # Megatron would find no checkpoint there, and start from random weights.
@@ -139,8 +145,8 @@ def _obstacles(config: RunConfig, faults: Path | None) -> Iterator[str]:
             if not Path(folder, TRACKER).exists() and newest_checkpoint(folder):
                 yield f"Megatron cannot load everstep's checkpoints in {folder}"
     injected = load_faults(faults) if faults else ()
-    here, there = (_fault_problems(config, injected, each) for each in (True, False))
-    for problem in (each for each in here if each not in there):
+    here, there = (_fault_problems(config, injected, on_megatron) for on_megatron in (True, False))
+    for problem in (line for line in here if line not in there):
         yield f"Megatron's loop does not take --faults {faults}: {problem}"
 
 
@@ -155,7 +161,7 @@ def _fault_problems(config: RunConfig, faults: tuple[Fault, ...], on_megatron: b
 
 
 def _names(settings: dict[str, object], section: str = "") -> Iterator[str]:
-    """The dotted names of nested settings."""
+    """Yield the dotted names of nested settings."""
     for name, value in settings.items():
         if isinstance(value, dict):
             yield from _names(value, f"{section}{name}.")

@@ -1,7 +1,7 @@
-"""What a run's journal says of the checkpoints and snapshots in Megatron's --save.
+"""Reads a run's journal for the history of the checkpoints and snapshots in Megatron's --save.
 
-Megatron's tracker names the checkpoint that was saved last. It does not know that a later check
-found the weights in it corrupt, so the launcher asks the journal before the job starts.
+Megatron's tracker file names the checkpoint that was saved last. Megatron does not know if a later
+check found those weights corrupt, so the launcher reads the journal before the job starts.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from everstep.elastic.run_files.steps import is_void
 
 
 class History:
-    """The history of the run in `run_dir`, or of a new run. Raises OSError.
+    """The history of the run in `run_dir`, or of a new run. The constructor raises OSError.
 
-    `checkpoints` has the generation that saved each iteration last. `generation` is the newest one,
-    and `first_iteration` the iteration after which the run first started. `update` has the id and
-    the settings of the update that the run had last, if it had one.
+    `checkpoints` maps each saved iteration to the generation that saved it last. `generation` is
+    the run's latest generation, and `first_iteration` is the iteration after which the run first
+    started. `update` has the ID and the settings of the run's latest update, if there was one.
     """
 
     def __init__(self, run_dir: Path | None = None) -> None:
@@ -42,31 +42,35 @@ class History:
                 case RestartEntry():
                     self.update = entry.update or None
         self.checkpoints = {
-            each.step + 1: each.generation for each in journaled_checkpoints(journaled)
+            checkpoint.step + 1: checkpoint.generation
+            for checkpoint in journaled_checkpoints(journaled)
         }
-        taken_back = journaled.of(TakenBackEntry)
+        rollbacks = journaled.of(TakenBackEntry)
         generations = [entry.generation for entry in journaled.of(PlanEntry)]
-        self.generation = max(generations + [entry.generation for entry in taken_back], default=0)
+        self.generation = max(generations + [entry.generation for entry in rollbacks], default=0)
         self.first_iteration = starts[0] if starts else 0
-        self._discarded_steps = tuple((entry.generation, entry.step) for entry in taken_back)
+        self._discarded_steps = tuple((entry.generation, entry.step) for entry in rollbacks)
         self._corrupt = CorruptSteps(journaled)
         # The run may have started from a checkpoint that torchrun saved.
         self._loaded = set(starts)
 
     def is_corrupt(self, iteration: int) -> bool:
-        """Whether the checkpoint of an iteration may have corrupt weights."""
+        """Return whether the checkpoint of an iteration may have corrupt weights."""
         return self._corrupt.include(self.checkpoints.get(iteration, 0), iteration - 1)
 
     def sound_before(self, iteration: int) -> list[int]:
-        """The earlier iterations of the run's present history that may have a sound checkpoint."""
+        """Return the earlier iterations that were not rolled back, and may have a good
+        checkpoint."""
         saved = {
-            each
-            for each, generation in self.checkpoints.items()
-            if not is_void(generation, each - 1, self._discarded_steps)
+            number
+            for number, generation in self.checkpoints.items()
+            if not is_void(generation, number - 1, self._discarded_steps)
         }
         known = saved | (self._loaded - self.checkpoints.keys())
-        return [each for each in known if 0 < each < iteration and not self.is_corrupt(each)]
+        return [
+            number for number in known if 0 < number < iteration and not self.is_corrupt(number)
+        ]
 
     def has_snapshot(self, snapshot: SnapshotId) -> bool:
-        """Whether a snapshot is sound, and the run has not gone back to an earlier step since."""
+        """Return whether a snapshot is neither corrupt nor discarded by a later rollback."""
         return not (is_void(*snapshot, self._discarded_steps) or self._corrupt.include(*snapshot))

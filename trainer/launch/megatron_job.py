@@ -1,4 +1,4 @@
-"""The job file of a script that runs on Megatron's own loop. Nothing here loads torch."""
+"""Builds the job file of a script that runs on Megatron's loop, without loading torch."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ READING: Final = "everstep.trainer.inspection.megatron_script"
 HEALTH: Final = {
     # Importing Megatron and Transformer Engine from a shared file system takes minutes.
     "spawn_timeout_seconds": 600.0,
-    # Compiling kernels and building data indexes hold Python's lock.
+    # Compiling kernels and building data indexes hold the GIL.
     "heartbeat_timeout_seconds": 120.0,
     "progress_floor_seconds": 120.0,
-    # The start of a large job builds data indexes, loads a checkpoint and compiles.
+    # A large job starts slowly, as it builds data indexes, loads a checkpoint and compiles.
     "progress_initial_seconds": 3600.0,
     # A process that holds much GPU memory takes a while to end.
     "quiesce_timeout_seconds": 120.0,
@@ -33,7 +33,7 @@ HEALTH: Final = {
     # A node that leaves waits for a step and its snapshot, or else for a checkpoint.
     "drain_timeout_seconds": 600.0,
 }
-"""Deadlines that fit Megatron on GPUs, where the defaults fit everstep's loop."""
+"""The timeouts for Megatron's loop on GPUs. The settings' own defaults suit everstep's loop."""
 CHECKPOINT: Final = {
     # The snapshots have every step, so an interrupted save need not be repeated.
     "retry_after_failure": False,
@@ -44,15 +44,17 @@ CHECKPOINT: Final = {
 
 
 class Flags(msgspec.Struct, frozen=True, tag="Flags"):
-    """The sections of a job file that follow from a script's flags, and notes on these. `files` are
-    those of the modules that the script imported, and `search_path` is `sys.path` as it left it.
-    `missing` is what Megatron would lack on this machine for these flags, if anything."""
+    """The result of reading a script's flags for Megatron's loop."""
 
     settings: dict[str, dict[str, Any]]
+    """The sections of the job file that follow from the flags."""
     notes: list[str]
     files: tuple[str, ...]
+    """The files of the modules that the script imported."""
     search_path: tuple[str, ...]
+    """`sys.path` as the script left it."""
     missing: str = ""
+    """A clause that says what this machine lacks for these flags, or an empty string."""
 
 
 def read_flags(script: Script) -> Flags:
@@ -64,7 +66,7 @@ def read_flags(script: Script) -> Flags:
 
 
 def job_settings(script: Script, flags: Flags, health: dict[str, Any]) -> dict[str, Any]:
-    """The job file without its section ``cluster``. `health` is what the user sets there."""
+    """Return the job file without its ``cluster`` section. `health` has the user's overrides."""
     found = flags.settings
     return {
         "job": job_name(script.path),
@@ -78,24 +80,25 @@ def job_settings(script: Script, flags: Flags, health: dict[str, Any]) -> dict[s
 
 
 def config_of_flags(script: Script, flags: Flags) -> RunConfig:
-    """The job that the flags alone amount to."""
+    """Return the job that follows from the script's flags alone."""
     settings = job_settings(script, flags, {})
-    # Any cluster with as many devices will do.
+    # Any cluster with enough devices will do.
     settings["cluster"] = {"nodes": settings["script"]["world_size"], "devices_per_node": 1}
     return RunConfig.model_validate(settings)
 
 
 def check_against_flags(config: RunConfig, script: Script, flags: Flags) -> None:
-    """Raises ModelRefused if settings differ from the flags, which alone Megatron follows."""
+    """Raise ModelRefused if settings contradict the flags, since Megatron follows only the
+    flags."""
     if problems := list(disagreements(config, config_of_flags(script, flags))):
         raise ModelRefused("\n".join(problems))
 
 
 def job_code(config: RunConfig) -> Code | None:
-    """The user's code that the job runs. Raises ModelRefused.
+    """Return the user's code that the job runs. Raises ModelRefused.
 
-    The script is read unless its snapshot is complete: then this process has read it already, or
-    has the snapshot from a process of the job that has.
+    The script is not read if its snapshot is complete, because this process or another process of
+    the job has then read it already.
     """
     script = config.script.called
     assert script is not None
@@ -108,7 +111,7 @@ def job_code(config: RunConfig) -> Code | None:
 
 
 def _deadlines(given: dict[str, Any]) -> dict[str, float]:
-    """`HEALTH`, moved where it would contradict a deadline that the user gives."""
+    """Return `HEALTH`, adjusted where it would contradict a timeout that the user has set."""
     seconds = dict(HEALTH)
     numbers = {name: value for name, value in given.items() if isinstance(value, int | float)}
     for longer, ratio, shorter in PAIRS:

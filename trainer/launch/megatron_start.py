@@ -1,9 +1,9 @@
-"""Where a job on Megatron's own loop starts: from its own --save, or as the script's flags say.
+"""Finds the iteration and the checkpoint from which a job on Megatron's loop starts.
 
-Once a run has saved a checkpoint, the same command resumes from that, whatever --load, --finetune
-and --ckpt-step say: these were meant for its first start. Megatron, not everstep, judges flags that
-have changed since. The same command also keeps what `everstep update` has changed, as Slurm and
-Kubernetes start a job again with the command that it was submitted with.
+Once a run has saved a checkpoint in --save, the same command resumes from it. --load, --finetune
+and --ckpt-step apply only to the run's first start. Megatron, not everstep, validates flags that
+have changed since. The same command also keeps the changes of `everstep update`, because Slurm and
+Kubernetes restart a job with the command that it was submitted with.
 """
 
 from __future__ import annotations
@@ -42,25 +42,30 @@ from everstep.trainer.script.command_line import differences
 
 @dataclass(frozen=True, slots=True)
 class MegatronStart(Resumable):
-    """`saved` is the iteration of the newest checkpoint in `save`, if it has one. The job starts
-    after `iteration`, which it loads from `source`, or from nowhere if that is empty. `checkpoint`
-    and `snapshot_on_disk` are as in `MegatronRules`. `notes` say which newer states it ignores."""
+    """The starting point of a job on Megatron's loop.
+
+    `checkpoint` and `snapshot_on_disk` have the same meaning as in `MegatronRules`.
+    """
 
     save: str = ""
     saved: int | None = None
+    """The iteration of the latest checkpoint in `save`, if there is one."""
     iteration: int = 0
+    """The iteration after which the job starts."""
     source: str = ""
+    """The directory that the job loads, or an empty string if it loads nothing."""
     checkpoint: CheckpointId | None = None
     snapshot_on_disk: SnapshotId | None = None
     is_own_save: bool = False
-    """Whether the run in the directory has saved what is in `save`."""
+    """Whether the checkpoints in `save` were written by the run in the run directory."""
     notes: tuple[str, ...] = ()
+    """Sentences for the user about newer checkpoints that are ignored, and about updates."""
     update: Update | None = None
     """The update that the run keeps."""
 
     @property
     def newest(self) -> CheckpointId | None:
-        """The newest state in --save."""
+        """The latest checkpoint or snapshot in --save."""
         if self.snapshot_on_disk is not None:
             return CheckpointId(self.snapshot_on_disk.step, self.snapshot_on_disk.generation)
         if self.is_own_save:
@@ -68,7 +73,7 @@ class MegatronStart(Resumable):
         return CheckpointId(self.saved - 1, 0) if self.saved else None
 
     def shaped(self, shape: JobShape) -> JobShape:
-        """The job with the step at which it starts."""
+        """Return `shape` with the job's first step, checkpoint and update filled in."""
         assert shape.megatron is not None
         rules = replace(
             shape.megatron,
@@ -80,11 +85,11 @@ class MegatronStart(Resumable):
         return replace(shape, megatron=rules)
 
     def is_done(self, config: RunConfig) -> bool:
-        """Whether the run has all steps that its updated command asks for."""
+        """Return whether the run has completed all steps that its updated command asks for."""
         return Resumable.is_done(self, updated(config, self.update))
 
     def restart(self, now: Mapping[str, Any], code: Code | None = None) -> Restart | None:
-        """How the run continues, with Megatron's name of the checkpoint."""
+        """Return the record of this resume, with Megatron's name for the checkpoint."""
         if (restart := Resumable.restart(self, now, code)) is None:
             return None
         name = f"iter_{self.iteration:07}" if self.checkpoint else None
@@ -96,23 +101,23 @@ class MegatronStart(Resumable):
         return replace(restart, entry=entry)
 
     def describe(self, run_dir: Path) -> str | None:
-        """What was found, and after which iteration the job starts; None: nothing was."""
-        how = f"it resumes after iteration {self.iteration}, from {self.source}"
+        """Return a message that says where the job starts, or None if it starts from scratch."""
+        how = f"It resumes after iteration {self.iteration}, from {self.source}."
         if not self.iteration:
             weights = f", with the weights in {self.source}" if self.source else ""
-            how = f"it starts with the first iteration{weights}"
-        how = "; ".join((how, *self.notes))
+            how = f"It starts with the first iteration{weights}."
+        how = " ".join((how, *self.notes))
         if self.earlier is not None:
             steps = counted(self.earlier.committed_steps, "committed step")
-            return f"{run_dir} has a run with {steps}: {how}"
-        return f"this is a new run: {how}" if self.source else None
+            return f"{run_dir} has a run with {steps}. {how}"
+        return f"This is a new run. {how}" if self.source else None
 
 
 def look_at_save(config: RunConfig, run_dir: Path, *, new: bool | None) -> MegatronStart:
     """Find where the job starts. Raises NotResumable.
 
-    `new`: the run directory may have no run. It is None for a process of a job on many hosts, which
-    may be running already.
+    If `new` is true, the run directory must not have a run. `new` is None for a process of a
+    multi-node job, which may already be running.
     """
     earlier = None
     if new is not None:
@@ -123,18 +128,18 @@ def look_at_save(config: RunConfig, run_dir: Path, *, new: bool | None) -> Megat
     try:
         return _start(config, run_dir, earlier)
     except OSError as error:
-        raise Unreadable(f"the checkpoints in --save or --load cannot be read: {error}") from None
+        raise Unreadable(f"The checkpoints in --save or --load cannot be read: {error}") from None
 
 
 def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> MegatronStart:
-    """Where the job starts, given the `earlier` run in its directory. Raises OSError."""
+    """Return where the job starts, given the `earlier` run in its directory. Raises OSError."""
     load = config.megatron.load
     save = config.checkpoint.location if config.checkpoint.is_on else ""
     saved = latest_iteration(save) if save else None
     found = MegatronStart(earlier, save=save, saved=saved)
     history = History(run_dir) if earlier is not None else History()
     is_same_job = earlier is not None and earlier.job == config.job
-    # Where --load is --save, the checkpoint may be the one that the user brought.
+    # If --load equals --save, the checkpoint may be the user's initial one.
     if saved and is_same_job and (not _is_same(load.folder, save) or history.checkpoints):
         found = _resumed(found, saved, history, load)
     else:
@@ -155,38 +160,47 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
 def _with_update(
     found: MegatronStart, config: RunConfig, before: Mapping[str, Any], last: Mapping[str, Any]
 ) -> MegatronStart:
-    """The start of a run that was last started with the settings `before`, and then got an update.
-    What the user has changed since counts more than that. Raises NotResumable."""
+    """Return `found` with the run's `last` update applied. Raises NotResumable.
+
+    `before` has the settings of the run's previous start. Settings that the user has changed since
+    then take precedence over the update.
+    """
 
     def is_as_before(name: str) -> bool:
         section, setting = name.split(".")
         return bool(before.get(section, {}).get(setting) == value_of(config, name))
 
     if not (is_as_before("script.path") and is_as_before("script.arguments")):
-        note = f"it runs this command as it is, and not update {last['id']} of another one"
+        note = (
+            f"The command has changed since update {last['id']}, so the job runs without that "
+            "update."
+        )
         return replace(found, notes=(*found.notes, note))
     settings = {name: value for name, value in last["settings"].items() if is_as_before(name)}
     try:
         new = with_settings(config, settings)
     except ValueError as error:
         raise NotResumable(
-            f"the run's update {last['id']} does not fit this job; start it with the script's "
-            f"updated arguments instead: {error}"
+            f"The run's update {last['id']} does not fit this job. Start the job with the script's "
+            f"updated arguments instead.\n{error}"
         ) from None
     update = Update(last["id"], json.dumps(settings), command_shape(job_shape(new)))
     changes = ", ".join(map(str, differences(config.script.arguments, new.script.arguments)))
-    note = f"it keeps update {update.id}" + f" ({changes})" * bool(changes)
+    note = f"The run keeps update {update.id}{f' ({changes})' if changes else ''}."
     return replace(found, update=update, notes=(*found.notes, note))
 
 
 def _resumed(found: MegatronStart, saved: int, history: History, load: LoadConfig) -> MegatronStart:
-    """The start of a run whose tracker names iteration `saved`. Raises OSError."""
+    """Return the start of a run whose tracker file names iteration `saved`. Raises OSError."""
     found, sound = replace(found, is_own_save=True), [saved]
     if history.is_corrupt(saved):
-        note = f"the checkpoint of iteration {saved} is not loaded, as its weights may be corrupt"
+        note = (
+            f"The checkpoint of iteration {saved} is not loaded, because its weights may be "
+            "corrupt."
+        )
         found = replace(found, notes=(note,))
         older = history.sound_before(saved)
-        sound = [each for each in older if Path(found.save, f"iter_{each:07}").is_dir()]
+        sound = [number for number in older if Path(found.save, f"iter_{number:07}").is_dir()]
     if sound:
         checkpoint = CheckpointId(max(sound) - 1, history.generation)
         return replace(found, iteration=max(sound), source=found.save, checkpoint=checkpoint)
@@ -199,48 +213,51 @@ def _resumed(found: MegatronStart, saved: int, history: History, load: LoadConfi
 
 
 def _non_persistent(found: MegatronStart, load: LoadConfig) -> Iterator[str]:
-    """Notes on global non-persistent checkpoints that are newer than what the run resumes from."""
+    """Yield a note if a global non-persistent checkpoint is newer than the job's starting point."""
     is_of_load = load.non_persistent in (None, f"{load.folder}/non_persistent")
     folder = f"{found.save}/non_persistent" if is_of_load else str(load.non_persistent)
     with suppress(OSError):
         if (iteration := latest_iteration(folder) or 0) > found.iteration:
-            yield f"the non-persistent checkpoint of iteration {iteration} in {folder} is not used"
+            yield f"The non-persistent checkpoint of iteration {iteration} in {folder} is not used."
 
 
 def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> Iterator[str]:
-    """Why the job cannot start with what is there."""
+    """Yield the reasons why the job cannot start with this run directory and --save."""
     earlier, load = found.earlier, config.megatron.load.folder
     if earlier is not None and earlier.job not in (None, config.job):
         yield (
-            f"{run_dir} has a run of job {earlier.job}, and this is job {config.job}; choose "
-            "another --run-dir, or set job to that name"
+            f"{run_dir} has a run of job {earlier.job}, but this is job {config.job}. Choose "
+            f"another --run-dir, or set job to {earlier.job}."
         )
     elif (other := _other_save(found, run_dir)) is not None:
-        before, now = (f"--save {each}" if each else "no --save" for each in (other, found.save))
+        before, now = (f"--save {path}" if path else "no --save" for path in (other, found.save))
         yield (
-            f"{run_dir} has a run with {before}, and this job has {now}; choose another --run-dir "
-            "for it, and give --load if it is to continue from checkpoints that were moved"
+            f"{run_dir} has a run with {before}, but this job has {now}. Choose another --run-dir. "
+            "To continue from checkpoints that were moved, also give --load."
         )
     elif not found.is_own_save and has_everstep_checkpoints(found.save):
         yield (
-            f"--save {found.save} has checkpoints of everstep's loop, which Megatron cannot load; "
-            "give --loop everstep to resume from them, or choose another --save"
+            f"--save {found.save} has checkpoints of everstep's loop, which Megatron cannot load. "
+            "Give --loop everstep to resume from them, or choose another --save."
         )
     elif found.snapshot_on_disk is not None and (earlier is None or earlier.job is None):
         yield (
-            f"{found.source} has the newest state of a run that is not in {run_dir}; give that "
-            "run's --run-dir, or remove the snapshot, or choose another --save"
+            f"{found.source} has the latest snapshot of a run that is not in {run_dir}. Give that "
+            "run's --run-dir, remove the snapshot, or choose another --save."
         )
     elif not (found.saved is None or found.is_own_save or _is_same(load, found.save)):
         yield (
             f"--save {found.save} has a checkpoint of iteration {found.saved}, which this new run "
-            f"would not load and may overwrite; give --load {found.save} to resume from it, or "
-            "choose another --save"
+            f"would not load and may overwrite. Give --load {found.save} to resume from it, or "
+            "choose another --save."
         )
 
 
 def _other_save(found: MegatronStart, run_dir: Path) -> str | None:
-    """The --save of the run in the directory, if it has trained with another one; empty: none."""
+    """Return the --save that the earlier run trained with, or None if it is the same as now.
+
+    An empty string means that the earlier run had no --save.
+    """
     earlier = found.earlier
     if earlier is None or not earlier.committed_steps or "checkpoint" not in earlier.config:
         return None
@@ -248,20 +265,20 @@ def _other_save(found: MegatronStart, run_dir: Path) -> str | None:
     before = location if Path(location).is_absolute() else ""
     if not (before and found.save):
         return None if before == found.save else before
-    # A run directory in --save was moved with it.
+    # A run directory inside --save was moved together with the checkpoints.
     is_moved = _is_same(str(run_dir.absolute().parent), found.save)
     return None if is_moved or _is_same(before, found.save) else before
 
 
 def has_everstep_checkpoints(save: str) -> bool:
-    """Whether everstep's loop has saved in a --save folder."""
+    """Return whether a --save directory has checkpoints of everstep's loop."""
     with suppress(OSError):
         return Path(save).is_absolute() and bool(folders(save))
     return False
 
 
 def loop_of_run(run_dir: Path) -> str | None:
-    """The loop on which the run in a directory has trained; None if it has not."""
+    """Return the loop on which the run in a directory has trained, or None if it has no steps."""
     with suppress(OSError):
         if (run_dir / STEPS).stat().st_size and (settings := read_config(run_dir)):
             return str(settings.get("script", {}).get("loop", "everstep"))
@@ -269,7 +286,7 @@ def loop_of_run(run_dir: Path) -> str | None:
 
 
 def _as_flags_say(load: LoadConfig) -> tuple[int, str]:
-    """The iteration that Megatron starts after, and the folder that it loads."""
+    """Return the iteration after which Megatron's flags start the job, and the directory loaded."""
     source, latest = load.folder or "", latest_iteration(load.folder) if load.folder else None
     if latest is None and load.pretrained:
         return load.iteration or 0, load.pretrained

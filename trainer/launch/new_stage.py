@@ -1,13 +1,15 @@
-"""Which training stages a resumed run has, given its record and the job that is asked for now.
+"""Decides the training stages of a resumed run, from its record and the job that is requested.
 
-1. The same job as at the last start keeps the recorded stages, with confirmed changes and updates.
-2. A job that leaves the steps so far as they were is accepted. So is one that does from the last
-   recorded change on: the run keeps its own stages before that. If such a job would undo an update
-   that lies ahead, the user must confirm that.
-3. Any other change of what a stage can set becomes a new stage, once the user has confirmed it.
+1. If the job is the same as at the last start, the run keeps its recorded stages, including
+   confirmed changes and updates.
+2. A job that would not have changed the completed steps is accepted. So is a job that agrees with
+   them from the last recorded change on, and the run then keeps its earlier stages. If such a job
+   would undo an update of future steps, the user must confirm that.
+3. Any other change to a setting that a stage can set begins a new stage, once the user has
+   confirmed it.
 
-Every process of a job decides this for itself, from the same files. `trainer.launch.resume` refuses
-changes of all other settings.
+Every process of a job makes this decision for itself, from the same files. `trainer.launch.resume`
+refuses changes to all other settings.
 """
 
 from __future__ import annotations
@@ -50,20 +52,23 @@ from everstep.trainer.model.stage_record import StageRecord, of_checkpoint, of_r
 
 @dataclass(frozen=True, slots=True)
 class Staged:
-    """The job that the workers start with, and the fields of its `StageRecord` that this `config`
-    does not give. `notes` are for the user. With `problems`, the job must not start. `aside`
-    takes their place if it is refused for other reasons, as no confirmation would help then."""
+    """The job that the workers start with, and the fields of its `StageRecord` that `config`
+    lacks."""
 
     config: RunConfig
     asked: dict[str, Any]
     since: int = 0
     update: dict[str, Any] | None = None
     notes: tuple[str, ...] = ()
+    """Lines that tell the user about the run's stages."""
     problems: tuple[str, ...] = ()
+    """The reasons why the job must not start."""
     aside: tuple[str, ...] = ()
+    """The text to show instead of `problems` if the job is also refused for other reasons, since a
+    confirmation would not help then."""
 
     def recorded(self, run: RunSpec) -> RunSpec:
-        """The run of `config` with the whole record, and with the update that it begins with."""
+        """Return `run` with the complete stage record, and with the update that it begins with."""
         more = {"asked": self.asked, "since": self.since, "update": self.update}
         run = replace(run, settings={**run.settings, STAGES: run.settings[STAGES] | more})
         if self.update is None:
@@ -73,10 +78,10 @@ class Staged:
 
 
 def staged(config: RunConfig, found: Resumable, run_dir: Path, *, is_whole: bool) -> Staged:
-    """The job with the stages that it has in this run. Raises ValueError.
+    """Return the job with the training stages that it has in this run. Raises ValueError.
 
-    `is_whole`: this process starts the whole job. Otherwise the job may be running already, so an
-    update stays apart from the settings that all of its processes must have in common.
+    `is_whole` says that this process starts the whole job. Otherwise the job may already be
+    running, so an update is kept separate from the settings that all its processes must share.
     """
     is_confirmed = config.checkpoint.new_stage
     config, asked = _confirming(config, False), staged_settings(config)
@@ -93,15 +98,17 @@ def staged(config: RunConfig, found: Resumable, run_dir: Path, *, is_whole: bool
 
 
 def as_asked(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
-    """What another process must be given to arrive at `config` with these stored `settings`."""
+    """Return the job from which another process derives `config`, given the stored `settings`."""
     if STAGES not in settings:
         return config
     return _confirming(with_staged(config, settings[STAGES]["asked"]), True)
 
 
 def _continues(record: StageRecord, result: Staged, found: Resumable) -> bool:
-    """Whether the command is that of the last start, or says what the updates since have made of
-    it, as the file of `everstep update --file` does."""
+    """Return whether the command equals that of the last start, with or without later updates.
+
+    For example, the job file of `everstep update --file` includes those updates.
+    """
     if result.asked == (record.asked or record.trained):
         return True
     new = result.config
@@ -117,12 +124,14 @@ def _confirming(config: RunConfig, confirms: bool) -> RunConfig:
 
 
 def _left_out(config: RunConfig, found: Resumable) -> tuple[Range, ...]:
-    return merged((*found.left_out, *(Range(each, each + 1) for each in config.data.leave_out)))
+    return merged((*found.left_out, *(Range(step, step + 1) for step in config.data.leave_out)))
 
 
 def _record(config: RunConfig, found: Resumable) -> StageRecord:
-    """The journal's record, unless the checkpoint has another past, as one has that the run left
-    with --from-step."""
+    """Return the journal's stage record, or the checkpoint's if that has a different history.
+
+    The histories differ for a checkpoint that the run left behind with --from-step.
+    """
     if found.earlier is None:
         return of_checkpoint(found.checkpoints[0].manifest.settings)
     record = of_run(found.earlier)
@@ -140,7 +149,7 @@ def _record(config: RunConfig, found: Resumable) -> StageRecord:
 def _relocated(
     record: StageRecord, config: RunConfig, found: Resumable, run_dir: Path
 ) -> StageRecord:
-    """The record with the job's paths for the data that have only moved."""
+    """Return the record with the job's new paths for datasets that have only moved."""
     own, paths = staged_settings(config), paths_of(config)
     data = {name: own[name] for name in DATA}
     trained = own | record.trained
@@ -149,7 +158,7 @@ def _relocated(
         trained |= data
     elif not record.sources and trained != trained | data:
         fingerprint = open_samples(as_trained(config, run_dir)).fingerprint
-        if any(each.get("data") == fingerprint for each in found.settings):
+        if any(settings.get("data") == fingerprint for settings in found.settings):
             trained |= data
     record = msgspec.structs.replace(record, trained=trained)
     if record.sources.keys() <= {*paths}:
@@ -161,7 +170,7 @@ def _relocated(
 
 
 class _Change:
-    """From the stages of a `record` to those that are `wanted`."""
+    """The change from the stages of a `record` to those of the `wanted` job."""
 
     def __init__(
         self, wanted: RunConfig, record: StageRecord, found: Resumable, run_dir: Path
@@ -178,14 +187,14 @@ class _Change:
             self._since = stage_at(self._trained.train, self._steps - 1).first_step
 
     def decide(self, is_confirmed: bool) -> Staged:
-        """The job to start; one with a problem is the job that a confirmation would start."""
+        """Return the job to start. If it has problems, it is the job that a confirmation starts."""
         wanted, trained, since, start = self._wanted, self._trained, self._since, self._start
         if self._asked == staged_settings(self._asked_before):
             check_stages(trained)
             return self._kept(trained)
         if self._differs(wanted, range(self._steps)) is None:
             return self._accepted(Staged(wanted, self._asked), is_confirmed)
-        with suppress(ValueError):  # What no stage can be is reported below.
+        with suppress(ValueError):  # Invalid stages are reported below.
             joined = from_step_on(trained, wanted, since, self._left_out)
             if self._differs(joined, range(max(self._steps, since + 1))) is None:
                 return self._accepted(self._kept(joined), is_confirmed)
@@ -194,10 +203,13 @@ class _Change:
         joined = from_step_on(trained, wanted, start, self._left_out)
         lines = change_lines(trained, joined, start, self._left_out)
         if is_confirmed:
-            notes = (f"the new stage begins at step {start}", *(f"  {each}" for each in lines))
+            notes = (
+                f"The new training stage begins at step {start}.",
+                *(f"  {line}" for line in lines),
+            )
             return Staged(joined, self._asked, start, notes=notes)
         shown = [
-            f"  {each}" for each in lines or ["only steps that have been trained would differ"]
+            f"  {line}" for line in lines or ["Only steps that are already trained would differ."]
         ]
         hint = list(self._schedule_hint())
         also = "\n".join(["These settings differ too, and would begin a new stage:", *shown, *hint])
@@ -208,28 +220,28 @@ class _Change:
         )
 
     def validation_errors(self, config: RunConfig) -> Iterator[str]:
-        """Why the run cannot continue with the stages of `config`, confirmed or not."""
+        """Yield the reasons why the run cannot continue with these stages, even if confirmed."""
         yield from self._changed_data(config)
         if not self._found.checkpoints:
             return
         checkpoint, train = self._found.checkpoints[0], config.train
         manifest = checkpoint.manifest
         if manifest.position is not None and resizes(self._trained.train, train):
-            yield f"{DEFERRED}; set them back. {KEEP_WEIGHTS}"
+            yield f"The job cannot resume: {DEFERRED}. Restore their old values. {KEEP_WEIGHTS}"
         if manifest.job != config.job and self._found.earlier is None:
             # A branch of another job's run would remove the checkpoints that it resumes from.
             step = self._differs(config, range(train.steps))
             if step is not None:
                 lines = change_lines(self._trained, config, step, self._left_out)
                 head = (
-                    f"checkpoint.location: {checkpoint.folder} is of job {manifest.job}, which has "
-                    "other settings; to branch off it, copy the checkpoint to another location, "
-                    f"and set job to {manifest.job}:"
+                    f"checkpoint.location: {checkpoint.folder} belongs to job {manifest.job}, "
+                    "which has different settings. To branch from it, copy the checkpoint to "
+                    f"another location, and set job to {manifest.job}. These settings differ:"
                 )
                 yield "\n  ".join([head, *lines])
 
     def _changed_data(self, config: RunConfig) -> Iterator[str]:
-        """Raises ValueError for data of an earlier stage that are gone."""
+        """Yield an error for each changed dataset. Raises ValueError if an earlier one is gone."""
         named, first = paths_of(self._wanted), paths_of(config, 1)
         for path in paths_of(config, self._start):
             if path in first and path in named:
@@ -240,32 +252,38 @@ class _Change:
                 if path in named:
                     raise
                 raise ValueError(
-                    f"the run's earlier steps trained on {path}, and a rollback needs it: {error}. "
-                    "Restore it, or list all of the run's stages in the job with their new paths"
+                    f"The run's earlier steps trained on {path}, and a rollback would need it. "
+                    "Restore it, or list all of the run's stages in the job with their new paths. "
+                    f"{error}"
                 ) from None
             if self._record.sources.get(path, now) != now and path not in first:
                 yield (
-                    f"{path} has changed since the run trained on it; restore its files, and give "
-                    "new data another path"
+                    f"{path} has changed since the run trained on it. Restore its files, and put "
+                    "new data at another path."
                 )
 
     def _differs(self, config: RunConfig, steps: range) -> int | None:
         return first_difference(self._trained, config, steps, self._left_out)
 
     def _accepted(self, result: Staged, is_confirmed: bool) -> Staged:
-        """A job that leaves the steps so far as they were. It needs a confirmation only if it loses
-        a change that the run has recorded for later steps, and that the last command lacked."""
+        """Return the result for a job that would not have changed the completed steps.
+
+        The job needs a confirmation only if it drops a change that the run has recorded for later
+        steps, and that the last command did not have.
+        """
         step, left_out = max(self._since, self._start), self._left_out
         recorded, kept = (
-            {*change_lines(self._asked_before, each, step, left_out)}
-            for each in (self._trained, result.config)
+            {*change_lines(self._asked_before, job, step, left_out)}
+            for job in (self._trained, result.config)
         )
         lines = change_lines(self._trained, result.config, self._start, left_out)
         if recorded <= kept or not lines:
             return result
-        shown = [f"  {each}" for each in lines]
+        shown = [f"  {line}" for line in lines]
         if is_confirmed:
-            return replace(result, notes=("the job replaces what an update had set:", *shown))
+            return replace(
+                result, notes=("The job replaces these changes of an earlier update:", *shown)
+            )
         text = [
             f"`everstep update` has changed later steps of the run in {self._run_dir}, and the "
             "edited job would undo that:",
@@ -277,17 +295,17 @@ class _Change:
     def _kept(self, config: RunConfig) -> Staged:
         if staged_settings(config) == self._asked:
             return Staged(config, self._asked)
-        note = f"the run keeps its recorded stages; the last change began at step {self._since}"
+        note = f"The run keeps its recorded stages. The last change began at step {self._since}."
         lines = change_lines(self._wanted, config, max(self._since, self._start), self._left_out)
         if lines:
-            note += ", and it differs from this command:"
+            note += " The run differs from this command in these settings:"
         return Staged(config, self._asked, self._since, notes=(note, *(f"  {e}" for e in lines)))
 
     def _stages_in_the_past(self) -> Iterator[str]:
-        """Stages that were added before the present step, and ended ones that were edited."""
+        """Yield an error for each stage that was added in the past, or edited after it ended."""
         before, train, start = self._asked_before.train, self._wanted.train, self._start
         known = {
-            each.first_step for job in (before, self._trained.train) for each in stages_of(job)
+            stage.first_step for job in (before, self._trained.train) for stage in stages_of(job)
         }
         for stage, end in list(with_ends(train))[1:]:
             first, is_new = stage.first_step, stage.first_step not in known
@@ -295,11 +313,14 @@ class _Change:
             if not (is_edited and first < start and (is_new or end <= start)):
                 continue
             if self._differs(self._wanted, range(first, min(end, start))) is not None:
-                remedy = f"set its from_step to {self._steps} or more" if is_new else "set it back"
+                remedy = (
+                    f"Set its from_step to {self._steps} or more" if is_new else "Restore the stage"
+                )
                 yield (
-                    f"train.stages, stage {stage.number}: it begins at step {first}, which is in "
-                    f"the past, as the run has trained {counted(self._steps, 'step')} with other "
-                    f"settings; {remedy}, or go back to a checkpoint before it with --from-step"
+                    f"train.stages, stage {stage.number}: The stage begins at step {first}, which "
+                    f"is in the past, and the run has trained {counted(self._steps, 'step')} with "
+                    f"other settings. {remedy}, or roll back to an earlier checkpoint with "
+                    "--from-step."
                 )
 
     def _question(self, shown: list[str], hint: list[str]) -> str:
@@ -307,9 +328,9 @@ class _Change:
         where = self._run_dir if found.earlier else found.checkpoints[0].location
         how = f"The change can begin a new stage at step {start}, which keeps the optimizer's state"
         if not start:
-            how = "It has no checkpoint, so it would begin again with the new ones"
+            how = "The run has no checkpoint, so it would start over with the new settings"
         text = [
-            f"the run in {where} has trained {counted(self._steps, 'step')} with other settings. "
+            f"The run in {where} has trained {counted(self._steps, 'step')} with other settings. "
             f"{how}:",
             *shown,
             f"To confirm that, add {self._option}.",
@@ -318,11 +339,11 @@ class _Change:
         return "\n".join([*text, KEEP_WEIGHTS] if start else text)
 
     def _schedule_hint(self) -> Iterator[str]:
-        """The remedy if only the length of the schedule differs, as it follows train.steps."""
+        """Yield a remedy if only the schedule's length differs, since it follows train.steps."""
         length = self._trained.train.schedule_steps
         as_before = with_staged(self._wanted, {"train.decay_steps": length})
         if self._differs(as_before, range(self._steps)) is None:
             is_wsd = self._wanted.train.lr_decay_style == "WSD"
             yield f"To keep the schedule as it was instead, set train.decay_steps to {length}" + (
-                "; to decay later, go back with --from-step." if is_wsd else "."
+                ". To decay later, roll back with --from-step." if is_wsd else "."
             )

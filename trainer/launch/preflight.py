@@ -1,10 +1,10 @@
-"""What a job needs of the machine that it starts on, checked before any process starts.
+"""Preflight checks of the machine that a job starts on, run before any process starts.
 
-Each check is a function that takes what is about to start and yields what is missing, with the
-remedy; `missing` runs those that concern it and reports everything at once. Nothing here loads
-torch: packages are looked up, not imported, and GPUs are counted by their device files. What cannot
-be known that way is not refused. Little free space is no reason to refuse either: training goes on
-without its files.
+Each check takes a `Start` and yields its problems, each with a remedy. `missing` runs all checks,
+so that every problem is reported at once. Nothing here loads torch: packages are looked up without
+being imported, and GPUs are counted by their device files. A check passes if it cannot decide in
+this way. Low disk space is not a reason to refuse a job either, because training continues without
+its files.
 """
 
 from __future__ import annotations
@@ -39,32 +39,31 @@ from everstep.trainer.process.accelerators import accelerator_of
 LOOPBACK: Final = "127.0.0.1"
 DEVICES: Final = Path("/dev")
 MOST_DESCRIPTORS: Final = 1 << 17
-"""More are not asked for, even where the hard limit allows them."""
+"""The highest limit of open files to request, even if the hard limit allows more."""
 LAST_PORT: Final = 65535
 FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 LONGEST_SOCKET_PATH: Final = 107
 LISTENER: Final = "/listener-12345678"
-"""What multiprocessing appends to its directory for the socket of a fork server."""
+"""The suffix that multiprocessing appends to its directory for the socket of a fork server."""
 
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """What is about to start on this machine.
-
-    `nodes`: those whose workers will run here. `host`: the address under which others reach them,
-    if it is given. `whole`: the whole job, with a store of its own unless endpoints are given.
-    """
+    """The part of a job that is about to start on this machine."""
 
     config: RunConfig
     faults: tuple[Fault, ...]
     run_dir: Path
     nodes: range
+    """The nodes whose workers will run on this machine."""
     host: str | None = None
+    """The address at which other nodes reach these workers, if it is given."""
     whole: bool = False
+    """Whether the whole job starts here, with its own store unless store.endpoints is set."""
 
 
 def missing(start: Start) -> list[str]:
-    """What this machine lacks for `start`, each with its remedy; empty if it may start."""
+    """Return the problems that prevent `start` on this machine, each with its remedy."""
     return [problem for check in CHECKS for problem in check(start)]
 
 
@@ -73,17 +72,21 @@ def _packages(start: Start) -> Iterator[str]:
         return
     for module, package in (("torch", "torch"), ("megatron.core", "megatron-core")):
         if not _is_installed(module):
-            yield f"workers need {module}, which is not installed; pip install {package}"
+            yield (
+                f"The workers need {module}, which is not installed. Install it with: pip install "
+                f"{package}"
+            )
     wants_engine = start.config.model.transformer_impl == "transformer_engine"
     if wants_engine and not _is_installed("transformer_engine"):
         yield (
-            "model.transformer_impl: the package transformer_engine is not installed; set it to "
-            "local, or: pip install --no-build-isolation 'transformer_engine[pytorch]'"
+            "model.transformer_impl: The package transformer_engine is not installed. Set this to "
+            "local, or install the package with: pip install --no-build-isolation "
+            "'transformer_engine[pytorch]'"
         )
 
 
 def _recurrent_kernels(start: Start) -> Iterator[str]:
-    """Only GPUs need them (`ntp.model.recurrent`)."""
+    """Check for the kernels that Mamba and gated delta net layers need on GPUs."""
     fields, needed = start.config.model.megatron, dict[str, str]()
     if "M" in str(fields.get("hybrid_layer_pattern")):
         needed |= {"causal_conv1d": "causal-conv1d", "mamba_ssm": "mamba-ssm"}
@@ -92,8 +95,8 @@ def _recurrent_kernels(start: Start) -> Iterator[str]:
     lacking = [package for module, package in needed.items() if not _is_installed(module)]
     if lacking and start.nodes and count_accelerators():
         yield (
-            f"on GPUs, the model's {'gated delta net' if 'fla' in needed else 'Mamba'} layers "
-            "need kernels that are not installed; run: pip install --no-build-isolation "
+            f"On GPUs, the model's {'gated delta net' if 'fla' in needed else 'Mamba'} layers need "
+            "kernels that are not installed. Install them with: pip install --no-build-isolation "
             + " ".join(lacking)
         )
 
@@ -105,33 +108,35 @@ def _accelerators(start: Start) -> Iterator[str]:
     config, cluster = start.config, start.config.cluster
     if config.on_megatron_loop and present == 0:
         yield (
-            "Megatron's loop runs on GPUs, and torch would find none here; start the job where "
-            "there are some, or give `everstep megatron` the option --loop everstep"
+            "Megatron's loop runs on GPUs, but torch would find none on this machine. Start the "
+            "job on a machine with GPUs, or use `everstep megatron --loop everstep`."
         )
     needs_all = start.whole and not cluster.share_gpus
     is_short = needs_all and 0 < present < cluster.devices
     most = len(start.nodes) * cluster.devices_per_node
     if needs_all and cluster.devices <= present < most:
         yield (
-            f"parallel.max_replicas: this machine has {present} GPUs, and the job would need "
-            f"{most} with {config.parallel.most_replicas} replicas; lower it, or use more hosts"
+            f"parallel.max_replicas: This machine has {present} GPUs, but the job would need "
+            f"{most} with {config.parallel.most_replicas} replicas. Lower this setting, or use "
+            "more hosts."
         )
     if is_short and config.on_megatron_loop:
         yield (
-            f"this machine has {present} GPUs for {cluster.devices} ranks and spares (--nnodes x "
-            "--nproc-per-node), and each needs its own; lower these"
+            f"This machine has {present} GPUs for {cluster.devices} ranks and spares (--nnodes x "
+            "--nproc-per-node), but each needs its own GPU. Lower these options."
         )
         return
     if config.model.transformer_impl == "transformer_engine" and present == 0:
         yield (
-            "model.transformer_impl: Transformer Engine runs on GPUs, and torch would find none "
-            "here; set it to local, or start the job where there are some"
+            "model.transformer_impl: Transformer Engine runs on GPUs, but torch would find none on "
+            "this machine. Set this to local, or start the job on a machine with GPUs."
         )
     if is_short:
         yield (
-            f"this machine has {present} GPUs for {cluster.devices} workers (cluster.nodes x "
-            "cluster.devices_per_node), and each needs its own; lower these, set "
-            "cluster.share_gpus to gloo, or hide the GPUs to run on CPUs: CUDA_VISIBLE_DEVICES="
+            f"This machine has {present} GPUs for {cluster.devices} workers (cluster.nodes x "
+            "cluster.devices_per_node), but each needs its own GPU. Lower these settings, set "
+            "cluster.share_gpus to gloo, or run on CPUs by hiding the GPUs with: "
+            "CUDA_VISIBLE_DEVICES="
         )
         return
     try:
@@ -152,34 +157,37 @@ def _snapshot_memory(start: Start) -> Iterator[str]:
 
 def _directories(start: Start) -> Iterator[str]:
     if (problem := _unwritable(start.run_dir)) is not None:
-        yield f"--run-dir {start.run_dir}: {problem}; choose another one"
+        yield f"--run-dir {start.run_dir}: {problem}. Choose another directory."
     if not start.nodes:
         return
     try:
         sockets = multiprocessing.util.get_temp_dir()
     except OSError as error:
-        yield f"there is no directory for sockets ({error.strerror}); set TMPDIR to a writable one"
+        yield (
+            f"There is no directory for sockets ({error.strerror}). Set TMPDIR to a writable "
+            "directory."
+        )
         return
     if len(os.fsencode(sockets + LISTENER)) > LONGEST_SOCKET_PATH:
-        yield f"TMPDIR is too long for the paths of sockets ({sockets}); set it to a short one"
+        yield f"TMPDIR is too long for the paths of sockets ({sockets}). Set it to a shorter path."
 
 
 def _files_of_the_run(start: Start) -> Iterator[str]:
-    """Those that an earlier run left, perhaps one of another user, can be written on."""
+    """Check that the files of an earlier run, perhaps another user's, are writable."""
     if start.whole or not start.nodes:
         files = (start.run_dir / name for name in (JOURNAL, STEPS, LOCK, "logs"))
-        shut = [
-            each.name for each in files if os.access(each, os.F_OK) and not os.access(each, os.W_OK)
+        read_only = [
+            path.name for path in files if os.access(path, os.F_OK) and not os.access(path, os.W_OK)
         ]
-        if shut:
+        if read_only:
             yield (
-                f"--run-dir {start.run_dir}: this user may not write {', '.join(shut)}; have their "
-                "owner allow it (chmod -R g+w), or go on in a copy of the directory"
+                f"--run-dir {start.run_dir}: This user may not write {', '.join(read_only)}. Ask "
+                "their owner to allow it (chmod -R g+w), or resume in a copy of the directory."
             )
 
 
 def _unwritable(path: Path) -> str | None:
-    """Why nothing can be written at a path that need not exist; None: something can."""
+    """Return why nothing can be written at a path, which need not exist, or None if it can."""
     parent = path.absolute()
     while not parent.exists() and not parent.is_symlink():
         parent = parent.parent
@@ -187,12 +195,12 @@ def _unwritable(path: Path) -> str | None:
         Path(tempfile.mkdtemp(dir=parent)).rmdir()
     except OSError as error:
         if error.errno not in FULL:
-            return f"nothing can be written to {parent} ({error.strerror})"
+            return f"Nothing can be written to {parent} ({error.strerror})"
     return None
 
 
 def _checkpoints(start: Start) -> Iterator[str]:
-    """Checkpoints can be written to their location, and to the disk of this node: it is tried."""
+    """Check by a test write that the checkpoint location and the node's local disk are usable."""
     if not start.nodes or not start.config.checkpoint.is_on:
         return
     settings = start.config.checkpoint
@@ -201,50 +209,54 @@ def _checkpoints(start: Start) -> Iterator[str]:
     if directory is not None and _unwritable(start.run_dir) is None:
         problem = _unwritable(Path(os.path.normpath(directory)))
         if problem is not None:
-            yield f"checkpoint.local.directory: {problem}; choose another one, or leave it out"
+            yield (
+                f"checkpoint.local.directory: {problem}. Choose another directory, or remove this "
+                "setting."
+            )
     location = resolved.location
     path = settings.location.removeprefix("file://")
     problem = None
     if "://" not in path:
-        if _unwritable(start.run_dir) is None:  # Otherwise that is said, and may be all.
-            # The run's directory may not be there yet, nor what the path has before a `..`.
+        if _unwritable(start.run_dir) is None:  # Otherwise that may be the only real problem.
+            # The run directory may not exist yet, nor the components of the path before a `..`.
             problem = _unwritable(Path(os.path.normpath(start.run_dir.resolve() / path)))
     elif start.config.on_megatron_loop:
         problem = (
-            "everstep must find the checkpoints in a folder that all nodes see, and this is a URL"
+            "This is a URL, but everstep needs the checkpoints in a directory that all nodes see"
         )
     elif location.startswith("memory://"):
-        problem = "the processes of a job do not share their memory"
+        problem = "The processes of a job do not share their memory"
     else:
         from everstep.elastic.checkpoint.folder import try_to_write
 
         try:
             try_to_write(location)
-        except Exception as error:  # Each adapter of fsspec has its own.
-            problem = f"nothing can be written there ({error or type(error).__name__})"
+        except Exception as error:  # Each fsspec backend has its own exceptions.
+            problem = f"Nothing can be written there ({error or type(error).__name__})"
     if problem is not None and start.config.on_megatron_loop:
-        yield f"--save {location}: {problem}; choose another folder"
+        yield f"--save {location}: {problem}. Choose another directory."
     elif problem is not None:
         yield (
-            f"checkpoint.location: {location}: {problem}; choose another one, or set "
-            "checkpoint.every_steps and checkpoint.every_seconds to null to save no checkpoints"
+            f"checkpoint.location: {location}: {problem}. Choose another location, or set "
+            "checkpoint.every_steps and checkpoint.every_seconds to null to save no checkpoints."
         )
 
 
 def _descriptors(start: Start) -> Iterator[str]:
-    """Raise the limit of open files towards the hard limit: children inherit it."""
+    """Check the hard limit of open files, and raise the soft limit, which children inherit."""
     cluster = start.config.cluster
     workers = len(start.nodes) * cluster.devices_per_node
-    # Counted in runs of 4 to 12 workers: an agent holds 4 for each of its workers, and a worker
-    # over gloo up to 3 for each other one.
+    # Measured in runs of 4 to 12 workers: an agent holds 4 files for each of its workers, and a
+    # worker that uses gloo holds up to 3 for each other worker.
     peers = cluster.devices if workers and count_accelerators() == 0 else 0
     needed = 40 + max(4 * workers, 3 * peers, cluster.nodes)
     usual, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = MOST_DESCRIPTORS if most == resource.RLIM_INFINITY else most
     if allowed < needed:
         yield (
-            f"a process of this job needs about {needed:,} open files, and may have {allowed:,}; "
-            f"raise the hard limit (ulimit -Hn {needed}, as root), or use fewer devices"
+            f"A process of this job needs about {needed:,} open files, but the limit is "
+            f"{allowed:,}. Raise the hard limit (ulimit -Hn {needed}, as root), or use fewer "
+            "devices."
         )
     elif usual != resource.RLIM_INFINITY:
         wanted = max(usual, needed, min(allowed, MOST_DESCRIPTORS))
@@ -262,18 +274,22 @@ def _ports(start: Start) -> Iterator[str]:
             probe.bind(address)
             probe.listen()
     except OSError as error:
-        remedy = "bring the loopback interface up" if start.whole else "set --host to one that can"
+        remedy = (
+            "Bring the loopback interface up."
+            if start.whole
+            else "Set --host to an address of this machine."
+        )
         yield (
-            f"other processes cannot connect to this machine at {start.host} ({error.strerror}), "
-            f"as no port can be opened there; {remedy}"
+            f"Other processes cannot connect to this machine at {start.host}, because no port can "
+            f"be opened there ({error.strerror}). {remedy}"
         )
 
 
 def _store(start: Start) -> Iterator[str]:
-    """etcd answers, or can be started."""
+    """Check that etcd answers, or can be started."""
     store = start.config.store
     if store.kind != "etcd" or not start.whole:
-        # A part of a job waits for the store, as cluster managers start everything at once.
+        # A single process waits for the store, because cluster managers start everything at once.
         return
     try:
         if store.endpoints:
@@ -287,7 +303,7 @@ def _store(start: Start) -> Iterator[str]:
 
 
 def _metrics(start: Start) -> Iterator[str]:
-    """Their package is there, and their ports are free."""
+    """Check that the Prometheus client is installed, and that the metrics ports are free."""
     metrics = start.config.metrics
     if start.whole or not start.nodes:
         ports = {"metrics.port": metrics.port}
@@ -301,13 +317,16 @@ def _metrics(start: Start) -> Iterator[str]:
     if max(used.values(), default=0) > LAST_PORT or len({*used.values()}) < len(used):
         listed = ", ".join(f"{port} ({name})" for name, port in used.items())
         yield (
-            f"metrics: the ports would be {listed}; "
-            f"choose metrics.port and metrics.agent_port so that they differ, up to {LAST_PORT}"
+            f"metrics: The ports would be {listed}. Choose metrics.port and metrics.agent_port so "
+            f"that all ports differ and none exceeds {LAST_PORT}."
         )
         return
     if used and not _is_installed("prometheus_client"):
         name = next(iter(used))
-        yield f"{name}: metrics need prometheus-client; pip install 'everstep[metrics]'"
+        yield (
+            f"{name}: Metrics need prometheus-client. Install it with: pip install "
+            "'everstep[metrics]'"
+        )
         return
     for name, port in used.items():
         try:
@@ -315,14 +334,14 @@ def _metrics(start: Start) -> Iterator[str]:
                 metrics.address, port, type=socket.SOCK_STREAM
             )[0]
             with socket.socket(family, kind) as probe:
-                # As the server does: one that ended lately holds nobody up.
+                # The server sets this too, so a recently closed port counts as free.
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 probe.bind(address)
         except (OSError, OverflowError) as error:
             reason = getattr(error, "strerror", None) or error
             yield (
-                f"{name}: nothing can listen on port {port} of metrics.address {metrics.address} "
-                f"({reason}); choose another one, or 0 for no metrics"
+                f"{name}: Nothing can listen on port {port} of metrics.address {metrics.address} "
+                f"({reason}). Choose another port, or 0 for no metrics."
             )
     if used and metrics.cert is not None:
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
@@ -332,16 +351,16 @@ def _metrics(start: Start) -> Iterator[str]:
                 context.load_verify_locations(metrics.client_ca)
         except OSError as error:
             yield (
-                "metrics.cert, metrics.key, metrics.client_ca: they cannot be used "
-                f"({error.strerror or error}); give PEM files that this user can read"
+                "metrics.cert, metrics.key, metrics.client_ca: These files cannot be used "
+                f"({error.strerror or error}). Give PEM files that this user can read."
             )
 
 
 def _kubernetes(start: Start) -> Iterator[str]:
     if start.config.kubernetes.watch and not _is_installed("kubernetes"):
         yield (
-            "kubernetes.watch needs the Kubernetes client; pip install 'everstep[kubernetes]', or "
-            "set kubernetes.watch: false"
+            "kubernetes.watch needs the Kubernetes client. Run pip install 'everstep[kubernetes]', "
+            "or set kubernetes.watch: false."
         )
 
 
@@ -361,12 +380,12 @@ def _hardware_rules(start: Start) -> Iterator[str]:
         load_rules(health.policy)
     except RulesRefused as error:
         yield str(error)
-    for place in health.extra_checks if start.nodes else ():
-        module, _, name = place.partition(":")
+    for check in health.extra_checks if start.nodes else ():
+        module, _, name = check.partition(":")
         if not name or not _is_installed(module):
             yield (
-                f"health.extra_checks: {place} is not there; write package.module:callable, of a "
-                "module that can be imported on every node"
+                f"health.extra_checks: {check} was not found. Write package.module:callable, with "
+                "a module that every node can import."
             )
 
 
@@ -389,7 +408,7 @@ CHECKS: Final[tuple[Callable[[Start], Iterator[str]], ...]] = (
 
 
 def count_accelerators() -> int | None:
-    """The GPUs that torch will find; None where only torch can tell."""
+    """Return the number of GPUs that torch will find, or None if only torch can tell."""
     torch = importlib.util.find_spec("torch")
     if torch is None or torch.origin is None:
         return None
@@ -397,14 +416,14 @@ def count_accelerators() -> int | None:
     if build.get("cuda") is None:
         return 0 if build.get("hip") is None else None
     if (DEVICES / "dxg").exists():
-        return None  # Windows' subsystem for Linux: one device file for all GPUs.
-    present = sum(re.fullmatch(r"nvidia\d+", each.name) is not None for each in DEVICES.iterdir())
+        return None  # WSL has a single device file for all GPUs.
+    present = sum(re.fullmatch(r"nvidia\d+", path.name) is not None for path in DEVICES.iterdir())
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     if visible is None:
         return present
     count = 0
     for name in visible.split(","):
-        # As CUDA does: what comes after the first invalid one is hidden.
+        # CUDA hides all GPUs after the first invalid entry.
         if not re.match(r"\s*(GPU-|MIG-|\d+\s*$)", name) or count == present:
             break
         count += 1
@@ -419,7 +438,7 @@ def _is_installed(module: str) -> bool:
 
 
 async def _reach(store: StoreConfig) -> None:
-    """Raise what opening the store raises, if it does."""
+    """Open and close the store, to raise any error that opening it causes."""
     from everstep.elastic.store.open import open_store
 
     async with open_store(store, Path(os.devnull)):

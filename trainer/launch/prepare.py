@@ -1,7 +1,7 @@
-"""Prepares a run: checks the machine, finds what to resume, and makes the `RunSpec` or refuses.
+"""Prepares a run: checks the machine, finds what to resume from, and builds the `RunSpec`.
 
-Every process that takes part in a job does this with `prepare`, and they differ only in their
-`Role`. All problems are found before any worker starts, and are reported together.
+Every process of a job calls `prepare`, each with its own `Role`. All problems are found before any
+worker starts, and are reported together.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from everstep.trainer.launch.resume import (
     as_begun,
     look,
     look_at_newest,
-    look_beside_job,
+    look_for_multi_node,
     resume_errors,
 )
 from everstep.trainer.launch.run_spec import run_spec
@@ -63,15 +63,15 @@ from everstep.trainer.weights.hf_files import download_initial
 
 
 class Existing(Enum):
-    """What becomes of a run that is in the directory of a new one."""
+    """The way to handle a run that is already in the run directory."""
 
-    GO_ON = auto()
+    RESUME = auto()
     REFUSE = auto()
     REPLACE = auto()
 
 
 class RunRefused(ValueError):
-    """A run cannot start as it was asked for; the message gives the reason and the remedy."""
+    """An error for a run that cannot start. The message gives the reason and the remedy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,24 +85,28 @@ class Role:
     has_controller: bool = False
     """Whether a controller runs on this machine."""
     existing: Existing | None = None
-    """For the launcher of a whole job, what becomes of a run in its directory. None for a process
-    of a job on many hosts, which may be running already."""
+    """The way in which the launcher of a whole job handles a run in its directory. It is None for a
+    process of a multi-node job, which may already be running."""
     is_launched: bool = False
-    """Whether such a launcher started this process, and so has checked and written the run."""
+    """Whether a launcher started this process, and so has already checked and written the run."""
     reads_run: bool = False
-    """Whether it reads the earlier run although it has no controller. Thousands of agents should
-    not all do so."""
+    """Whether this process reads the earlier run although it has no controller. Most agents do not,
+    because a job may have thousands of them."""
 
     @classmethod
     def launcher(cls, config: RunConfig, existing: Existing) -> Role:
-        """The role of `everstep run`, which has all nodes and controllers on this machine."""
+        """Return the role of `everstep run`, which has all nodes and controllers on this
+        machine."""
         nodes = range(nodes_for(config.cluster, config.parallel))
         return cls(nodes, LOOPBACK, has_controller=True, existing=existing)
 
 
 class Prepared(NamedTuple):
-    """A run that may start: its `config` with the run's stages and padded vocabulary, what all of
-    its processes get, and what was `found` to resume from."""
+    """A run that may start.
+
+    `config` includes the run's training stages and padded vocabulary. `run` is given to all of the
+    run's processes, and `found` is the state to resume from.
+    """
 
     config: RunConfig
     run: RunSpec
@@ -117,7 +121,7 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
     try:
         found = _look(config, run_dir, role)
     except Unreadable as error:
-        # The preflight checks have mostly said the same, as it cannot be written to either.
+        # An unreadable location is usually unwritable too, which the preflight checks report.
         problems = problems or [str(error)]
     except NotResumable as error:
         problems.append(str(error))
@@ -133,7 +137,7 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
             stages = staged(config, compared, run_dir, is_whole=role.existing is not None)
             config, found = stages.config, replace(found, stage_notes=stages.notes)
             run = run_spec(config, faults, run_dir)
-            if not role.is_launched:  # Its file is not the one that the user gave.
+            if not role.is_launched:  # A launched process reads a generated job file.
                 run = stages.recorded(run)
             refused = list(resume_errors(compared, config, run.settings, run_dir))
             problems += [*refused, *stages.aside] if refused else stages.problems
@@ -150,7 +154,7 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
 
 
 def newest_saved(config: RunConfig, run_dir: Path) -> CheckpointId | None:
-    """What the job would resume from if it were started again now."""
+    """Return the checkpoint from which the job would resume if it were started again now."""
     if not config.on_megatron_loop:
         return look_at_newest(config, run_dir).newest
     with suppress(Unreadable):
@@ -159,11 +163,11 @@ def newest_saved(config: RunConfig, run_dir: Path) -> CheckpointId | None:
 
 
 def _check_loop(config: RunConfig, begun: str, run_dir: Path) -> None:
-    """Raises RunRefused for another loop than the run's, which could not read its checkpoints."""
+    """Raise RunRefused if the job's loop is not the run's, whose checkpoints it could not read."""
     if begun != config.script.loop:
         raise RunRefused(
-            f"the run in {run_dir} began with --loop {begun}, and stays on that loop; give --loop "
-            f"{begun}, or start a new run with another --save and --run-dir"
+            f"The run in {run_dir} began with --loop {begun}, and must stay on that loop. Give "
+            f"--loop {begun}, or start a new run with another --save and --run-dir."
         )
 
 
@@ -197,19 +201,22 @@ def _look(config: RunConfig, run_dir: Path, role: Role) -> Resumable:
         or may_differ(config)
         or may_have_other_stages(config, run_dir)
     ):
-        return look_beside_job(config, run_dir)
+        return look_for_multi_node(config, run_dir)
     return Resumable()
 
 
 def _memory_problems(run: RunSpec) -> Iterator[str]:
     if problem := full_ep_group_problem(run.shape):
-        yield f"parallel.expert: {problem}; set it, or parallel.pipeline, to more"
+        yield (
+            f"parallel.expert: The model does not fit, because {problem}. Raise parallel.expert or "
+            "parallel.pipeline."
+        )
     elif problem := adoption_problem(run.shape) or sharding_problem(run.shape):
         print(f"WARNING: {problem}", file=sys.stderr)
 
 
 def _check_initial(config: RunConfig, run: RunSpec, found: Resumable) -> None:
-    """Raises ModelRefused if the run needs its initial weights, and cannot use them."""
+    """Raise ModelRefused if the run needs its initial weights, and cannot use them."""
     if found.newest or list_checkpoints(run.checkpoint.location):
         return
     question = msgspec.json.encode((config.model_dump_json(), model_metadata(config).tensors))
@@ -222,15 +229,15 @@ def _check_initial(config: RunConfig, run: RunSpec, found: Resumable) -> None:
 
 
 def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
-    """The run with what it resumes from, and with the files that it keeps in its directory."""
+    """Return the run with its resume record, and with the input files for its directory."""
     if found.ignored:
         ignore = config.checkpoint.model_copy(update={"ignore": found.ignored})
         config = config.model_copy(update={"checkpoint": ignore})
         run = replace(run, checkpoint=ignore.under(run.run_dir))
     if (changed := found.changed_code(run.code)) and not found.is_done(config):
         print(
-            f"WARNING: the code changed since this run last started: {', '.join(few(changed))}. "
-            "It resumes with the new code.",
+            f"WARNING: The code changed since this run last started: {', '.join(few(changed))}. "
+            "The run resumes with the new code.",
             file=sys.stderr,
         )
     settings = all_settings(config)
@@ -245,8 +252,11 @@ def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
 
 
 def _as_launched(run: RunSpec, role: Role) -> RunSpec:
-    """The run for a process of a launcher, which logs to TensorBoard and W&B itself. A controller
-    keeps the launcher's files, to write them again should they be lost."""
+    """Return the run for a child process of a launcher.
+
+    The launcher logs to TensorBoard and W&B itself. A controller keeps copies of the launcher's
+    files, to write them again if they are lost.
+    """
     run = replace(run, curves=(), is_launched=True)
     if not role.has_controller:
         return run
@@ -255,16 +265,16 @@ def _as_launched(run: RunSpec, role: Role) -> RunSpec:
 
 
 def all_settings(config: RunConfig) -> dict[str, Any]:
-    """All settings but a password, by section."""
+    """Return all settings by section, except the store's password."""
     dumped = config.model_dump(mode="json")
     dumped["store"].pop("password")
     return dumped
 
 
 def _inputs(settings: Mapping[str, Any], faults: tuple[Fault, ...]) -> dict[str, bytes]:
-    """The configuration and the faults, as files of the run's directory.
+    """Return the settings and the faults as files for the run directory.
 
-    There the processes of the run read them, whatever becomes of the files that the user gave.
+    The run's processes read these copies, so later changes to the user's files have no effect.
     """
     inputs = {"config.yaml": yaml.safe_dump(dict(settings), sort_keys=False).encode()}
     if faults:

@@ -1,4 +1,4 @@
-"""Reading of a job file, with its overrides and its faults file."""
+"""Reads a job file with its overrides, and the faults to inject."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ def read_job(
     allocation: Allocation | None = None,
     use: Use | None = None,
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
-    """The job of these options, and its faults. With a `use`, the job file of a dry run may fall
-    back to everstep's loop. Raises ValueError."""
+    """Return a job's settings and its checked faults. Raises ValueError.
+
+    With a `use`, a job file that a dry run wrote may fall back to everstep's loop.
+    """
 
     if use is None:
         loaded = load(config, overrides, allocation)
@@ -32,7 +34,10 @@ def read_job(
         use_checkout(loaded.script.path, any_version=loaded.on_megatron_loop)
     injected = load_faults(faults) if faults is not None else ()
     if injected and allocation and not loaded.faults.allowed:
-        raise ValueError("--faults: a job on many hosts takes them only with faults.allowed: true")
+        raise ValueError(
+            "--faults: A multi-node job accepts faults only with faults.allowed. Add --set "
+            "faults.allowed=true."
+        )
     check_allowed(injected, loaded.faults, loaded.store)
     check_faults(
         injected,

@@ -1,9 +1,10 @@
-"""What a job may go on from: the run in its directory, and the checkpoints at its location.
+"""Finds the run and the checkpoints that a job can resume from, and checks that they fit it.
 
-All of it is checked before a process starts. What was computed with other mathematics is never
-mixed with the job's own, so each difference is refused, with both values and the remedy. How the
-same numbers are computed may change, and the journal notes what did. `trainer.launch.new_stage`
-decides about the settings that a training stage can change.
+All checks happen before a process starts. A run never mixes steps that were computed with different
+settings, if those settings determine the training result. Each such difference is refused, with
+both values and the remedy. Settings that affect only how the same result is computed may change,
+and the journal records them. `trainer.launch.new_stage` handles the settings that a training stage
+can change.
 """
 
 from __future__ import annotations
@@ -44,85 +45,86 @@ from everstep.trainer.model.resume_invariants import LEAVE_OUT, UNPADDED, VOCABU
 from everstep.trainer.model.revisions import REVISION, refusals, revised
 
 MOST_DIFFERENCES: Final = 10
-"""Tensors of a checkpoint that are shown to differ from the model's."""
+"""The most tensors to list when a checkpoint's tensors differ from the model's."""
 KEEP_WEIGHTS: Final = (
     "To start a new run from the trained weights, with a new optimizer state, give it another "
     "--run-dir and set checkpoint.initial to this run's directory."
 )
 DRAW: Final = "initial_weights"
-"""Among the settings in a journal: how the run draws them. Without it, tensor by tensor."""
+"""The key in a journal's settings that says how the run generates its initial weights. Runs without
+this key generate them tensor by tensor."""
 
 
 class NotResumable(ValueError):
-    """The job cannot go on from what is there; the message gives the remedy."""
+    """An error for a job that cannot resume from the existing run. The message gives the remedy."""
 
 
 class Unreadable(NotResumable):
-    """Nobody knows whether there are checkpoints."""
+    """An error for a checkpoint location that cannot be read, so that its contents are unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resumable:
-    """What is there: the run in the directory, and the checkpoints that the job may go back to,
-    newest first, without those that it is to ignore. `is_chosen`: the user chose the newest one.
-
-    `rolled_back_to` is the step that the same command went back to before, if the run is beyond it.
-
-    `on_disks` are those that are whole on the disks of the nodes, if these are on this machine. On
-    many hosts (`is_beside_job`) only the agents know them. `stage_notes` tell the user which
-    training stages the job has.
-    """
+    """The earlier run and the checkpoints that a job can resume from."""
 
     earlier: EarlierRun | None = None
     checkpoints: tuple[Checkpoint, ...] = ()
+    """The checkpoints at the shared location, newest first, without the ignored ones."""
     on_disks: frozenset[CheckpointId] = frozenset()
+    """The complete node-local checkpoints, if all nodes are on this machine."""
     ignored: tuple[str, ...] = ()
     is_chosen: bool = False
+    """Whether the user chose the newest of these checkpoints with --from-step."""
     rolled_back_to: int | None = None
-    is_beside_job: bool = False
+    """The step to which the same command rolled back earlier, if the run has since passed it."""
+    is_multi_node: bool = False
+    """Whether the job may have other hosts, so that only agents know the node-local checkpoints."""
     stage_notes: tuple[str, ...] = ()
+    """Lines that tell the user which training stages the job has."""
 
     @property
     def newest(self) -> CheckpointId | None:
-        """The checkpoint that the job goes on from, wherever it is."""
+        """The checkpoint that the job resumes from, whether shared or node-local."""
         return next(iter(_known(self)), None)
 
     @property
     def steps_so_far(self) -> int:
-        """How many steps the run has trained, without those that the user takes back."""
+        """The number of steps that the run has trained, without those that the user rolls back."""
         saved = self.newest.step + 1 if self.newest else 0
         earlier = None if self.is_chosen else self.earlier
         return max(saved, earlier.committed_steps if earlier else 0)
 
     @property
     def next_step(self) -> int:
-        """The latest step that the job may resume with. On many hosts only the journal knows what
-        the nodes have on their disks."""
-        unseen = _recorded_on_disks(self) if self.is_beside_job else ()
-        saved = (
-            each.step + 1 for each in (*_known(self), *unseen) if each.folder not in self.ignored
+        """The latest step at which the job may resume.
+
+        On several hosts, only the journal knows the node-local checkpoints.
+        """
+        unseen = _recorded_on_disks(self) if self.is_multi_node else ()
+        steps = (
+            saved.step + 1 for saved in (*_known(self), *unseen) if saved.folder not in self.ignored
         )
-        return min(max(saved, default=0), self.steps_so_far)
+        return min(max(steps, default=0), self.steps_so_far)
 
     @property
     def left_out(self) -> tuple[Range, ...]:
-        """The data steps that no step takes any more."""
+        """The steps of the data order that the run skips."""
         known = self.earlier.left_out if self.earlier is not None else ()
         return (*known, *(self.checkpoints[0].manifest.left_out if self.checkpoints else ()))
 
     @property
     def unsettled(self) -> PendingRerunRecord | None:
-        """What the run before left for this one to find out."""
+        """The pending rerun that the previous start left for this one, if any."""
         return self.checkpoints[0].manifest.unsettled if self.checkpoints else None
 
     @property
     def settings(self) -> list[Mapping[str, Any]]:
-        """The mathematics that the newest checkpoint and the earlier run have stored."""
+        """The resume invariants that the newest checkpoint and the earlier run have stored."""
         of_run = [self.earlier.settings] if self.earlier and self.earlier.job else []
-        return [*(each.manifest.settings for each in self.checkpoints[:1]), *of_run]
+        return [*(checkpoint.manifest.settings for checkpoint in self.checkpoints[:1]), *of_run]
 
     def shaped(self, shape: JobShape) -> JobShape:
-        """A job with what it takes over from the run before."""
+        """Return `shape` with the properties that the job inherits from the earlier run."""
         earlier = self.earlier
         return replace(
             shape,
@@ -130,16 +132,17 @@ class Resumable:
             unsettled=self.unsettled,
             draws_by_counters=earlier is None or earlier.job is None or DRAW in earlier.settings,
             # The setting came with the faster kernels, and every run since has stored it.
-            keeps_kernels=any(REVISION not in each for each in self.settings),
+            keeps_kernels=any(REVISION not in settings for settings in self.settings),
         )
 
     def is_done(self, config: RunConfig) -> bool:
-        """Whether the run has all steps that are asked for, and the user does not go back."""
+        """Return whether the run has completed all requested steps, and is not being rolled
+        back."""
         earlier = None if self.is_chosen else self.earlier
         return bool(earlier and earlier.completed and earlier.committed_steps >= config.train.steps)
 
     def restart(self, now: Mapping[str, Any], code: Code | None = None) -> Restart | None:
-        """How the run goes on; None: there is none. `now` is its configuration, by section."""
+        """Return the record of this resume, or None for a new run. `now` has the job's settings."""
         if self.earlier is None:
             return None
         entry = RestartEntry(
@@ -152,12 +155,13 @@ class Resumable:
         return Restart(self.earlier, entry)
 
     def changed_code(self, code: Code | None) -> list[str]:
-        """The user's files that differ from those that the run last trained with."""
+        """Return the user's files that differ from those that the run last trained with."""
         before = self.earlier.code if self.earlier is not None else {}
         return changed_files(before, code.digests) if before and code else []
 
     def describe(self, run_dir: Path) -> str | None:
-        """What was found, and with which step the job goes on; None: nothing was."""
+        """Return a message that says where the job resumes, or None if there is nothing to
+        resume."""
         if self.earlier is not None:
             steps = counted(self.earlier.committed_steps, "committed step")
             there = f"{run_dir} has a run with {steps}"
@@ -167,54 +171,58 @@ class Resumable:
             return None
         newest = self.newest
         if newest is None:
-            return f"{there} and no checkpoint: it begins again with step 0"
+            return f"{there} and no checkpoint. The job starts again at step 0."
         if self.rolled_back_to is not None:
-            there += f", which went back to step {self.rolled_back_to} before"
-        is_shared = newest in {each.manifest.id for each in self.checkpoints}
-        where = "" if is_shared else " on the disks of its nodes"
-        resumes = f"{there}: it goes on with step {newest.step + 1}, from {newest.folder}{where}"
+            there += f", which was rolled back to step {self.rolled_back_to} earlier"
+        is_shared = newest in {checkpoint.manifest.id for checkpoint in self.checkpoints}
+        where = "" if is_shared else " on the local disks of its nodes"
+        resumes = (
+            f"{there}. The job resumes at step {newest.step + 1}, from {newest.folder}{where}."
+        )
         return "\n".join((resumes, *self.stage_notes))
 
 
 def look(config: RunConfig, run_dir: Path, *, new: bool) -> Resumable:
-    """Find what the job may go on from: the newest checkpoint, or that of checkpoint.from_step.
+    """Find the checkpoint to resume from: the newest one, or that of checkpoint.from_step.
 
-    `new`: nothing may be there. Raises NotResumable.
+    If `new` is true, there must be neither a run nor a checkpoint. Raises NotResumable.
     """
     earlier = earlier_run(run_dir, new)
     found = _checkpoints(config, run_dir)
     if new and found:
         raise NotResumable(
-            f"--new: {found[0].location} has checkpoints, such as {name(found[0])}; choose another "
-            "checkpoint.location, or leave --new out to go on from there"
+            f"--new: {found[0].location} already has checkpoints, such as {name(found[0])}. Choose "
+            "another checkpoint.location, or remove --new to resume from them."
         )
     there = Resumable(earlier, found, _whole_on_disks(config, run_dir, earlier))
-    goes_on, from_step = _newest(there, config), config.checkpoint.from_step
+    latest, from_step = _newest(there, config), config.checkpoint.from_step
     if from_step is None:
-        return goes_on
-    if _is_beyond(goes_on, from_step):
-        # Cluster managers repeat a command as it is.
-        return replace(goes_on, rolled_back_to=from_step)
+        return latest
+    if _is_beyond(latest, from_step):
+        # Cluster managers repeat a command unchanged, so it must not roll back a second time.
+        return replace(latest, rolled_back_to=from_step)
     return _chosen(there, from_step, config.checkpoint.under(run_dir).location)
 
 
-def look_beside_job(config: RunConfig, run_dir: Path) -> Resumable:
-    """Find the same for a controller, whose job may run already.
+def look_for_multi_node(config: RunConfig, run_dir: Path) -> Resumable:
+    """Find the checkpoint to resume from, for a process of a job that may already be running.
 
-    Such a job needs neither its directory nor its location, so what cannot be read is left out; one
-    that begins waits until it can be. Raises NotResumable for a checkpoint of a newer format, and
-    for checkpoint.from_step, as controllers that start one by one may see different checkpoints.
+    A running job needs neither its directory nor its checkpoint location, so anything unreadable is
+    ignored. A starting job waits until they are readable. Raises NotResumable for a checkpoint of a
+    newer format. Also raises it for checkpoint.from_step, because controllers that start at
+    different times may see different checkpoints.
     """
     if config.checkpoint.from_step is not None:
         raise NotResumable(
-            f"checkpoint.from_step: {config.checkpoint.from_step}, but only `everstep run` goes "
-            "back to a step; leave it out, and name the newer checkpoints in checkpoint.ignore"
+            "checkpoint.from_step: Only `everstep run` can roll back to step "
+            f"{config.checkpoint.from_step}. Remove this setting, and list the newer checkpoints "
+            "in checkpoint.ignore instead."
         )
     return look_at_newest(config, run_dir)
 
 
 def look_at_newest(config: RunConfig, run_dir: Path) -> Resumable:
-    """As `look_beside_job`, whatever checkpoint.from_step says."""
+    """Find the newest readable checkpoint and the earlier run, ignoring checkpoint.from_step."""
     checkpoint = config.checkpoint.model_copy(update={"from_step": None})
     config = config.model_copy(update={"checkpoint": checkpoint})
     earlier: EarlierRun | None = None
@@ -223,23 +231,25 @@ def look_at_newest(config: RunConfig, run_dir: Path) -> Resumable:
         earlier = read_earlier(run_dir)
     with suppress(Unreadable):
         found = _checkpoints(config, run_dir)
-    return _newest(Resumable(earlier, found, is_beside_job=True), config)
+    return _newest(Resumable(earlier, found, is_multi_node=True), config)
 
 
 def as_begun(config: RunConfig, found: Resumable) -> RunConfig:
-    """The job with what a run keeps from its start: its revision and its padded vocabulary."""
+    """Return the job with the revision and the padded vocabulary that its run started with."""
     return padded_as_before(revised(config, found.settings), found)
 
 
 def padded_as_before(config: RunConfig, found: Resumable) -> RunConfig:
-    """The job with the vocabulary that it was padded to at another tensor-parallel degree, as its
-    checkpoints have these rows."""
+    """Return the job with the vocabulary size that the run was padded to at another TP degree.
+
+    The size must stay the same, because the run's checkpoints have that many rows.
+    """
     model, before = config.model, found.earlier.settings if found.earlier else {}
     if found.checkpoints:
         before = found.checkpoints[0].manifest.settings
     size, unit = before.get(VOCABULARY, 0), model.make_vocab_size_divisible_by
     multiples = (unit * degree for degree in range(1, (model.query_groups or 64) + 1) if unit)
-    paddings = (-(-model.vocab_size // each) * each for each in multiples)
+    paddings = (-(-model.vocab_size // multiple) * multiple for multiple in multiples)
     if size not in paddings or size == config.vocabulary:
         return config
     # In revision 1, padding takes part in the softmax as token ids do.
@@ -251,87 +261,99 @@ def padded_as_before(config: RunConfig, found: Resumable) -> RunConfig:
 def resume_errors(
     found: Resumable, config: RunConfig, settings: Mapping[str, Any], run_dir: Path
 ) -> Iterator[str]:
-    """Why the job cannot go on from what is there. `settings` are those that change its
-    mathematics."""
+    """Yield the reasons why the job cannot resume from what was `found`.
+
+    `settings` are the job's resume invariants, which determine the training result.
+    """
     earlier = found.earlier
     if config.train.revision > 1 and not config.model.is_plain:
         fields, layers = model_metadata(config).settings, config.model.transformer_impl
         yield from refusals(fields, layers, config.adapts_megatron_script)
     if earlier is not None and earlier.job not in (None, config.job):
         yield (
-            f"{run_dir} has a run of job {earlier.job}, and this is job {config.job}; choose "
-            "another --run-dir, or set job to that name"
+            f"{run_dir} has a run of job {earlier.job}, but this is job {config.job}. Choose "
+            f"another --run-dir, or set job to {earlier.job}."
         )
         return
     if (problem := _too_few_steps(found, config.train.steps, run_dir)) is not None:
         yield problem
     steps = found.steps_so_far
     lag = _lag(found.checkpoints[0], config) if found.checkpoints else 0
-    if earlier is not None and (lines := _changed(_last_settings(earlier), settings, steps, lag)):
-        head = f"{run_dir} has a run with other settings; choose another --run-dir, or:"
+    if earlier is not None and (
+        lines := _changed(config, _last_settings(earlier), settings, steps, lag)
+    ):
+        head = (
+            f"{run_dir} has a run with other settings. Choose another --run-dir, or undo these "
+            "changes:"
+        )
         yield "\n".join([head, *lines, KEEP_WEIGHTS] if found.newest else [head, *lines])
     elif found.checkpoints:
         yield from _foreign(found.checkpoints[0], config, settings)
 
 
 def name(checkpoint: Checkpoint) -> str:
-    """The name of a checkpoint, as `everstep checkpoint ls` prints it."""
+    """Return the name of a checkpoint, as `everstep checkpoint ls` prints it."""
     return checkpoint.manifest.id.folder
 
 
 def _is_beyond(found: Resumable, step: int) -> bool:
-    """Whether the run went back to `step` when it was started last, and has newer checkpoints."""
+    """Return whether the run's last start rolled back to `step`, and has saved later steps
+    since."""
     earlier, newest = found.earlier, found.newest
     before = earlier.config.get("checkpoint", {}).get("from_step") if earlier else None
     return before == step and newest is not None and newest.step > step
 
 
 def _chosen(there: Resumable, from_step: int, location: str) -> Resumable:
-    """What is there, without all that is newer than the checkpoint of step `from_step`."""
+    """Return `there` without any checkpoint that is newer than that of step `from_step`."""
     known = _known(there)
-    chosen = next((each for each in known if each.step == from_step), None)
+    chosen = next((saved for saved in known if saved.step == from_step), None)
     if chosen is None:
-        steps = ", ".join(dict.fromkeys(str(each.step) for each in known))
+        steps = ", ".join(dict.fromkeys(str(saved.step) for saved in known))
+        remedy = f"Choose one of these steps: {steps}." if steps else "There are no checkpoints."
         raise NotResumable(
-            f"--from-step {from_step}: there is no whole checkpoint of that step in {location} or "
-            f"on the nodes' disks; there are {f'those of steps {steps}' if steps else 'none'}"
+            f"--from-step {from_step}: There is no complete checkpoint of that step in {location} "
+            f"or on the nodes' disks. {remedy}"
         )
-    later = {each for each in {*known, *_recorded_on_disks(there)} if chosen.precedes(each)}
-    return replace(_without(there, {each.folder for each in later}), is_chosen=True)
+    later = {saved for saved in {*known, *_recorded_on_disks(there)} if chosen.precedes(saved)}
+    return replace(_without(there, {saved.folder for saved in later}), is_chosen=True)
 
 
 def _newest(there: Resumable, config: RunConfig) -> Resumable:
-    """What is there, without the checkpoints that this run or the earlier one is to ignore."""
+    """Return `there` without the checkpoints in checkpoint.ignore, now or at the last start."""
     earlier = there.earlier
     before = earlier.config.get("checkpoint", {}).get("ignore", ()) if earlier else ()
-    folders = {each.folder for each in {*_known(there), *_recorded_on_disks(there)}}
+    folders = {saved.folder for saved in {*_known(there), *_recorded_on_disks(there)}}
     return _without(there, {*config.checkpoint.ignore, *before} & folders)
 
 
 def _without(there: Resumable, ignored: set[str]) -> Resumable:
     return replace(
         there,
-        checkpoints=tuple(each for each in there.checkpoints if name(each) not in ignored),
-        on_disks=frozenset(each for each in there.on_disks if each.folder not in ignored),
+        checkpoints=tuple(
+            checkpoint for checkpoint in there.checkpoints if name(checkpoint) not in ignored
+        ),
+        on_disks=frozenset(saved for saved in there.on_disks if saved.folder not in ignored),
         ignored=tuple(sorted(ignored)),
     )
 
 
 def _known(there: Resumable) -> list[CheckpointId]:
-    """All checkpoints that are there, newest first."""
-    return newest_first({*(each.manifest.id for each in there.checkpoints), *there.on_disks})
+    """Return all shared and node-local checkpoints, newest first."""
+    return newest_first(
+        {*(checkpoint.manifest.id for checkpoint in there.checkpoints), *there.on_disks}
+    )
 
 
 def _recorded_on_disks(there: Resumable) -> frozenset[CheckpointId]:
-    """What the journal says was whole on the disks of the nodes, on whichever hosts."""
+    """Return the node-local checkpoints that the journal records as complete, on any hosts."""
     return there.earlier.on_disks if there.earlier is not None else frozenset()
 
 
 def _whole_on_disks(
     config: RunConfig, run_dir: Path, earlier: EarlierRun | None
 ) -> frozenset[CheckpointId]:
-    """The checkpoints of the earlier run that are whole on the disk of this machine, which has all
-    nodes."""
+    """Return the earlier run's complete node-local checkpoints, if this machine has all nodes."""
     directory = config.checkpoint.under(run_dir).local.directory
     if earlier is not None and directory is not None:
         with suppress(OSError):  # Then the agents cannot use it either.
@@ -340,7 +362,10 @@ def _whole_on_disks(
 
 
 def earlier_run(run_dir: Path, new: bool) -> EarlierRun | None:
-    """The run in a launcher's directory. `new`: there may be none. Raises NotResumable."""
+    """Return the run in a launcher's directory, if there is one. Raises NotResumable.
+
+    If `new` is true, the directory must not have a run.
+    """
     earlier: EarlierRun | None = None
     try:
         earlier = read_earlier(run_dir)
@@ -349,9 +374,11 @@ def earlier_run(run_dir: Path, new: bool) -> EarlierRun | None:
     except RunDirTaken as error:
         if earlier is None:
             raise NotResumable(str(error)) from None
-        raise NotResumable(f"--new: {error}, or leave --new out to go on with it") from None
+        raise NotResumable(f"--new: {error} To resume that run, remove --new.") from None
     except OSError as error:
-        raise NotResumable(f"--run-dir {run_dir} cannot be read: {error.strerror}") from None
+        raise NotResumable(
+            f"--run-dir {run_dir} cannot be read ({error.strerror}). Choose another directory."
+        ) from None
     return earlier
 
 
@@ -361,28 +388,29 @@ def _checkpoints(config: RunConfig, run_dir: Path) -> tuple[Checkpoint, ...]:
         return list_checkpoints(location)
     except NewerFormat as error:
         raise NotResumable(
-            f"{error}; go on with the version that wrote it, or choose another checkpoint.location"
+            f"The job cannot resume, because {error}. Use the version that wrote the checkpoint, "
+            "or choose another checkpoint.location."
         ) from None
     except (OSError, ValueError, ImportError) as error:
         raise Unreadable(
-            f"checkpoint.location: {location} cannot be read ({error}); choose another one"
+            f"checkpoint.location: {location} cannot be read ({error}). Choose another location."
         ) from None
 
 
 def _too_few_steps(found: Resumable, steps: int, run_dir: Path) -> str | None:
-    """Why the job cannot have so few `steps`; None: it can."""
+    """Return an error if the run or its checkpoint is already past `steps`, and otherwise None."""
     earlier = None if found.is_chosen else found.earlier
     if earlier is not None and earlier.committed_steps > steps:
         return (
-            f"train.steps: {steps}, but the run in {run_dir} has committed "
-            f"{earlier.committed_steps}; set it to that or more, or go back with --from-step, or "
-            "choose another --run-dir"
+            f"train.steps: The value is {steps}, but the run in {run_dir} has committed "
+            f"{earlier.committed_steps} steps. Set it to at least that, roll back with "
+            "--from-step, or choose another --run-dir."
         )
     if found.checkpoints and (done := found.checkpoints[0].manifest.step + 1) > steps:
         return (
-            f"train.steps: {steps}, but {found.checkpoints[0].folder} has the state behind {done} "
-            "steps; set it to that or more, or go back with --from-step, or choose another "
-            "checkpoint.location"
+            f"train.steps: The value is {steps}, but {found.checkpoints[0].folder} was saved after "
+            f"{done} steps. Set it to at least that, roll back with --from-step, or choose another "
+            "checkpoint.location."
         )
     return None
 
@@ -390,7 +418,7 @@ def _too_few_steps(found: Resumable, steps: int, run_dir: Path) -> str | None:
 def _foreign(
     checkpoint: Checkpoint, config: RunConfig, settings: Mapping[str, Any]
 ) -> Iterator[str]:
-    """Why the job cannot go on from this checkpoint."""
+    """Yield the reasons why the job cannot resume from `checkpoint`."""
     parallel, manifest = config.parallel, checkpoint.manifest
     wanted = saved_tensors(
         model_metadata(config),
@@ -402,31 +430,33 @@ def _foreign(
     if tensors:
         more = len(tensors) - MOST_DIFFERENCES
         shown = [*tensors[:MOST_DIFFERENCES], *([f"and {more} more"] if more > 0 else [])]
-        what, remedy = "another model", "or set the model's sizes back. These tensors differ:"
-        lines = [f"  {each}" for each in shown]
+        what, remedy = "another model", "or restore the model's sizes. These tensors differ:"
+        lines = [f"  {line}" for line in shown]
     else:
-        what, remedy = "a run with other settings", "or:"
-        # A branch of another job's run would remove the checkpoints that this one goes on from.
+        what, remedy = "a run with other settings", "or undo these changes:"
+        # A branch of another job's run would remove the checkpoints that it resumes from.
         steps = manifest.step + 1 if manifest.job == config.job else config.train.steps
-        lines = _changed(manifest.settings, settings, steps, _lag(checkpoint, config))
+        lines = _changed(config, manifest.settings, settings, steps, _lag(checkpoint, config))
     if lines:
-        head = f"checkpoint.location: {checkpoint.folder} is of {what}; choose another location, "
+        head = (
+            f"checkpoint.location: {checkpoint.folder} belongs to {what}. Choose another location, "
+        )
         yield "\n".join([head + remedy, *lines])
     elif not config.checkpoint.is_on:
         yield (
-            f"{checkpoint.location} has checkpoints, but a job that saves none cannot go on from "
-            "them; set checkpoint.every_steps or checkpoint.every_seconds"
+            f"{checkpoint.location} has checkpoints, but a job that saves none cannot resume from "
+            "them. Set checkpoint.every_steps or checkpoint.every_seconds."
         )
 
 
 def _last_settings(earlier: EarlierRun) -> Mapping[str, Any]:
-    """The settings that a run began with, and the data steps that it left out last."""
+    """Return the settings that a run began with, and its latest value of data.leave_out."""
     now = earlier.config.get("data", {}).get("leave_out")
     return {**earlier.settings, **({LEAVE_OUT: ", ".join(map(str, sorted({*now})))} if now else {})}
 
 
 def _lag(checkpoint: Checkpoint, config: RunConfig) -> int:
-    """By how many batches, rounded up, the data lags behind the steps of a checkpoint."""
+    """Return the number of batches, rounded up, that a checkpoint has deferred to later steps."""
     manifest, train = checkpoint.manifest, config.train
     if not isinstance(manifest.next_sample, int):
         return 0
@@ -434,21 +464,25 @@ def _lag(checkpoint: Checkpoint, config: RunConfig) -> int:
     return -(-left // train.global_batch_size)
 
 
-def _changed(before: Mapping[str, Any], now: Mapping[str, Any], steps: int, lag: int) -> list[str]:
-    """What to do about each setting that differs and would have changed the first `steps`, with
-    both values."""
+def _changed(
+    config: RunConfig, before: Mapping[str, Any], now: Mapping[str, Any], steps: int, lag: int
+) -> list[str]:
+    """Return a remedy with both values for each change that would affect the first `steps`."""
     lines = []
     for setting, (there, here) in changes_within(before, now, steps, lag).items():
         if setting == "data":
             has_paths = bool(now[STAGES]["sources"])
             lines.append(
-                f"  give it the same data: they had {there}, and have {here} now"
-                + "; the data of a new stage need another path" * has_paths
+                f"  The dataset differs from the one that the run started with (then: {there}; "
+                f"now: {here}). Use the same data."
+                + " Put the data of a new stage at another path." * has_paths
+                + " Megatron shuffles it by --seed and --train-iters."
+                * config.adapts_megatron_script
             )
         elif setting == VOCABULARY and UNPADDED in before:
-            lines.append(f"  pad the vocabulary to {there} rows as before: it has {here} now")
+            lines.append(f"  Pad the vocabulary to {there} rows as before. It has {here} now.")
         elif setting == UNPADDED:
-            lines.append(f"  set model.vocab_size back to {there} token ids: it is {here} now")
+            lines.append(f"  Set model.vocab_size back to {there} token IDs. It is {here} now.")
         else:
-            lines.append(f"  set {setting} back to {there}: it is {here} now")
+            lines.append(f"  Set {setting} back to {there}. It is {here} now.")
     return lines

@@ -1,4 +1,4 @@
-"""One process of a job on many hosts, and what is asked of such a job through its store."""
+"""Runs a controller or an agent of a multi-node job, and sends it stop and drain requests."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from everstep.trainer.launch.prepare import Role, prepare
 from everstep.trainer.views.job_output import shown_node
 
 NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
-"""Environment variables that may have the number of an agent's node."""
+"""The environment variables that may contain the number of an agent's node."""
 KUBE_NODE = "EVERSTEP_KUBE_NODE"
-"""Environment variable that has the Kubernetes node on which an agent runs."""
+"""The environment variable with the name of the Kubernetes node on which an agent runs."""
 
 
 def run_controller(
@@ -39,7 +39,8 @@ def run_controller(
     *,
     lingers: bool = False,
 ) -> Finish | None:
-    """Lead or stand by; returns how the job ended, None if asked to end before."""
+    """Run a controller, and return how the job ended, or None if the controller was stopped
+    first."""
     from everstep.elastic.launch.serve import serve_controller
 
     is_launched = _end_with_parent()
@@ -65,9 +66,10 @@ def run_agent(
     *,
     lingers: bool = False,
 ) -> Departure | None:
-    """Serve a node until the job is over or its work is handed over; None if asked to end at once.
+    """Run a node's agent until the job is over or the node's work is handed over.
 
-    Raises ValueError for a node that the job lacks.
+    Returns None if the agent was asked to end at once. Raises ValueError if the job has no such
+    node.
     """
     from everstep.elastic.launch.addresses import own_address
     from everstep.elastic.launch.serve import serve_agent
@@ -93,34 +95,34 @@ def run_agent(
 
 
 def node_number(node: str, environment: Mapping[str, str], host_name: str) -> int:
-    """The number that an agent was started with; for ``auto``, the one that a cluster manager gave.
+    """Return the node number that --node gives. For ``auto``, get it from the cluster manager.
 
-    Raises ValueError if there is none.
+    Raises ValueError if there is no valid number.
     """
     if node.isdecimal():
         return int(node)
     if node != "auto":
-        raise ValueError(f"--node {node}: write a number, or auto")
+        raise ValueError(f"--node {node}: Write a number, or auto.")
     found = {name: environment.get(name) for name in NODE_VARIABLES}
     for name, value in found.items():
         if value is not None and not value.isdecimal():
-            raise ValueError(f"--node auto: {name} is {value!r}, and must be a number")
+            raise ValueError(f"--node auto: {name} is {value!r}, but must be a number.")
         if value is not None:
             return int(value)
-    # Not where each node has a step or an allocation of its own.
+    # SLURM_NODEID is 0 on every node that has a job step or an allocation of its own.
     if environment.get("SLURM_STEP_NUM_NODES", "1") != "1":
         return int(environment["SLURM_NODEID"])
     if number := re.search(r"\d+$", host_name):
         return int(number[0])
     missing = ", ".join(found)
     raise ValueError(
-        f"--node auto: {missing} are not set, and the host's name, {host_name}, does not end with "
-        "a number; set one of them, or give --node a number"
+        f"--node auto: {missing} are not set, and the host name {host_name} does not end with a "
+        "number. Set one of these variables, or give --node a number."
     )
 
 
 def stop_job(config: RunConfig, notify: Callable[[str], None], *, wait: bool, save: bool) -> None:
-    """End a job on any hosts, with a checkpoint if `save`; see `end_job`."""
+    """End a job through its store, with a checkpoint if `save` is set. See `end_job`."""
     from everstep.elastic.store.open import open_store
 
     _check_endpoints(config, "stop")
@@ -135,9 +137,9 @@ def stop_job(config: RunConfig, notify: Callable[[str], None], *, wait: bool, sa
 
 
 def drain_node(config: RunConfig, node: int, reason: str) -> None:
-    """Ask for the work of `node` to be handed over; without a `reason`, for its use.
+    """Ask a job to move its work off `node`. An empty `reason` returns the node to service.
 
-    Raises ValueError if the job or the node does not exist, and for a store that cannot be used.
+    Raises ValueError if the job or the node does not exist, or if the store cannot be used.
     """
     from everstep.elastic.store.open import open_store
 
@@ -154,25 +156,27 @@ def drain_node(config: RunConfig, node: int, reason: str) -> None:
 def _check_node(config: RunConfig, node: int) -> None:
     nodes, most = config.cluster.nodes, nodes_for(config.cluster, config.parallel)
     if not 0 <= node < most:
-        further = f", and up to {most} with parallel.max_replicas" * (most > nodes)
+        optional = f", and up to {most} with parallel.max_replicas" * (most > nodes)
         raise ValueError(
-            f"node {node}: the job has cluster.nodes = {nodes}{further}, numbered from 0"
+            f"There is no node {node}. The job has cluster.nodes = {nodes}{optional}, numbered "
+            "from 0."
         )
 
 
 def _check_endpoints(config: RunConfig, command: str) -> None:
     if config.store.kind != "etcd" or not config.store.endpoints:
         raise ValueError(
-            f"everstep {command} works with others through etcd; set store.kind: etcd and "
-            "store.endpoints: [host:port, ...], or run everything on this machine with everstep run"
+            f"`everstep {command}` works only for a job that uses a shared etcd. Set store.kind: "
+            "etcd and store.endpoints: [host:port, ...]. A job on one machine starts with "
+            "`everstep run`, and stops with Ctrl-C or SIGTERM."
         )
 
 
 def _end_with_parent() -> bool:
-    """End with the launcher, if one started this process; returns whether one did."""
+    """Tie this process's life to the launcher that started it. Return whether there is one."""
     from everstep.elastic.launch.processes import PARENT
 
     parent = os.environ.pop(PARENT, None)
     if parent is not None and not end_with(int(parent)):
-        raise RuntimeError("the launcher is gone")
+        raise RuntimeError("The launcher that started this process has exited.")
     return parent is not None

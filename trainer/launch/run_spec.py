@@ -1,4 +1,4 @@
-"""From a job's configuration to the `RunSpec` that all of its processes get."""
+"""Builds the `RunSpec` that all processes of a job get from the job's settings."""
 
 from __future__ import annotations
 
@@ -68,12 +68,12 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Run
         groups := config.parallel.replicas // config.parallel.context
     ):
         print(
-            f"WARNING: the model's loss needs whole microbatches, and a step has fewer than the "
-            f"{groups} that can be computed at once, so GPUs are idle; "
-            "lower train.micro_batch_size",
+            "WARNING: Some GPUs are idle, because the model's loss needs whole microbatches, and a "
+            f"step has fewer than the {groups} that can be computed at once. Lower "
+            "train.micro_batch_size.",
             file=sys.stderr,
         )
-    # A text is not read once more for its fingerprint.
+    # Reuse the fingerprint of a text file instead of reading the file again.
     sources = {config.data.path: corpus} if config.data.kind == "text" and config.data.path else {}
     sources |= fingerprints(config, (path for path in paths_of(config) if path not in sources))
     payload = Payload(
@@ -95,22 +95,24 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Run
 
 
 def checked_data(config: RunConfig) -> tuple[str, dict[str, str]]:
-    """Open the data of all stages of a job without a script. Returns the `corpus` and the `copies`
-    of its `Payload`. Raises ValueError or OSError if the data cannot be used."""
+    """Open the data of all training stages, and return `corpus` and `copies` for the `Payload`.
+
+    The job must not have a script. Raises ValueError or OSError if the data cannot be used.
+    """
     samples = open_samples(config)
     copies = copies_of(samples, open_validation(config))
-    for length in {each.seq_length for each in config.train.stages} - {None}:
+    for length in {stage.seq_length for stage in config.train.stages} - {None}:
         open_validation(config, length)
     check_vocabulary(config.data, config.model.vocab_size, config.train)
     return samples.fingerprint, copies
 
 
 def _on_megatron_loop(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> RunSpec:
-    """Megatron opens the data and builds the model in the ranks, and writes its own logs."""
+    """Return the RunSpec for Megatron's loop, whose ranks open the data and build the model."""
     from everstep.trainer.megatron_loop import entry
 
     code = job_code(config)
-    # As torchrun does. The fork server imports torch, so it must inherit this.
+    # torchrun sets this too. The fork server imports torch, so it must inherit the variable.
     if config.cluster.devices_per_node > 1:
         os.environ.setdefault("OMP_NUM_THREADS", "1")
     payload = Payload(config=_for_workers(config, run_dir), corpus="")
@@ -121,7 +123,7 @@ def _on_megatron_loop(config: RunConfig, faults: tuple[Fault, ...], run_dir: Pat
 
 
 def _for_workers(config: RunConfig, run_dir: Path) -> RunConfig:
-    """Workers do not use the store, and how to reach it may differ between hosts."""
+    """Return the settings for workers, without unused sections that may differ between hosts."""
     return config.model_copy(
         update={
             "store": StoreConfig(),

@@ -1,4 +1,4 @@
-"""The job that a command line of ``everstep megatron`` amounts to, on either loop."""
+"""Turns a command line of ``everstep megatron`` into a job on either loop."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from everstep.trainer.launch.script_job import job_of, open_script, read_script
 
 @dataclass(frozen=True)
 class Launch(Command):
-    """A command line. `per_node` is 0 if it does not say, and `loop` is the value of --loop."""
+    """A command line of ``everstep megatron``. `per_node` is 0 without --nproc-per-node."""
 
     path: Path
     arguments: Sequence[str]
@@ -28,7 +28,8 @@ class Launch(Command):
     loop: str = "auto"
 
     def job(self) -> ScriptJob:
-        """Its job. Raises ValueError."""
+        """Return the command's job, on the loop that it names or that fits it. Raises
+        ValueError."""
         open_script(str(self.path.absolute()))
         job = chosen_job(self) if self.loop == "auto" else self.on(self.loop)
         if job.flags and not self.is_dry_run:
@@ -37,10 +38,13 @@ class Launch(Command):
         return job
 
     def on(self, loop: str) -> ScriptJob:
-        """The job on this loop."""
+        """Return the command's job on `loop`."""
         workers = self.nodes * (self.per_node or count_accelerators() or 0)
         if self.nodes > 1 and not workers:
-            raise ValueError(f"--nnodes {self.nodes}: give --nproc-per-node too")
+            raise ValueError(
+                f"--nnodes {self.nodes}: No GPUs were found to count the workers of a node. Give "
+                "--nproc-per-node too."
+            )
         script = Script(str(self.path.absolute()), tuple(self.arguments), workers)
         if loop == "megatron":
             return self._on_megatron(script)
@@ -52,7 +56,8 @@ class Launch(Command):
         devices, spares = cluster["nodes"] * cluster["devices_per_node"], cluster["spare_devices"]
         if 0 < devices <= spares:
             raise ValueError(
-                f"cluster.spare_devices: {spares} of {devices} GPUs leave none to train"
+                f"cluster.spare_devices: With {spares} spares, none of the {devices} GPUs is left "
+                "to train. Set a smaller number."
             )
         # Spares do not count in Megatron's world size.
         script = replace(script, world_size=max(0, devices - spares))
@@ -61,19 +66,22 @@ class Launch(Command):
         settings["cluster"] = {name: count for name, count in cluster.items() if count}
         config = self._loaded(settings)
         check_against_flags(config, script, flags)
-        missing = [f"on this machine, {flags.missing}"] if flags.missing else []
+        missing = [f"On this machine, {flags.missing}."] if flags.missing else []
         return ScriptJob(config, [*flags.notes, *missing], flags)
 
     def _cluster(self) -> dict[str, int]:
-        """The numbers of nodes, devices and spares, as options and overrides give them."""
+        """Return the numbers of nodes, devices and spares that the options and overrides give."""
         per_node = self.per_node or count_accelerators() or 0
         cluster = {"nodes": self.nodes, "devices_per_node": per_node, "spare_devices": 0}
         given = overridden(self.overrides).get("cluster", {})
-        # What is no whole number is refused with all other settings.
+        # A value that is not an integer is rejected later, with all other invalid settings.
         return cluster | {name: given[name] for name in cluster if isinstance(given.get(name), int)}
 
     def _loaded(self, settings: dict[str, Any]) -> RunConfig:
         config = load_settings(settings, f"the job of {self.path}", self.overrides)
         if config.script.loop != settings["script"].get("loop", "everstep"):
-            raise ValueError(f"--set script.loop: give --loop {config.script.loop} instead")
+            raise ValueError(
+                "--set script.loop: The loop cannot be chosen with --set. Give --loop "
+                f"{config.script.loop} instead."
+            )
         return config

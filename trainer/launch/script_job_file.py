@@ -1,4 +1,4 @@
-"""``everstep megatron``: the job file that a script and its arguments amount to."""
+"""Writes the job file for a command line of ``everstep megatron``."""
 
 from __future__ import annotations
 
@@ -29,13 +29,16 @@ ARGUMENTS = {
     "train.min_learning_rate": "--min-lr",
     "model.vocab_size": "--padded-vocab-size",
     "checkpoint.location": "--save",
-    "the same data": "Megatron shuffles them by --seed and --train-iters",
 }
-"""What refusals name, and a script's user knows by another name."""
+"""Megatron's flags for the settings that refusals mention."""
 
 
 class JobFile(NamedTuple):
-    """`notes` are comments on arguments. `run_dir` is beside the checkpoints, if there are any."""
+    """A generated job file.
+
+    `notes` are YAML comments about the script's arguments. `run_dir` is the default run directory
+    next to the checkpoints, if the job saves any.
+    """
 
     path: Path
     notes: str
@@ -44,7 +47,7 @@ class JobFile(NamedTuple):
 
 @contextmanager
 def job_file(launch: Launch) -> Iterator[JobFile]:
-    """The job of a script, as a file that is there within the block. Raises ValueError."""
+    """Write a script's job to a temporary file that exists during the block. Raises ValueError."""
     job = launch.job()
     notes = [*_about_the_loop(job, launch), *dict.fromkeys(job.notes)]
     comments = "".join(f"# {line}\n" for note in notes for line in note.splitlines())
@@ -58,24 +61,24 @@ def job_file(launch: Launch) -> Iterator[JobFile]:
 
 
 def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
-    """Which loop was chosen and why, unless there was no choice, and what a lost GPU costs."""
+    """Yield notes that say which loop was chosen and why, and what a lost GPU would cost."""
     if job.why not in ("", NO_GPUS):
         yield job.choice
     if job.config.on_megatron_loop and launch.is_dry_run:
         config = job.config
         yield after_a_loss(job_shape(config), cluster_devices(config), config.checkpoint.is_on)
-        # A job that runs says so itself.
+        # A running job prints this note itself.
         if why := config.megatron.without_snapshots:
             yield no_snapshots(why, config.checkpoint.is_on)
 
 
 def read_fitted(launch: Launch, allocation: Allocation) -> tuple[RunConfig, tuple[Fault, ...]]:
-    """The job of a script in an allocation. Raises ValueError."""
+    """Return a script's job, fitted to an allocation, and its faults. Raises ValueError."""
     with job_file(launch) as job:
         print(job.notes, end="")
         return read_job(job.path, [], launch.faults, allocation)
 
 
 def with_arguments(refusal: str) -> str:
-    """A refusal with Megatron's names beside ours."""
+    """Return a refusal with Megatron's flag added after each setting that corresponds to one."""
     return re.sub("|".join(ARGUMENTS), lambda name: f"{name[0]} ({ARGUMENTS[name[0]]})", refusal)

@@ -1,4 +1,4 @@
-"""A stored run goes on with its texts as it has read them so far."""
+"""Makes a resumed run decode its text files in the same way as it did before."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from everstep.trainer.launch.resume import look_at_newest
 
 
 def as_trained(config: RunConfig, run_dir: Path) -> RunConfig:
-    """`config` with data.verbatim, if that makes a difference and the run that is there trained on
-    the very bytes of its files. Raises ValueError for missing data."""
+    """Return `config` with data.verbatim set if the stored run trained on its files' raw bytes.
+
+    The setting is added only if it makes a difference. Raises ValueError if data is missing.
+    """
     data = config.data
     paths = filter(None, (data.path, data.valid if config.train.valid_every else None))
     if data.kind == "megatron" or data.verbatim or all(map(is_plain, paths)):
         return config
     found = look_at_newest(config, run_dir)
-    stored = [each.manifest.settings.get("data") for each in found.checkpoints[:1]]
+    stored = [checkpoint.manifest.settings.get("data") for checkpoint in found.checkpoints[:1]]
     if found.earlier is not None:
         stored.append(found.earlier.settings.get("data"))
     verbatim = config.model_copy(update={"data": data.model_copy(update={"verbatim": True})})
@@ -26,7 +28,7 @@ def as_trained(config: RunConfig, run_dir: Path) -> RunConfig:
         return config
     if data.path is not None and not is_plain(data.path):
         return verbatim
-    # No fingerprint tells how validation data were read: as bytes, if they cannot be otherwise.
+    # Validation data has no stored fingerprint. If it cannot be decoded, it was read as bytes.
     before = found.earlier.config.get("data", {}).get("valid") if found.earlier else None
     try:
         open_validation(config)

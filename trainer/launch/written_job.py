@@ -1,7 +1,7 @@
-"""The job file of a dry run, which may come to be used where Megatron's loop cannot run it.
+"""Loads a job file that a dry run wrote, with a fallback from Megatron's loop to everstep's.
 
-A dry run assumes GPUs. If it chose Megatron's loop only by default, its file says so with
-script.fallback, and the command that uses the file chooses the loop again, by the same rules.
+A dry run assumes GPUs. If it chose Megatron's loop only by default, it sets script.fallback, and
+the command that uses the file chooses the loop again by the same rules.
 """
 
 from __future__ import annotations
@@ -39,12 +39,13 @@ _ONLY_FOR_MEGATRON: Final[dict[str, dict[str, Any]]] = {
 
 
 class Use(NamedTuple):
-    """What a command does with a job file. It `trains` the job on this machine, in `run_dir` if
-    that is given. `option` names what it asks for, if only everstep's loop has that."""
+    """The purpose for which a command loads a job file."""
 
     trains: bool = False
+    """Whether the command trains the job on this machine, in `run_dir` if that is given."""
     run_dir: Path | None = None
     option: str = ""
+    """The name of a requested feature that only everstep's loop has, or an empty string."""
 
 
 def load_for(
@@ -54,12 +55,12 @@ def load_for(
     faults: Path | None = None,
     allocation: Allocation | None = None,
 ) -> RunConfig:
-    """The job in a file, on everstep's loop if it needs that and may fall back to it. Raises
+    """Load a job file, on everstep's loop if the job needs it and may fall back. Raises
     ValueError."""
     settings = read_settings(path)
     if (script := _script_with_fallback(settings, overrides)) is None:
         return load_settings(settings, str(path), overrides, allocation)
-    # The run's own files name the loop that it has begun on, for good.
+    # The run's own files record its loop permanently.
     del settings["script"]["fallback"]
     written = _WrittenJob(
         path,
@@ -83,9 +84,9 @@ def load_for(
 
 
 def _script_with_fallback(settings: dict[str, Any], overrides: Sequence[str]) -> Script | None:
-    """The script of a job that may fall back."""
+    """Return the job's script if the job may fall back to everstep's loop, and otherwise None."""
     if isinstance(section := settings.get("script"), dict) and section.get("fallback"):
-        # What is wrong here is refused with all other settings.
+        # An invalid section is rejected later, with all other invalid settings.
         with suppress(ValidationError):
             script = ScriptConfig.model_validate(section | overridden(overrides).get("script", {}))
             return script.called if script.fallback and script.loop == "megatron" else None
@@ -108,7 +109,7 @@ class _WrittenJob(Command):
             check_against_flags(config, self.script, flags)
             return ScriptJob(config, [], flags)
         settings = job_of(self.script, 1, read_script(self.script)).settings
-        # What the user has set, or has changed in the file, still holds.
+        # Settings that the user has set or edited in the file still apply.
         for name, section in self.settings.items():
             if not isinstance(section, dict):
                 settings[name] = section

@@ -1,4 +1,4 @@
-"""``everstep chaos``: one fault after the other, and the report of what became of them."""
+"""The campaign of ``everstep chaos``, which injects random faults and records their outcomes."""
 
 from __future__ import annotations
 
@@ -40,15 +40,18 @@ FORGIVING = (
     "health.quarantine_max_seconds=0.1",
     "rerun.transients_before_report=1000000",
 )
-"""For a job whose devices fail again and again on purpose."""
+"""The overrides for a job whose GPUs fail repeatedly on purpose."""
 
 
 @contextmanager
 def started(
     config: Path, overrides: Sequence[str], run_dir: Path, left_over: list[str]
 ) -> Iterator[RunningJob]:
-    """A job on this machine, which is saved and ends with the block. What it leaves running is
-    killed, and added to `left_over`. Raises ValueError if it does not begin."""
+    """Run a job on this machine during the block, and save and stop it afterward.
+
+    Processes that the job leaves running are killed, and added to `left_over`. Raises ValueError if
+    the job does not start.
+    """
     check_free(run_dir)
     settings = (*FORGIVING, *overrides)
     command = ["-m", "everstep", "run", str(config), f"--run-dir={run_dir}"]
@@ -56,7 +59,7 @@ def started(
     before = psutil.Process().children()
     with os.fdopen(open_log(log := run_dir / "output.log"), "w") as output:
         launcher = subprocess.Popen(
-            as_child(sys.executable, *command, *(f"--set={each}" for each in settings)),
+            as_child(sys.executable, *command, *(f"--set={setting}" for setting in settings)),
             stdout=output,
             stderr=output,
             start_new_session=True,
@@ -65,12 +68,14 @@ def started(
         while not ((run_dir / STEPS).exists() and (run_dir / STEPS).stat().st_size):
             with suppress(subprocess.TimeoutExpired):
                 launcher.wait(LOOK_SECONDS)
-                raise ValueError(f"the job did not begin:\n{log.read_text()[-2000:]}")
+                raise ValueError(
+                    f"The job did not start. Its output ends with:\n{log.read_text()[-2000:]}"
+                )
         yield RunningJob(run_dir)
     finally:
         launcher.terminate()
         launcher.wait()
-        orphans = [each for each in psutil.Process().children() if each not in before]
+        orphans = [child for child in psutil.Process().children() if child not in before]
         for process in psutil.wait_procs(orphans, timeout=5)[1]:
             with suppress(psutil.NoSuchProcess):
                 left_over.append(" ".join(process.cmdline()))
@@ -79,44 +84,47 @@ def started(
 
 @dataclass(slots=True)
 class Campaign:
-    """Faults of the kinds `names`, with a mean of `mtbf` seconds between a recovery and the next.
-    `is_reckless`: also those that take the last copy of the state. `ended` is why it was cut short.
-    """
+    """A series of random faults, with their outcomes."""
 
     names: Sequence[str]
+    """The kinds of faults to inject."""
     seed: int
     mtbf: float
+    """The mean number of seconds from a recovery to the next fault."""
     is_reckless: bool
+    """Whether to inject faults that destroy the last copy of the state too."""
     say: Callable[[str], None]
     strikes: list[InjectedFault] = field(default_factory=list)
     left_out: dict[str, str] = field(default_factory=dict)
     left_over: list[str] = field(default_factory=list)
     ended: str = ""
+    """A clause that says why the campaign ended early, or an empty string."""
     has_failed: bool = False
     _until: float = field(default=0.0, init=False)
     _active: int = field(default=0, init=False)
-    """How many slots had a worker before the last fault."""
+    """The number of slots that had a worker before the last fault."""
 
     def run(self, job: RunningJob, faults: float, seconds: float) -> None:
-        """Strike so often, or for so long. Raises ValueError if no kind is for this job."""
+        """Inject up to `faults` faults within `seconds`. Raises ValueError if no kind fits the
+        job."""
         rng, until = Random(self.seed), time.monotonic() + seconds
         self._until = until
-        if not self._await_whole(job):
+        if not self._await_recovery(job):
             return
         for name in shuffled(self._possible(job), rng):
             if len(self.strikes) >= faults:
                 return
             job.wait(lambda: False, min(rng.expovariate(1.0) * self.mtbf, until - time.monotonic()))
-            if time.monotonic() > until or not self._await_whole(job):
+            if time.monotonic() > until or not self._await_recovery(job):
                 return
-            if not self._strike(job, name, rng):
+            if not self._inject(job, name, rng):
                 return
 
     def _possible(self, job: RunningJob) -> list[str]:
         has = job.has() | {n for n, why in LACKS.items() if self.is_reckless and LOSES_STATE in why}
         for name in self.names:
             lacks = (
-                (LACKS[each] for each in KINDS[name].needs if each not in has)
+                (LACKS[need] for need in KINDS[name].needs if need not in has)
                 if name in KINDS
                 else ()
             )
@@ -130,39 +138,42 @@ class Campaign:
             f"none of these kinds is for this job ({reasons}); see --kinds, --reckless"
         )
 
-    def _strike(self, job: RunningJob, name: str, rng: Random) -> bool:
-        """Returns whether the job is whole again afterwards."""
+    def _inject(self, job: RunningJob, name: str, rng: Random) -> bool:
+        """Inject one fault, and return whether the job has fully recovered from it."""
         entry, devices = _drawn(job, name, rng)
         self._active = job.figures.active
         heals_at = entry.get("heal_at_step", 0)
         if max(heals_at, entry.get("at_step", job.step)) + 2 * LEARNED >= job.config.train.steps:
-            self.ended = "the job has too few steps left; raise train.steps"
+            self.ended = "the job has too few steps left (raise train.steps)"
             self.has_failed = not self.strikes
             return False
-        strike = InjectedFault(name, entry, devices)
-        job.listener = strike.add
+        injected = InjectedFault(name, entry, devices)
+        job.listener = injected.add
         try:
             job.inject(entry)
         except (ValueError, OSError) as error:
-            self.ended, self.has_failed = f"{name} was not injected: {error}", True
+            self.ended, self.has_failed = f"the {name} fault was not injected: {error}", True
             return False
-        # It may wait for a save.
-        if not job.wait(lambda: strike.fired_at, 10 * _patience(job)):
-            self.ended = f"{name} has not struck, and still may"
+        # Some faults fire only during the next save.
+        if not job.wait(lambda: injected.fired_at, 10 * _patience(job)):
+            self.ended = f"the {name} fault has not fired yet, and still may"
             self.has_failed = not self.strikes or not job.is_over
             return False
-        job.wait(lambda: strike.found_at, _patience(job))
-        self.strikes.append(strike)
-        outcome = "found" if strike.found_at else "MISSED"
-        self.say(f"fault {len(self.strikes)}: {name} of {entry['target']}: {outcome}")
-        return self._await_whole(job, max(heals_at, job.step) + 1)
+        job.wait(lambda: injected.found_at, _patience(job))
+        self.strikes.append(injected)
+        outcome = "detected" if injected.found_at else "MISSED"
+        self.say(f"Fault {len(self.strikes)}, {name} of {entry['target']}: {outcome}")
+        return self._await_recovery(job, max(heals_at, job.step) + 1)
 
-    def _await_whole(self, job: RunningJob, step: int = 0) -> bool:
-        """Wait until it trains behind `step` on all slots, and knows how long a step takes. On
-        Megatron's loop as many slots as before will do, so that guests are struck too."""
+    def _await_recovery(self, job: RunningJob, step: int = 0) -> bool:
+        """Wait until the job trains past `step` on all slots, and has measured its step time.
+
+        On Megatron's loop, as many slots as before the fault are enough, so that guests get faults
+        too.
+        """
         figures = job.figures
 
-        def is_whole() -> bool:
+        def has_recovered() -> bool:
             is_full = figures.condition is Condition.STEPPING and all(figures.members.values())
             if job.config.on_megatron_loop and figures.condition is Condition.DEGRADED:
                 is_full = figures.active >= self._active
@@ -170,21 +181,23 @@ class Campaign:
             return is_full and job.step > max(step, since + LEARNED + 1)
 
         until = time.monotonic() + _patience(job)
-        while not job.wait(is_whole, 10.0):
-            rests = figures.quarantined | figures.slow
-            if rests and time.monotonic() > max(until, self._until):
-                self.ended = f"its time is over, and the job does without {', '.join(rests)}"
+        while not job.wait(has_recovered, 10.0):
+            excluded = figures.quarantined | figures.slow
+            if excluded and time.monotonic() > max(until, self._until):
+                self.ended = f"its time is up, and the job still excludes {', '.join(excluded)}"
                 return False
-            if job.is_over or (time.monotonic() > until and not rests):
+            if job.is_over or (time.monotonic() > until and not excluded):
                 self.ended = f"the job is {figures.condition}: {figures.reason}"
                 self.has_failed = figures.condition not in (Condition.COMPLETED, Condition.SAVED)
                 return False
-            self.say(f"waiting in step {job.step}: the job is {figures.condition}")
+            self.say(f"Waiting in step {job.step}. The job is {figures.condition}.")
         return True
 
     def report(self) -> dict[str, Any]:
-        """All that became of it, for JSON."""
-        kinds = {name: [each for each in self.strikes if each.name == name] for name in self.names}
+        """Return the campaign's results as a JSON object."""
+        kinds = {
+            name: [fault for fault in self.strikes if fault.name == name] for name in self.names
+        }
         whole = tally(self.strikes)
         return {
             "passed": not (
@@ -196,12 +209,12 @@ class Campaign:
             "left_out": self.left_out,
             "left_over": self.left_over,
             "ended": self.ended,
-            "faults": [each.entry for each in self.strikes if each.fired_at],
+            "faults": [fault.entry for fault in self.strikes if fault.fired_at],
         }
 
 
 def _step_seconds(job: RunningJob) -> float:
-    """A job that has never had all its GPUs knows no usual time, so its last step stands in."""
+    """Return the job's usual step time, or its last one if the job has never had all its GPUs."""
     figures = job.figures
     return figures.time_breakdown.usual_seconds or (
         float(figures.line["seconds"]) if figures.line else 0.0
@@ -213,18 +226,21 @@ def _patience(job: RunningJob) -> float:
 
 
 def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], frozenset[str]]:
-    """A fault as an entry of a file, and the devices that it is meant for."""
+    """Draw a random fault. Return it as an entry of a faults file, with the devices it targets."""
     kind, parallel = KINDS[name], job.config.parallel
     sizes = parallel.most_replicas, parallel.pipeline, parallel.tensor
-    place = Coordinate(*map(rng.randrange, sizes))
-    while not job.figures.members.get(str(place)):
-        place = Coordinate(*map(rng.randrange, sizes))
+    position = Coordinate(*map(rng.randrange, sizes))
+    while not job.figures.members.get(str(position)):
+        position = Coordinate(*map(rng.randrange, sizes))
     nodes = job.dispensable_nodes() or [0]
     node = nodes[int(rng.random() * len(nodes))]
     target: dict[str, Any] = {} if kind.target in ("slot", "node") else {"component": kind.target}
     devices: list[str] = []
     if kind.target == "slot":
-        target, devices = place._asdict(), [str(job.figures.members.get(str(place))).split("#")[0]]
+        target, devices = (
+            position._asdict(),
+            [str(job.figures.members.get(str(position))).split("#")[0]],
+        )
     elif kind.target in ("node", "agent"):
         target["node"] = node
         devices = [f"node{node}/{index}" for index in range(job.config.cluster.devices_per_node)]
@@ -238,7 +254,7 @@ def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], fro
         phases += ["dispatch"] * (parallel.shares_experts and parallel.pipeline == 1)
         entry["phase"] = rng.choice(phases + ["keys"] * (parallel.context > 1))
     if name == "bitflip" and (every := job.config.sdc.every_steps):
-        # Until the next comparison it would go into the gradients of all.
+        # Fire in a step that compares replicas, or the error would spread through the gradients.
         soon = job.step + 3 + math.ceil(3.0 / _step_seconds(job))
         del entry["at_seconds"]
         entry["at_step"] = soon - soon % -every

@@ -1,7 +1,7 @@
-"""The demo: a job with failures beside the same job without, and what the failures cost.
+"""``everstep demo``, which runs a job with and without failures and compares the two runs.
 
-Both runs consume the same samples, so their losses differ only by rounding, as other layouts add
-the same numbers in another order. Any other difference is a bug in everstep.
+Both runs consume the same samples, so their losses differ only by rounding, because different
+layouts add the same numbers in a different order. Any other difference is a bug in everstep.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from everstep.trainer.views.console import console
 from everstep.trainer.views.demo_table import recovery_table
 
 TOLERANCE = {"float64": 1e-9, "float32": 1e-4, "bfloat16": 5e-2, "float16": 1e-2}
-"""Largest loss difference between the runs that rounding explains, by dtype."""
+"""The largest loss difference between the runs that rounding explains, by dtype."""
 
 
 def run_demo(config: RunConfig, faults: tuple[Fault, ...], runs: Path) -> ExitCode:
@@ -32,7 +32,7 @@ def run_demo(config: RunConfig, faults: tuple[Fault, ...], runs: Path) -> ExitCo
     RunRefused if a run cannot start.
     """
     broken, reference = runs / "demo", runs / "demo-reference"
-    # Each in its own directory: the second one must not go on from the first one's.
+    # Each run saves in its own directory, so that the second does not resume from the first.
     checkpoint = config.checkpoint.model_copy(update={"location": CHECKPOINTS})
     train = config.train
     if "weights_digest_every" not in train.model_fields_set:
@@ -46,8 +46,8 @@ def run_demo(config: RunConfig, faults: tuple[Fault, ...], runs: Path) -> ExitCo
     comparison = compare_runs(broken, reference, TOLERANCE[config.train.dtype])
     summary = read_summary(broken)
     console().print(recovery_table(summary, comparison))
-    typer.echo(f"files are in {broken} and {reference}")
+    typer.echo(f"The runs' files are in {broken} and {reference}.")
     if not comparison.equal or summary["lost_steps"] or summary["replicas_bitwise_equal"] is False:
-        typer.echo("the failure changed the job: that is a bug", err=True)
+        typer.echo("The failure changed the training result. This is a bug in everstep.", err=True)
         return ExitCode.DIFFERENT
     return ExitCode.COMPLETED

@@ -1,4 +1,4 @@
-"""`everstep inject RUN heal`: end the injected faults that still hold devices."""
+"""``everstep inject RUN_DIR heal``, which ends the injected faults that still affect GPUs."""
 
 from __future__ import annotations
 
@@ -21,12 +21,15 @@ from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.operations.running_job import PROGRESS_SECONDS, RunningJob
 
 CHECKS_SECONDS = 90.0
-"""For the long burn-in, which a GPU has to pass after a failure."""
+"""The time allowed for the long burn-in test, which a GPU must pass after a failure."""
 
 
 @dataclass
-class _Struck:
-    """The `members` that a fault has struck, and the `places` that they had; or a whole node."""
+class _FiredFault:
+    """A fault that has fired, with the workers that it hit and their positions.
+
+    Both sets are empty for a fault of a whole node.
+    """
 
     fault: Fault
     members: set[str] = field(default_factory=set)
@@ -34,7 +37,7 @@ class _Struck:
 
     @property
     def names(self) -> set[str]:
-        """Its devices, as node1/0; or its node, as node1."""
+        """The names of the affected devices, such as node1/0, or of the node, such as node1."""
         devices = {member.partition("#")[0] for member in self.members}
         return devices or {f"node{getattr(self.fault.target, 'node', '')}"}
 
@@ -45,63 +48,71 @@ class _Struck:
 
 
 def heal(run_dir: Path, target: Mapping[str, int]) -> ExitCode:
-    """Heal the faults that struck a node, a slot, or anywhere, and wait for their devices.
+    """Heal the faults of a node, a slot or the whole job, and wait until their GPUs are back.
 
-    Raises ValueError if there are none, and OSError.
+    Raises ValueError if there are no such faults, and OSError.
     """
     job = RunningJob(run_dir)
     held = _held(job)
-    chosen = {number: each for number, each in held.items() if each.is_at(target)}
+    chosen = {number: fired for number, fired in held.items() if fired.is_at(target)}
     if not chosen:
-        others = ", ".join(sorted(name for each in held.values() for name in each.names))
+        others = ", ".join(sorted(name for fired in held.values() for name in fired.names))
         raise ValueError(
-            f"no injected fault holds a device there; leave --slot and --node out to heal {others}"
+            f"No injected fault affects that target. Remove --slot and --node to heal {others}."
             if held
-            else f"no injected fault holds a device; everstep status {run_dir} shows what failed"
+            else f"No injected fault affects a device. Run `everstep status {run_dir}` to see what "
+            "failed."
         )
-    for number, each in chosen.items():
-        what = f"fault {number} ({each.fault.kind}) of {', '.join(sorted(each.names))}"
-        typer.echo(f"healing {what}", err=True)
+    for number, fired in chosen.items():
+        what = f"fault {number} ({fired.fault.kind}) of {', '.join(sorted(fired.names))}"
+        typer.echo(f"Healing {what}.", err=True)
         job.request(HealRequested(number))
-    names, began = {name for each in chosen.values() for name in each.names}, time.monotonic()
-    doomed = {one for each in chosen.values() if each.fault.fails_worker for one in each.members}
+    names, began = {name for fired in chosen.values() for name in fired.names}, time.monotonic()
+    killed = {one for fired in chosen.values() if fired.fault.fails_worker for one in fired.members}
 
     def missing() -> list[str]:
-        ready = {member for members in job.figures.ready.values() for member in members} - doomed
-        return sorted(names - {each.partition(end)[0] for each in ready for end in "#/"})
+        ready = {member for members in job.figures.ready.values() for member in members} - killed
+        return sorted(names - {member.partition(end)[0] for member in ready for end in "#/"})
 
     while not job.wait(lambda: not missing(), PROGRESS_SECONDS):
         waited, devices = time.monotonic() - began, ", ".join(missing())
         if job.is_over or waited > job.config.health.spawn_timeout_seconds + CHECKS_SECONDS:
-            typer.echo(f"no worker is ready on {devices}; see everstep status {run_dir}", err=True)
+            typer.echo(
+                f"No worker is ready on {devices}. See `everstep status {run_dir}`.", err=True
+            )
             return ExitCode.UNANSWERED
-        typer.echo(f"waiting for {waited:.0f} s; workers start on {devices}", err=True)
+        typer.echo(f"Waited {waited:.0f} s so far. Workers are starting on {devices}.", err=True)
     for device in sorted(names & job.figures.quarantined.keys()):
-        typer.echo(f"the job waits with {device}: {job.figures.quarantined[device].reason}")
-    typer.echo(f"back: {', '.join(sorted(names))}; everstep status {run_dir} shows what follows")
+        typer.echo(
+            f"The job keeps {device} in quarantine: {job.figures.quarantined[device].reason}"
+        )
+    typer.echo(
+        f"Healed {', '.join(sorted(names))}. Follow the job with `everstep status {run_dir}`."
+    )
     return ExitCode.COMPLETED
 
 
-def _held(job: RunningJob) -> dict[int, _Struck]:
-    """By number, the faults that have struck since the job was started last, and are not over."""
-    struck: dict[int, _Struck] = {}
+def _held(job: RunningJob) -> dict[int, _FiredFault]:
+    """Return the faults that have fired since the job's last start and are still active, by
+    number."""
+    active: dict[int, _FiredFault] = {}
     places: dict[str, str] = {}
     for entry in read_journal(job.run_dir):
         match entry:
             case PlanEntry(slots=slots):
                 places |= {member: place for place, member in slots.items() if member}
             case FaultHealedEntry(fault=number):
-                struck.pop(number, None)
+                active.pop(number, None)
             case FaultInjectedEntry(fault=number) if entry.at >= job.figures.started_at:
-                if number not in struck:
-                    struck[number] = _Struck(_fault(job.run_dir, number))
+                if number not in active:
+                    active[number] = _FiredFault(_fault(job.run_dir, number))
                 if member := entry.member:
-                    struck[number].members.add(member)
-                    struck[number].places.add(places.get(member, ""))
+                    active[number].members.add(member)
+                    active[number].places.add(places.get(member, ""))
     return {
-        number: each
-        for number, each in struck.items()
-        if each.fault.may_hold_device and (each.fault.heal_at_step or job.step) >= job.step
+        number: fired
+        for number, fired in active.items()
+        if fired.fault.may_hold_device and (fired.fault.heal_at_step or job.step) >= job.step
     }
 
 

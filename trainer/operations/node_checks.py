@@ -1,7 +1,7 @@
-"""`everstep health check`: what the devices of this host compute, remember and exchange.
+"""The checks of ``everstep health check``: a host's GPUs, its store, and NVIDIA's diagnostics.
 
-The checks run in a process of their own (`trainer.burn_in.command`), as a broken device may end it,
-or keep it for ever; what it found before counts.
+The GPU tests run in a subprocess (`trainer.burn_in.command`), because a broken GPU may crash or
+hang them. Results that arrive before that still count.
 """
 
 from __future__ import annotations
@@ -26,26 +26,26 @@ from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.trainer.burn_in.findings import Finding, Outcome, compared, speed_key
 
 IMPORT_SECONDS = 300.0
-"""In which torch has to be imported."""
+"""The time allowed for importing torch."""
 LIMITS = {"quick": 60.0, "long": 900.0}
-"""Seconds for all checks behind that."""
+"""The seconds allowed for all tests of each level, after torch is imported."""
 KILLED_SECONDS = 5.0
-"""A process that a driver keeps may not end when it is killed."""
+"""The time to wait for a killed process, which may never end if it is stuck in a driver."""
 STORE_SECONDS = 30.0
 DIAGNOSTICS = "NVIDIA diagnostics (dcgmi)"
 KEPT_SPEEDS = 5
 EXIT_CODES = {Outcome.WRONG: 2, Outcome.SLOW: 1, Outcome.WELL: 0}
-"""By the worst outcome; 3: nothing could be tested."""
+"""The exit code for the worst outcome. The code is 3 if nothing could be tested."""
 
 
 def history_file() -> Path:
-    """Where the speeds of the last passes are kept."""
+    """Return the path of the file that keeps the speeds of earlier checks."""
     cache = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")
     return Path(cache) / "everstep" / "speeds.json"
 
 
 def check_node(level: str) -> Iterator[Finding]:
-    """Check all devices at this `level`, quick or long; yields the findings as they come."""
+    """Test all devices at `level`, which is quick or long, and yield each finding as it arrives."""
     command = [sys.executable, "-m", "everstep.trainer.burn_in.command", level]
     with tempfile.TemporaryFile() as errors:
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors)
@@ -63,7 +63,8 @@ def check_node(level: str) -> Iterator[Finding]:
 
 
 def compare_speeds(findings: Sequence[Finding]) -> list[Finding]:
-    """The findings of a long check, with slow devices marked; keeps the speeds of the others."""
+    """Return the findings of a long check with slow devices marked, and record the others'
+    speeds."""
     history = history_file()
     known: dict[str, list[float]] = {}
     with suppress(OSError, ValueError):
@@ -80,9 +81,9 @@ def compare_speeds(findings: Sequence[Finding]) -> list[Finding]:
 
 
 def check_store(config: StoreConfig) -> Finding:
-    """Whether the store of a job answers this host."""
+    """Check that a job's store answers this host."""
     if not config.endpoints:
-        return _finding("store", Outcome.NOT_TESTED, "store.endpoints names none")
+        return _finding("store", Outcome.NOT_TESTED, "store.endpoints is not set")
 
     async def ask() -> float:
         async with open_store(config, Path(os.devnull)) as store:
@@ -93,15 +94,14 @@ def check_store(config: StoreConfig) -> Finding:
     try:
         seconds = asyncio.run(asyncio.wait_for(ask(), STORE_SECONDS))
     except TimeoutError:
-        return _finding("store", Outcome.WRONG, f"it has not answered for {STORE_SECONDS:g} s")
+        return _finding("store", Outcome.WRONG, f"no answer within {STORE_SECONDS:g} s")
     except (ValueError, StoreUnavailable, StoreRefused) as error:
         return _finding("store", Outcome.WRONG, str(error))
-    return _finding("store", Outcome.WELL, f"it answers within {1000 * seconds:.1f} ms")
+    return _finding("store", Outcome.WELL, f"answered in {1000 * seconds:.1f} ms")
 
 
 def exit_code(findings: Sequence[Finding]) -> int:
-    """0: all that could be tested is well, 1: something is slow, 2: something is wrong, 3: nothing
-    could be tested."""
+    """Return 0 if all is healthy, 1 if a device is slow, 2 if a test failed, and 3 if none ran."""
     outcomes = {finding.outcome for finding in findings}
     return next((code for outcome, code in EXIT_CODES.items() if outcome in outcomes), 3)
 
@@ -109,18 +109,18 @@ def exit_code(findings: Sequence[Finding]) -> int:
 def _read(
     process: subprocess.Popen[bytes], limit_seconds: float
 ) -> Generator[Finding, None, str | None]:
-    """Yield what the process finds; returns how it ended, if that was not well."""
+    """Yield the subprocess's findings. Return the problem if the subprocess hangs or fails."""
     assert process.stdout is not None
     until = time.monotonic() + IMPORT_SECONDS
     rest = b""
     while True:
         left = until - time.monotonic()
         if left <= 0 or not select.select([process.stdout], [], [], left)[0]:
-            return "the checks did not end: a device hangs"
+            return "the tests did not finish, so a device may hang"
         data = os.read(process.stdout.fileno(), 1 << 16)
         *lines, rest = (rest + data).split(b"\n")
         for line in lines:
-            # Libraries may write there too.
+            # Libraries may write to the same output.
             with suppress(ValueError):
                 entry = json.loads(line)
                 if "started" in entry:
@@ -130,11 +130,11 @@ def _read(
         if not data:
             break
     status = process.wait()
-    return f"the checks ended with {status}" if status else None
+    return f"the tests exited with code {status}" if status else None
 
 
 def diagnose(level: int) -> Finding:
-    """What NVIDIA's own diagnostics say at this `level`, if they are there."""
+    """Run NVIDIA's dcgmi diagnostics at `level`, if they are installed, and return the result."""
     program = shutil.which("dcgmi")
     if program is None:
         return _finding(DIAGNOSTICS, Outcome.NOT_TESTED, "dcgmi is not installed")
@@ -145,15 +145,15 @@ def diagnose(level: int) -> Finding:
     if failed:
         return _finding(DIAGNOSTICS, Outcome.WRONG, ", ".join(failed))
     if ran.returncode:
-        said = (ran.stderr or ran.stdout).strip().splitlines() or ["it says nothing"]
+        said = (ran.stderr or ran.stdout).strip().splitlines() or ["no output"]
         return _finding(
-            DIAGNOSTICS, Outcome.NOT_TESTED, f"dcgmi ended with {ran.returncode}: {said[-1]}"
+            DIAGNOSTICS, Outcome.NOT_TESTED, f"dcgmi exited with code {ran.returncode}: {said[-1]}"
         )
     return _finding(DIAGNOSTICS, Outcome.WELL, f"level {level}")
 
 
 def _failed_tests(output: str) -> Iterator[str]:
-    """The names of tests with a result that is a failure, wherever they are in the JSON."""
+    """Yield the names of the failed tests, wherever they are in dcgmi's JSON output."""
     try:
         left: list[Any] = [json.loads(output)]
     except ValueError:
@@ -165,8 +165,8 @@ def _failed_tests(output: str) -> Iterator[str]:
         elif isinstance(part, dict):
             results = part.get("results", [])
             if isinstance(results, list) and any(
-                isinstance(each, dict) and str(each.get("status", "")).lower() == "fail"
-                for each in results
+                isinstance(result, dict) and str(result.get("status", "")).lower() == "fail"
+                for result in results
             ):
                 yield str(part.get("name", "a test"))
             left += part.values()

@@ -17,27 +17,29 @@ from everstep.elastic.protocol.journal.job import ProfileEntry
 from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.run_files.job_stats import Condition
 from everstep.health.formatting import counted
-from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.views.status import status_now
 
 LEAD_STEPS, LEAD_SECONDS = 3, 3.0
-"""Several ranks begin so much later, so that all have the request before the same step."""
+"""The delay before several ranks begin, so that all get the request before the same step."""
 
 
 PROGRESS_SECONDS = 5.0
 
 
 def profile_request(job: RunningJob, words: list[str], steps: int) -> ProfileRequested:
-
+    """Return the request to profile the ranks that the `words` of --rank name."""
     figures, ranks = job.figures, set[int]()
     for word in ",".join(words).split(","):
         spelled = f"0-{figures.active - 1}" if word == "all" else word.strip()
         if not (found := re.fullmatch(r"(\d{1,9})(?:-(\d{1,9}))?", spelled)):
-            raise ValueError(f"--rank {word}: write ranks as 4, 0,4, 0-7 or all")
+            raise ValueError(f"--rank {word}: Write ranks as 4, as 0,4, as 0-7, or as all.")
         first, last = sorted((int(found[1]), int(found[2] or found[1])))
         if last >= figures.active:
-            raise ValueError(f"--rank {word}: the job now has the ranks 0 to {figures.active - 1}")
+            raise ValueError(
+                f"--rank {word}: The job currently has only the ranks 0 to {figures.active - 1}."
+            )
         ranks.update(range(first, last + 1))
     assert figures.plan is not None and figures.line is not None
     seconds = max(figures.time_breakdown.usual_seconds or figures.line["seconds"], 1e-3)
@@ -49,7 +51,7 @@ def profile_request(job: RunningJob, words: list[str], steps: int) -> ProfileReq
 
 
 class ProfileProgress:
-    """Follows a profile in the journal of `job`, for at most so many `seconds`."""
+    """The progress of a profile request, followed in the job's journal for at most `seconds`."""
 
     _request: ProfileRequested
 
@@ -63,7 +65,7 @@ class ProfileProgress:
 
         self._request, self._job.listener = request, self._listen
         what = f"{counted(request.steps, 'step')} of {counted(len(request.ranks), 'rank')}"
-        typer.echo(f"asking job {self._job.config.job} for a trace of {what}", err=True)
+        typer.echo(f"Asking job {self._job.config.job} for a trace of {what}.", err=True)
         self._job.request(request)
         for rank in request.ranks:
             waiting = ProfileEntry(
@@ -79,22 +81,25 @@ class ProfileProgress:
         self.wait(self._is_done)
 
     def wait(self, happened: Callable[[], object]) -> None:
-        """Wait with progress; ends the command if that is in vain."""
+        """Wait until `happened` is true, printing progress. Exit if it cannot happen in time."""
 
         job, until = self._job, self._began + self._seconds
         while not job.wait(happened, min(PROGRESS_SECONDS, until - time.monotonic())):
             status = status_now(job.figures, job.run_dir)
-            states = Counter(each.state for each in self._ranks.values())
-            how = f"the job is {status.condition} in step {job.step}"
-            how += "".join(f"; ranks {state}: {count}" for state, count in states.items())
+            states = Counter(trace.state for trace in self._ranks.values())
+            how = f"The job is {status.condition} in step {job.step}."
+            how += "".join(f" Ranks {state}: {count}." for state, count in states.items())
             if job.is_over:
-                how = f"the job ended first; {status.condition}: {status.reason}"
+                how = f"The job ended first. {outcome_line(status.condition, status.reason)}"
             elif status.condition is Condition.SILENT and not states["stopping"]:
-                how = f"the job does not train; see everstep status {job.run_dir}"
+                how = f"The job is not training. See `everstep status {job.run_dir}`."
             elif time.monotonic() >= until:
-                how = f"--timeout {self._seconds:g} is over, which cancels no profile; {how}"
+                how = (
+                    f"--timeout {self._seconds:g} has expired, but the profile is not canceled. "
+                    f"{how}"
+                )
             else:
-                typer.echo(f"waiting for {time.monotonic() - self._began:.0f} s; {how}", err=True)
+                typer.echo(f"Waited {time.monotonic() - self._began:.0f} s so far. {how}", err=True)
                 continue
             self.conclude()
             typer.echo(how, err=True)
@@ -104,9 +109,9 @@ class ProfileProgress:
 
         if not isinstance(entry, ProfileEntry) or entry.id != self._request.id:
             return
-        states = {each.state for each in self._ranks.values()}
+        states = {trace.state for trace in self._ranks.values()}
         if entry.state == "recording" and states <= {"waiting", "starting"}:
-            typer.echo(f"recording {_steps(entry)}", err=True)
+            typer.echo(f"Recording {_steps(entry)}.", err=True)
         self._ranks[entry.rank] = entry
 
     def _is_done(self) -> bool:
@@ -116,32 +121,42 @@ class ProfileProgress:
             # Only on everstep's loop does a process outlive its generation, and finish its file.
             ready = () if job.config.on_megatron_loop else job.figures.ready.values()
             alive = {member for members in ready for member in members}
-            problem = f"a new generation interrupted it ({plan.reason}); run the command again"
-            for rank, each in self._ranks.items():
-                is_writing = each.state == "writing" and each.member in alive
-                if each.state != "written" and not is_writing:
-                    self._ranks[rank] = replace(each, state="failed", problem=problem)
-        return all(each.state in ("written", "failed") for each in self._ranks.values())
+            problem = (
+                f"The job changed its layout during the profile ({plan.reason}). Run the command "
+                "again."
+            )
+            for rank, trace in self._ranks.items():
+                is_writing = trace.state == "writing" and trace.member in alive
+                if trace.state != "written" and not is_writing:
+                    self._ranks[rank] = replace(trace, state="failed", problem=problem)
+        return all(trace.state in ("written", "failed") for trace in self._ranks.values())
 
     def conclude(self) -> ExitCode:
-        """Say where the traces are, and why others are missing."""
+        """Print where the traces are and why others are missing, and return the exit code."""
         problems: dict[str, list[str]] = {}
-        for rank, each in sorted(self._ranks.items()):
-            if each.state == "written":
-                typer.echo(f"rank {rank} ({each.member}), {_steps(each)}: {self._place(each)}")
-            if each.problem:
-                what = "WARNING about the trace" if each.state == "written" else "no trace"
-                problems.setdefault(f"{what} of RANKS: {each.problem}", []).append(str(rank))
+        for rank, trace in sorted(self._ranks.items()):
+            if trace.state == "written":
+                typer.echo(
+                    f"rank {rank} ({trace.member}), {_steps(trace)}: {self._location(trace)}"
+                )
+            if trace.problem:
+                what = (
+                    "WARNING about the trace" if trace.state == "written" else "There is no trace"
+                )
+                problems.setdefault(f"{what} of RANKS: {trace.problem}", []).append(str(rank))
         for problem, ranks in problems.items():
             named = f"rank{'s' * (len(ranks) > 1)} {', '.join(ranks)}"
             typer.echo(problem.replace("RANKS", named, 1), err=True)
-        states = {each.state for each in self._ranks.values()}
+        states = {trace.state for trace in self._ranks.values()}
         if "written" in states:
-            typer.echo("open a trace as it is in https://ui.perfetto.dev or chrome://tracing")
+            typer.echo(
+                "Open a trace in https://ui.perfetto.dev or chrome://tracing, without "
+                "decompressing it."
+            )
         return ExitCode.FAILED if "failed" in states else ExitCode.COMPLETED
 
-    def _place(self, written: ProfileEntry) -> str:
-        """Hosts may mount the run directory elsewhere, or each have their own."""
+    def _location(self, written: ProfileEntry) -> str:
+        """Return where a trace is. Hosts may mount the run directory elsewhere, or not share it."""
         here = self._job.run_dir.joinpath(*Path(written.path or "").parts[-3:])
         if here.exists():
             return f"{here} ({here.stat().st_size / 1e6:.1f} MB)"

@@ -1,4 +1,4 @@
-"""A running job, as commands reach it through the files of its run."""
+"""Follows a running job, and sends it requests, through the files in its run directory."""
 
 from __future__ import annotations
 
@@ -27,36 +27,42 @@ from everstep.trainer.views.status import open_run
 
 LOOK_SECONDS, PROGRESS_SECONDS = 0.1, 10.0
 TAKE_SECONDS = 90.0
-"""A leader may not see a new file on NFS for a minute."""
+"""The time allowed for the leader to accept a request. On NFS, a new file may take a minute to
+appear."""
 
 
 class RunningJob:
-    """The job in a directory; `listener` gets what is new. Raises ValueError if none runs there."""
+    """The job that runs in a directory. `listener` receives its new steps and journal entries.
+
+    The constructor raises ValueError if no job is running there.
+    """
 
     def __init__(self, run_dir: Path) -> None:
         self.run_dir, self._reader = run_dir, open_run(run_dir)
         settings = read_config(run_dir)
-        # A password of the store is not there, and not needed.
+        # The store's password is not stored, and is not needed here.
         store = {**settings.get("store", {}), "user": None, "password_env": None}
         self.config = RunConfig.model_validate({**settings, "store": store})
         self.figures = JobStats()
         self.listener: Listener = lambda _entry: None
         self.wait(lambda: True, 0.0)
         if self.is_over:
-            raise ValueError(f"the job in {run_dir} is over ({self.figures.condition}); start it")
+            raise ValueError(
+                f"The job in {run_dir} is over ({self.figures.condition}). Start it again first."
+            )
 
     @property
     def is_over(self) -> bool:
-        """Whether it has ended."""
+        """Whether the job has ended."""
         return self.figures.condition in ENDED
 
     @property
     def step(self) -> int:
-        """The step in flight."""
+        """The number of the step that the job is computing."""
         return int(self.figures.line["step"]) + 1 if self.figures.line else 0
 
     def wait(self, happened: Callable[[], object], seconds: float) -> bool:
-        """Follow the job; returns whether something `happened` in time, and before its end."""
+        """Follow the job until `happened` is true. Return False on a timeout or if the job ends."""
         until = time.monotonic() + seconds
         while True:
             for batch in self._reader.batches():
@@ -67,7 +73,8 @@ class RunningJob:
             time.sleep(LOOK_SECONDS)
 
     def has(self) -> set[str]:
-        """What it has of all that faults need (`elastic.faults.campaign.LACKS`)."""
+        """Return the prerequisites of faults that this job has
+        (`elastic.faults.campaign.LACKS`)."""
         config = self.config
         replicas = self.figures.replicas or config.parallel.replicas
         copies = min(replicas, config.train.optimizer_copies or 3)
@@ -95,9 +102,10 @@ class RunningJob:
         return {name for name, holds in facts.items() if holds}
 
     def dispensable_nodes(self) -> list[int]:
-        """Those that work, and without which some replica is whole; a team, if it owns experts.
+        """Return the active nodes whose loss would leave a full replica, or a full EP group.
 
-        On Megatron's loop every node has a buddy, if there are two.
+        On Megatron's loop, that is every node if there are at least two, since each has a buddy
+        node.
         """
         parallel, touched = self.config.parallel, defaultdict(set)
         size = parallel.ep_group if parallel.shares_experts else 1
@@ -110,9 +118,10 @@ class RunningJob:
         return sorted(n for n, own in touched.items() if len(own) < replicas // size)
 
     def inject(self, entry: Mapping[str, Any]) -> int:
-        """Give it an entry of a faults file; returns the fault's number once the job has it.
+        """Send the job an entry of a faults file, and return the fault's number once it is
+        accepted.
 
-        Raises ValueError if it cannot strike, and OSError.
+        Raises ValueError if the fault cannot fire in this job, and OSError.
         """
         fault, config = fault_of(1, dict(entry)), self.config
         sizes = config.train.steps, config.train.global_batch_size
@@ -130,7 +139,9 @@ class RunningJob:
             ("--heal-at-step", fault.heal_at_step or None),
         ):
             if step is not None and step <= self.step:
-                raise ValueError(f"{name} {step}: the job is in step {self.step}; name a later one")
+                raise ValueError(
+                    f"{name} {step}: The job is already in step {self.step}. Give a later step."
+                )
         needs = "store" if fault.target == ComponentTarget(Component.STORE) else "processes"
         needs = "network" if fault.kind == "partition" else needs
         if launcher_faults([fault]) and needs not in self.has():
@@ -140,16 +151,16 @@ class RunningJob:
         return int(waits.stem)
 
     def request(self, request: HandedIn) -> None:
-        """Give it a request. Raises ValueError if none takes it, and OSError."""
+        """Send the job a request. Raises ValueError if no leader accepts it, and OSError."""
         self._await_leader(requests.hand_in(self.run_dir, request), "request")
 
     def _await_leader(self, waits: Path, what: str) -> None:
         began = time.monotonic()
         try:
             while not self.wait(lambda: not waits.exists(), min(TAKE_SECONDS, PROGRESS_SECONDS)):
-                problem = f"no leader took the {what}"
+                problem = f"No controller has accepted the {what}"
                 if self.is_over or (waited := time.monotonic() - began) > TAKE_SECONDS:
-                    raise ValueError(f"{problem}; see everstep status {self.run_dir}")
-                typer.echo(f"{problem} in {waited:.0f} s; does the job still run?", err=True)
+                    raise ValueError(f"{problem}. See `everstep status {self.run_dir}`.")
+                typer.echo(f"{problem} after {waited:.0f} s. The job may have stopped.", err=True)
         finally:
             waits.unlink(missing_ok=True)

@@ -32,7 +32,7 @@ from everstep.elastic.run_files.run_dir import LOCK
 from everstep.elastic.store.open import open_store
 from everstep.health.formatting import counted, duration
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.views.live import describe
 from everstep.trainer.views.progress_text import size_asked
@@ -41,7 +41,7 @@ PROGRESS_SECONDS = 15.0
 
 
 class ScaleProgress:
-    """Shows what becomes of a `request`. `code` is the command's, once that is known."""
+    """The progress of a scale `request`. `code` is the command's exit code, once it is known."""
 
     config: RunConfig
 
@@ -49,13 +49,13 @@ class ScaleProgress:
         self.request, self._waits = request, waits
         self.code: ExitCode | None = None
         self.adds_agents = True
-        """Whether the user starts and stops the job's agents, and no launcher or allocation."""
+        """Whether the user, and not a launcher or an allocation, starts the job's agents."""
         self.free: list[int] = []
         self._is_accepted = False
         self._began, self._seconds = time.monotonic(), seconds
 
     def listen(self, entry: object) -> None:
-        """Take an entry of the journal."""
+        """Show a journal entry if it concerns the request, and set `code` if it is final."""
 
         if self.code is not None:
             return
@@ -69,7 +69,7 @@ class ScaleProgress:
             case _ if not self._is_accepted:
                 return
             case ScaleRequestedEntry():
-                self.give_up(f"another request has replaced this one ({entry.reason})")
+                self.give_up(f"Another request has replaced this one ({entry.reason}).")
             case ScaleRevertedEntry():
                 typer.echo(describe(entry), err=True)
                 self.code = ExitCode.FAILED
@@ -99,33 +99,35 @@ class ScaleProgress:
 
     @property
     def patience(self) -> float:
-        """The seconds until `still_waiting` is due."""
+        """The number of seconds until `still_waiting` should be called."""
         return max(0.0, min(PROGRESS_SECONDS, self._began + self._seconds - time.monotonic()))
 
     def still_waiting(self, how: str) -> None:
-        """Say `how` the job is doing, or give up if the time is over."""
+        """Print `how` the job is doing, or give up if the timeout has expired."""
 
         waited = time.monotonic() - self._began
         if waited < self._seconds:
-            typer.echo(f"waiting for {duration(round(waited))}; {how}")
+            typer.echo(f"Waited {duration(round(waited))} so far. {how}")
         else:
-            self.give_up(f"--timeout {self._seconds:g} is over, and the request stays; {how}")
+            self.give_up(
+                f"--timeout {self._seconds:g} has expired, but the request stays in effect. {how}"
+            )
 
     def give_up(self, why: str) -> None:
-        """The job will not have the size before the command ends."""
+        """Stop waiting for the new size, and print `why`."""
         typer.echo(why, err=True)
         self.code = ExitCode.UNANSWERED
 
 
 def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterator[str]:
-    """What a user must do or know about a size."""
+    """Yield instructions and warnings for the user about the requested size."""
 
     cluster, parallel = config.cluster, config.parallel
     nodes, last = nodes_for(cluster, parallel, replicas), nodes_for(cluster, parallel) - 1
     if adds_agents:
         yield (
-            f"that takes {counted(nodes, 'node')}; if the job has fewer, start "
-            f"`everstep agent --node N` on others, with an unused N up to {last}"
+            f"This size needs {counted(nodes, 'node')}. If the job has fewer, start `everstep "
+            f"agent --node N` on more hosts, with an unused N up to {last}."
         )
     if config.on_megatron_loop:
         devices = replicas * parallel.tensor * parallel.pipeline
@@ -134,61 +136,71 @@ def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterat
         is_single = replicas == (parallel.ep_group if parallel.shares_experts else 1)
     if is_single and replicas < parallel.replicas:
         yield (
-            "WARNING: at this size no other node has a copy of the state, so a failure may cost "
-            "the steps since the last checkpoint"
+            "WARNING: At this size no other node has a copy of the state, so a failure may cost "
+            "the steps since the last checkpoint."
         )
 
 
-def scale_through_directory(run_dir: Path, answers: ScaleProgress) -> None:
-
+def scale_through_directory(run_dir: Path, progress: ScaleProgress) -> None:
+    """Send the request through a job's run directory, and follow its progress."""
     job = RunningJob(run_dir)
-    figures, answers.config, job.listener = job.figures, job.config, answers.listen
+    figures, progress.config, job.listener = job.figures, job.config, progress.listen
     is_launched = (run_dir / LOCK).exists()
-    answers.adds_agents = not is_launched and not (run_dir / "allocations").exists()
-    job.request(answers.request)
-    while not job.wait(lambda: answers.code is not None, answers.patience):
+    progress.adds_agents = not is_launched and not (run_dir / "allocations").exists()
+    job.request(progress.request)
+    while not job.wait(lambda: progress.code is not None, progress.patience):
         if job.is_over:
-            answers.give_up(f"the job ended first; {figures.condition}: {figures.reason}")
+            progress.give_up(
+                f"The job ended first. {outcome_line(figures.condition, figures.reason)}"
+            )
         else:
             nodes = counted(sum(map(bool, figures.ready.values())), "node")
-            answers.still_waiting(f"the job is {figures.condition}, with ready workers on {nodes}")
-    if answers.code is ExitCode.COMPLETED and figures.condition == "degraded":
-        typer.echo(f"WARNING: the job lacks GPUs; see everstep status {run_dir}")
-    if answers.free and is_launched:
+            progress.still_waiting(
+                f"The job is {figures.condition}, with ready workers on {nodes}."
+            )
+    if progress.code is ExitCode.COMPLETED and figures.condition == "degraded":
+        typer.echo(f"WARNING: The job lacks GPUs. See `everstep status {run_dir}`.")
+    if progress.free and is_launched:
         seconds = job.config.health.drain_timeout_seconds
-        has_left = job.wait(lambda: not any(map(figures.ready.get, answers.free)), seconds)
-        typer.echo(f"the launcher {'has stopped' if has_left else 'stops'} the free nodes")
-    elif answers.free and answers.adds_agents:
+        has_left = job.wait(lambda: not any(map(figures.ready.get, progress.free)), seconds)
+        typer.echo(f"The launcher {'has stopped' if has_left else 'is stopping'} the free nodes.")
+    elif progress.free and progress.adds_agents:
         _say_how_to_free()
 
 
-def scale_through_store(config: RunConfig, answers: ScaleProgress) -> None:
-
+def scale_through_store(config: RunConfig, progress: ScaleProgress) -> None:
+    """Send the request through a job's etcd, and follow its progress."""
     if not config.store.endpoints:
         raise ValueError(
-            f"job {config.job} has no store.endpoints; give the directory of its run instead"
+            f"Job {config.job} has no store.endpoints. Give its run directory instead of the job "
+            "file."
         )
-    answers.config = config
+    progress.config = config
 
     async def ask() -> None:
         async with (
             open_store(config.store, Path(os.devnull)) as store,
-            scale_answers(store, config.job, answers.request) as entries,
+            scale_answers(store, config.job, progress.request) as entries,
         ):
-            while answers.code is None:
+            while progress.code is None:
                 try:
-                    entry = await asyncio.wait_for(entries.get(), answers.patience)
+                    entry = await asyncio.wait_for(entries.get(), progress.patience)
                 except TimeoutError:
-                    answers.still_waiting("everstep status shows how the job is doing")
+                    progress.still_waiting("Run `everstep status` to see how the job is doing.")
                     continue
-                answers.listen(entry)
+                progress.listen(entry)
                 if isinstance(entry, FinishEntry):
-                    answers.give_up(f"the job ended first; {entry.outcome}: {entry.reason}")
+                    progress.give_up(
+                        f"The job ended first. {outcome_line(entry.outcome, entry.reason)}"
+                    )
 
     asyncio.run(ask())
-    if answers.free:
+    if progress.free:
         _say_how_to_free()
 
 
 def _say_how_to_free() -> None:
-    typer.echo("end their agents with SIGTERM, which is no failure; until then they are spares")
+    typer.echo(
+        "Stop the agents of the free nodes with SIGTERM, which does not count as a failure. Until "
+        "then, these nodes are spares."
+    )

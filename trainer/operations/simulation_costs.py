@@ -1,4 +1,4 @@
-"""`everstep simulate --calibrate`: the costs that a real run had, from its ledger."""
+"""Measures the costs of a real run from its time breakdown, for ``simulate --calibrate``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from everstep.trainer.views.status import open_run
 
 
 def calibrate(run_dir: Path) -> dict[str, float]:
-    """The mean of each cost that the run has measured, by its name in `Costs`.
+    """Return the mean of each cost that the run has measured, by its name in `Costs`.
 
     The run's own start counts as a restart. Otherwise the cheap recoveries of a small job would be
     compared with the published restarts of a large one. Raises ValueError for a run that has
@@ -42,24 +42,24 @@ def calibrate(run_dir: Path) -> dict[str, float]:
             case CheckpointEntry() if batch.stall_seconds:
                 measured["save"].append(batch.stall_seconds)
     if not (step := time_breakdown.usual_seconds):
-        raise ValueError(f"{run_dir} has too few steps with all its GPUs; let the job run longer")
-    if not any(each.failures for each in time_breakdown.recoveries):
+        raise ValueError(f"{run_dir} has too few steps with all its GPUs. Let the job run longer.")
+    if not any(recovery.failures for recovery in time_breakdown.recoveries):
         raise ValueError(
-            f"{run_dir} has recovered from no failure, so it says nothing about recoveries. Cause "
-            "some with `everstep chaos` or `everstep inject`, or give costs with --cost"
+            f"{run_dir} has recovered from no failure, so its recovery costs are unknown. Cause "
+            "failures with `everstep chaos` or `everstep inject`, or give the costs with --cost."
         )
     for recovery in time_breakdown.recoveries:
         plan = plans[bisect_right(plans, recovery.ended_at, key=attrgetter("at")) - 1]
         for name, seconds in _costs_of(recovery, plan, step):
             measured[name].append(seconds)
-    measured["step"], measured["restart"] = [step], [each - step for each in starts]
+    measured["step"], measured["restart"] = [step], [seconds - step for seconds in starts]
     return {name: max(0.0, fmean(values)) for name, values in measured.items() if values}
 
 
 def _costs_of(recovery: Recovery, plan: PlanEntry, step: float) -> Iterator[tuple[str, float]]:
-    """What one recovery or rejoin, which ended with a step of `plan`, says about each cost."""
+    """Yield the costs that one recovery or rejoin measured. It ended with a step of `plan`."""
     seconds = recovery.seconds
-    # Only an injected fault says when it happened.
+    # The time of a failure is known only if it was injected.
     if any(failure.fault_at is not None for failure in recovery.failures):
         yield "detect", seconds[State.DETECT]
     warm_up = sum(seconds[state] for state in WORTH) - step / plan.throughput

@@ -1,4 +1,4 @@
-"""From a job file and the options of `everstep simulate` to a scenario."""
+"""Builds the scenario of ``everstep simulate`` from a job file and the command's options."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape
 
 STATE_BYTES = 60 * 10**9
-"""Without cluster.device_memory_bytes, the state may take three quarters of an 80 GB GPU."""
+"""The default limit for the training state of a GPU, which is three quarters of 80 GB."""
 _SIZES = {
     "layers": "num_layers",
     "hidden": "hidden_size",
@@ -29,30 +29,36 @@ _SIZES = {
     "expert_ffn": "moe_ffn_hidden_size",
     "experts_per_token": "moe_router_topk",
 }
-"""The same sizes in the sections `megatron.guests.model` and `model`."""
+"""The name in the section `model` for each size in `megatron.guests.model`."""
 
 
 def failures_of(
     name: str, rate: float | None, nodes: int, days: float | None, replay: bool
 ) -> Poisson | Trace:
-    """The preset or the trace that --failures names. Raises ValueError and OSError."""
+    """Return the preset or the trace that --failures names. Raises ValueError and OSError."""
     if preset := PRESETS.get(name):
         if nodes or days or replay:
-            raise ValueError("--trace-nodes, --trace-days and --replay need --failures FILE")
+            raise ValueError(
+                "--trace-nodes, --trace-days and --replay apply only to a trace. Give --failures "
+                "FILE, or remove them."
+            )
         return preset if rate is None else replace(preset, rate=rate)
     if not Path(name).exists():
-        raise ValueError(f"--failures {name} is neither a file nor one of {', '.join(PRESETS)}")
+        raise ValueError(
+            f"--failures {name}: This is neither a file nor a preset. Give a trace file, or one of "
+            f"{', '.join(PRESETS)}."
+        )
     if rate is not None:
-        raise ValueError("a trace has its own rate; leave --rate out")
+        raise ValueError("--rate: A trace has its own failure rate. Remove this option.")
     text = Path(name).read_text(encoding="utf-8-sig", errors="replace")
     return replace(read_trace(text, name, nodes, days), replayed=replay)
 
 
 def scenario_of(config: RunConfig, spare_nodes: int | None = None, **fields: Any) -> Scenario:
-    """The job on both loops, with these further fields. Raises ValueError."""
+    """Return the scenario of a job on both loops, with additional `fields`. Raises ValueError."""
     cluster, other = config.cluster, None
     if config.megatron.modules:
-        raise ValueError("a MIMO job whose modules have GPUs of their own cannot be simulated")
+        raise ValueError("A MIMO job whose modules have their own GPUs cannot be simulated.")
     # By default a TP group may span nodes. That is slow, and the simulator has no cost for it.
     spans_nodes = "tensor_across_nodes" in cluster.model_fields_set and cluster.tensor_across_nodes
     rules = {
@@ -61,7 +67,7 @@ def scenario_of(config: RunConfig, spare_nodes: int | None = None, **fields: Any
     }
     config = config.model_copy(update={"cluster": cluster.model_copy(update=rules)})
     shape = job_shape(config)
-    with suppress(ValueError):  # the other loop may not take this job
+    with suppress(ValueError):  # The other loop may not support this job.
         other = job_shape(_on_everstep(config) if shape.megatron else _on_megatron(config))
     if (megatron := shape.megatron or (other and other.megatron)) and (model := megatron.model):
         work = 6 * shape.global_batch_size * model.sequence * model.work(model.sizes)
@@ -72,7 +78,9 @@ def scenario_of(config: RunConfig, spare_nodes: int | None = None, **fields: Any
     own = {"domain": domain, "node": min(8, domain), "spares": spares, "snapshots": snapshots}
     scenario = Scenario(shape, other=other, **(own | fields))
     if problem := why_not(scenario, Policy.RESTART):
-        raise ValueError(f"the job does not fit: {problem}; raise that limit or parallel.pipeline")
+        raise ValueError(
+            f"The job does not fit, because {problem}. Raise that limit or parallel.pipeline."
+        )
     return scenario
 
 
@@ -80,7 +88,7 @@ def _on_megatron(config: RunConfig) -> RunConfig:
     model, parallel = config.model, config.parallel
     hidden, experts = model.hidden_size or 0, model.num_moe_experts or 0
     if not (hidden and model.num_layers and model.num_attention_heads):
-        raise ValueError("the job file does not have the sizes of its model")
+        raise ValueError("The job file does not have the sizes of its model.")
     sizes = {ours: getattr(model, theirs) or 0 for ours, theirs in _SIZES.items()}
     sizes |= dict.fromkeys(
         ("head_parameters", "group_parameters"), 2 * hidden * model.head_channels
@@ -107,7 +115,7 @@ def _on_megatron(config: RunConfig) -> RunConfig:
 def _on_everstep(config: RunConfig) -> RunConfig:
     megatron = config.megatron
     if (sizes := megatron.guests.model) is None or sizes.latent_parameters:
-        raise ValueError("the job file does not have the sizes of a plain GPT")
+        raise ValueError("The job file does not have the sizes of a plain GPT.")
     model = {theirs: size for ours, theirs in _SIZES.items() if (size := getattr(sizes, ours))}
     parallel = config.parallel.model_dump(include={"tensor", "pipeline", "replicas"})
     parallel |= {"context": megatron.context, "virtual_pipeline": megatron.virtual_stages}

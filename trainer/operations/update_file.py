@@ -1,4 +1,4 @@
-"""``everstep update --file``: what an edited job file asks of a running job."""
+"""Turns the edited job file of ``everstep update --file`` into overrides for a running job."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from everstep.trainer.config.updated import value_of
 from everstep.trainer.launch.resume import Resumable, padded_as_before
 
 OF_THE_LAUNCH: Final = ("job", "cluster", "parallel", "store")
-"""An allocation or a chart sets these, so the file need not agree with the running job."""
+"""The sections that an allocation or a Helm chart sets, so that the file may differ in them."""
 OF_THE_TRAINING: Final = ("model", "train", "data")
-"""In these sections a setting that the file leaves out has its default, as at a start."""
+"""The sections in which a setting that the file omits has its default, as at a job's start."""
 
 
 def overrides_of(file: Path, overrides: Sequence[str], running: RunConfig) -> tuple[str, ...]:
-    """All settings of the file that a running job takes, as --set has them.
+    """Return all of the file's settings that an update can change, in the syntax of --set.
 
-    Raises ValueError if the file cannot be used, or differs from the job in any other setting.
+    Raises ValueError if the file is invalid, or differs from the job in any other setting.
     """
     before = running.model_dump(mode="json")
-    # What the run has kept from its start.
+    # A run keeps its revision from its first start.
     kept = {"train": {"revision": running.train.revision}}
     tree = before | {name: kept.get(name, {}) for name in OF_THE_TRAINING}
     for name, section in read_settings(file).items():
@@ -45,8 +45,9 @@ def overrides_of(file: Path, overrides: Sequence[str], running: RunConfig) -> tu
     ]
     if fixed:
         raise ValueError(
-            f"{file} differs in settings that cannot change in a running job; give the same --set "
-            f"as at its start, or {REMEDY}:\n" + "\n".join(fixed)
+            f"{file} differs in settings that cannot change in a running job. Give the same --set "
+            f"options as at the job's start, or {REMEDY}. These settings differ:\n"
+            + "\n".join(fixed)
         )
     return tuple(
         f"{name}={json.dumps(value_of(wanted, name), ensure_ascii=False)}" for name in BY_UPDATE

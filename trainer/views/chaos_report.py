@@ -10,22 +10,28 @@ from rich.table import Table
 
 
 def table(report: dict[str, Any]) -> Table:
-    """A report for a terminal."""
-    heads = ("struck", "found", "miss", "wrong", "false", "detect", "recover", "lost", "redo")
-    legend = "wrong: device blamed; false: alarms; seconds: median/worst; lost, redo: steps"
+    """Return a campaign's report as a table with one row for each kind of fault."""
+    heads = ("fired", "found", "miss", "wrong", "false", "detect", "recover", "lost", "redo")
+    legend = (
+        "wrong: wrong device blamed; false: false alarms; detect, recover: median/worst seconds; "
+        "lost, redo: steps"
+    )
     shown = Table("", *heads, box=None, padding=(0, 1, 0, 0), caption=legend)
     for name, row in (report["kinds"] | {"all": report["all"]}).items():
         cells = ("{:.1f}/{:.1f}".format(*c) if isinstance(c, list) else c for c in row.values())
-        shown.add_row(name, *("" if each is None else str(each) for each in cells))
+        shown.add_row(name, *("" if cell is None else str(cell) for cell in cells))
     return shown
 
 
 def notes(report: dict[str, Any], overrides: Sequence[str]) -> Iterator[str]:
-    """The rest of a report, line by line."""
+    """Yield the lines that follow the table: skipped kinds, problems, and the injected faults."""
     yield from (f"{name}: {why}" for name, why in report["left_out"].items())
-    yield from (f"LEFT OVER: {command}" for command in report["left_over"])
+    yield from (f"A process was left running: {command}" for command in report["left_over"])
     if report["ended"]:
-        yield f"it ended early: {report['ended']}"
-    yield f"# To repeat it: everstep run CONFIG --faults FILE --set {' --set '.join(overrides)}"
+        yield f"The campaign ended early, because {report['ended'].removesuffix('.')}."
+    yield (
+        "# To repeat these faults, save the lines below as FILE, and run: everstep run CONFIG "
+        f"--faults FILE --set {' --set '.join(overrides)}"
+    )
     for entry in report["faults"]:
         yield "- " + yaml.safe_dump(entry, default_flow_style=True, width=1000).strip()

@@ -11,11 +11,11 @@ from everstep.trainer.views.compare import Comparison
 
 
 def recovery_table(summary: Mapping[str, Any], comparison: Comparison) -> Table:
-    """Figures of a run with failures, beside a run of the same job without."""
+    """Return a table that compares a run with failures with a run of the same job without them."""
     table = Table(
         "",
-        Column("figure", justify="right"),
-        title="with the failure, against the run without",
+        Column("value", justify="right"),
+        title="Compared with the run without failures",
         title_justify="left",
     )
     for failure in summary["failures"]:
