@@ -249,7 +249,7 @@ class FaultRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="fault_refu
 
 
 class FaultHealedEntry(JournalEntry, frozen=True, kw_only=True, tag="fault_healed"):
-    """`everstep heal` ended an injected fault, so its GPUs may be used again."""
+    """`everstep inject RUN heal` ended an injected fault, so its GPUs may be used again."""
 
     fault: int
     """The number of the fault."""

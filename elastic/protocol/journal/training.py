@@ -126,7 +126,7 @@ class UserCodeSlowEntry(JournalEntry, frozen=True, kw_only=True, tag="user_code_
     began_at: float
     """The time at which the wait began."""
     limit_seconds: float
-    """The longest wait that is allowed before the worker counts as hung."""
+    """The longest wait that is allowed before it counts as an error of the user code."""
     reason: str
     """A description of the wait and its limit."""
 
