@@ -365,6 +365,7 @@ class Job:
             rollback=self.pending_reruns.rollback[1] if self.pending_reruns.rollback else None,
             silent=self.quiescence.lost,
             idle=self.members.idle,
+            is_resized=self.scaling.is_resized,
         )
 
     def _replica_speeds(self) -> Mapping[int, ReplicaSpeed]:

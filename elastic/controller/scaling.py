@@ -176,12 +176,11 @@ class Scaling:
         """Return `plan` with the job's size. A new size also shows in its action and its reason."""
         job = self._job
         before, size = self._planned_size, job.shape.full_replicas
-        if before == job.shape.replicas:
+        if not self.is_resized:
             return replace(plan, full_replicas=size) if size else plan
         change = self._change(before, job.shape.replicas)
         if len(plan.placement) == job.shape.workers:
-            # The reason begins with the places that changed, as if they had failed or returned.
-            plan = replace(plan, reason=plan.reason.partition("; ")[2], throughput=1.0)
+            plan = replace(plan, throughput=1.0)
         action = plan.action if plan.rolls_back else Action.RESIZE
         return replace(plan, full_replicas=size, action=action, reason=f"{change}; {plan.reason}")
 
@@ -219,6 +218,11 @@ class Scaling:
     def _planned_size(self) -> int:
         plan = self._job.plan
         return (plan.full_replicas if plan else 0) or self._range.first
+
+    @property
+    def is_resized(self) -> bool:
+        """Whether the job's size differs from that of the latest plan."""
+        return self._planned_size != self._job.shape.replicas
 
     @property
     def _has_trained(self) -> bool:

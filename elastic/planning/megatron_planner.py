@@ -191,6 +191,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
         action, words = explain_change(before, rows, (), situation.homes, shape.stages, idle)
     if state.is_on_disk or state.step < restart.committed:
         action = Action.RESTORE
+    changes = [] if situation.is_resized and len(placement) == shape.workers else [words]
     resumption = _resumption(restart, situation.rollback)
     nodes = {member.device.node for _, member in placement}
     return Plan(
@@ -215,7 +216,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
         rendezvous=situation.rendezvous,
         throughput=choice.throughput,
         alternatives=choice.alternatives,
-        reason="; ".join((words, *_guests(shape, choice), resumption, _batch(shape, choice))),
+        reason="; ".join((*changes, *_guests(shape, choice), resumption, _batch(shape, choice))),
         checkpoint=state.checkpoint,
         snapshots=_snapshot_plan(shape, restart, nodes, choice.guests, refused),
     )

@@ -296,8 +296,9 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
     kept_gradients = plan_kept_gradients(shape, situation, state, layout, rows, sum(batch_split))
     if choice.remark:
         words += f", {choice.remark}"
+    clauses = [] if situation.is_resized and len(placement) == shape.workers else [words]
     if shape.optimizer_copies:
-        words += f"; {explain_roles(layout, shape.optimizer_copies, holders, source_holders)}"
+        clauses.append(explain_roles(layout, shape.optimizer_copies, holders, source_holders))
     resumption = state.resume.reason
     if kept_gradients is not None and kept_gradients.kept:
         resumption += (
@@ -329,7 +330,7 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
         rendezvous=situation.rendezvous,
         throughput=throughput_model(shape, slowness).planned(layout, batch_split),
         alternatives=choice.alternatives,
-        reason=f"{words}; {resumption}; {division}",
+        reason="; ".join((*clauses, resumption, division)),
         kept_gradients=kept_gradients,
         checkpoint=situation.checkpoint if state.kind is StateSource.CHECKPOINT else None,
         left_out=situation.left_out,

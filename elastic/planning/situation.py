@@ -78,6 +78,9 @@ class Situation:
     """The reason why a job on Megatron's loop can never have guests again, if any."""
     guests_paused: str = ""
     """The reason why a job on Megatron's loop must not have guests at the moment, if any."""
+    is_resized: bool = False
+    """Whether the job's size differs from that of the previous plan. If all positions are filled,
+    the plan's reason then omits the changed positions, which would read like failures."""
 
     @property
     def previous(self) -> Plan | None:

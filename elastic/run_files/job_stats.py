@@ -94,7 +94,7 @@ class Condition(StrEnum):
 ENDED = tuple(Condition)[tuple(Condition).index(Condition.COMPLETED) :]
 """The conditions of a job that has ended."""
 PHASES = ("starting", "quiescing", "rebuilding", "resharding", "resuming", "running", *ENDED)
-"""The phases of `elastic.controller.events.Phase`, followed by the ways in which a job can end."""
+"""The phases of `elastic.controller.phases.Phase`, followed by the ways in which a job can end."""
 _AT_ITS_STEP = (ResumedEntry, NonFiniteEntry)
 """Entries that carry the time of their step, which Megatron's loop reports some steps later."""
 _NEXT_PHASE = {"rebuild": "resharding", "reshard": "resuming"}
