@@ -20,8 +20,8 @@ from everstep.elastic.faults.campaign import (
     KINDS,
     LACKS,
     LEFT_OUT,
-    LOSES_STATE,
     NOT_ON_MEGATRON_LOOP,
+    RECKLESS_WAIVES,
     InjectedFault,
     shuffled,
     tally,
@@ -121,7 +121,7 @@ class Campaign:
                 return
 
     def _possible(self, job: RunningJob) -> list[str]:
-        has = job.has() | {n for n, why in LACKS.items() if self.is_reckless and LOSES_STATE in why}
+        has = job.has() | (RECKLESS_WAIVES if self.is_reckless else frozenset())
         for name in self.names:
             lacks = (
                 (LACKS[need] for need in KINDS[name].needs if need not in has)
@@ -135,7 +135,8 @@ class Campaign:
             return possible
         reasons = "; ".join(dict.fromkeys(self.left_out.values()))
         raise ValueError(
-            f"none of these kinds is for this job ({reasons}); see --kinds, --reckless"
+            f"None of these kinds can be injected into this job ({reasons}). Choose other --kinds, "
+            "or give --reckless."
         )
 
     def _inject(self, job: RunningJob, name: str, rng: Random) -> bool:

@@ -145,7 +145,9 @@ class RunningJob:
         needs = "store" if fault.target == ComponentTarget(Component.STORE) else "processes"
         needs = "network" if fault.kind == "partition" else needs
         if launcher_faults([fault]) and needs not in self.has():
-            raise ValueError(f"this fault {LACKS[needs]}; elsewhere, signal the process yourself")
+            raise ValueError(
+                f"This fault {LACKS[needs]}. In other jobs, send the process a signal yourself."
+            )
         waits = hand_in(self.run_dir, fault)
         self._await_leader(waits, "fault")
         return int(waits.stem)

@@ -66,7 +66,7 @@ class Job:
         paths = {name: str(each) for name, each in load_flags.items() if isinstance(each, Path)}
         self.settings["megatron"]["load"] = load_flags | paths
         config = self.config(*overrides)
-        return prepare(config, (), self.run_dir, role or Role.launcher(config, Existing.GO_ON))
+        return prepare(config, (), self.run_dir, role or Role.launcher(config, Existing.RESUME))
 
     def start(self, **load_flags):
         rules = self.prepare(**load_flags).run.shape.megatron

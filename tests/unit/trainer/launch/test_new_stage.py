@@ -45,7 +45,7 @@ def job(*overrides):
 
 def prepared(*overrides, role=None):
     config = job(*overrides)
-    return prepare(config, (), RUN, role or Role.launcher(config, Existing.GO_ON))
+    return prepare(config, (), RUN, role or Role.launcher(config, Existing.RESUME))
 
 
 def refusal(*overrides):
@@ -313,7 +313,7 @@ def test_a_run_that_a_released_version_stored_takes_a_new_stage(tmp_path):
     with chdir(shutil.copytree(release, tmp_path / "release")):
         stored = load(Path("runs/dense/config.yaml"))
         config = load(Path("dense.yaml"), ["train.steps=12", "train.learning_rate=1e-5", CONFIRM])
-        resumed = prepare(config, (), Path("runs/dense"), Role.launcher(config, Existing.GO_ON))
+        resumed = prepare(config, (), Path("runs/dense"), Role.launcher(config, Existing.RESUME))
     done = stored.train.steps
     assert rates(resumed.config, *range(done + 1)) == [
         *rates(stored, *range(done)),
