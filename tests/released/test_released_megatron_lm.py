@@ -45,7 +45,7 @@ def test_a_launch_line_becomes_the_job_that_it_became_then(line):
 def test_the_job_file_of_a_launch_line_still_trains_on_cpus_as_it_did_then(line):
     (line.parent / "now.yaml").write_text(dry_run(line))
     output = everstep(line.parent, "run", "now.yaml", "--run-dir", "new")
-    assert "runs on everstep's loop, as this machine has no GPUs" in output
+    assert "runs on everstep's loop, because this machine has no GPUs" in output
     then = steps_of(line.parent / "runs" / line.stem / "steps.jsonl")
     assert_same_steps(steps_of(line.parent / "new/steps.jsonl"), then, line.stem)
 

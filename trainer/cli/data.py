@@ -1,4 +1,4 @@
-"""``everstep data build``, ``checksum`` and ``inspect``, which create and examine datasets."""
+"""``everstep data build``, ``checksum`` and ``inspect``, which create and check datasets."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Annotated
 import typer
 
 from everstep.elastic.config.paths import located
+from everstep.health.formatting import counted
 from everstep.trainer.cli.options import refuse
 from everstep.trainer.launch.exit_codes import ExitCode
 
@@ -157,7 +158,7 @@ def build(
         typer.echo("The build was interrupted. Rerun the same command to resume it.", err=True)
         raise typer.Exit(ExitCode.INTERRUPTED) from None
     record = built.record
-    skipped = f" Skipped {built.broken} broken lines." if built.broken else ""
+    skipped = f" Skipped {counted(built.broken, 'broken line')}." if built.broken else ""
     is_chat = record.marked_tokens is not None
     size = f"{record.documents:,} {'conversations' if is_chat else 'documents'}"
     marked = f", {record.marked_tokens:,} of them marked for the loss" if is_chat else ""

@@ -56,8 +56,8 @@ def plan(
     the expected throughput. The bytes that optimizer shards move are estimates. With train.stages
     or `--gpu-memory`, it also lists the training stages and checks the memory of each.
 
-    The exit code is 2 if the command was refused, and 3 if the job would halt, wait for GPUs or
-    exceed `--gpu-memory`.
+    The exit code is 0 if the job would continue, 2 if the command was refused, and 3 if the job
+    would halt, wait for GPUs or exceed `--gpu-memory`.
     """
     from everstep.elastic.planning.forecast import Plans, failed_places, forecast
     from everstep.elastic.protocol.plan import NoPlan

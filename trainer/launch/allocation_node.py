@@ -130,26 +130,30 @@ def _participate(
     call = partial(
         _decide_membership, allocation, job, folder, f"in {run_dir} within {seconds:g} s"
     )
-    roll = decided or folder.attend(allocation, info, seconds, call)
-    if roll.allocation != allocation.name:
+    membership = decided or folder.attend(allocation, info, seconds, call)
+    if membership.allocation != allocation.name:
         says = (
-            f"refused: {run_dir} is in use by {roll.allocation}. End that job, wait for it (sbatch "
-            "--dependency=singleton), or choose another --run-dir."
+            f"refused: {run_dir} is in use by {membership.allocation}. End that job, wait for it "
+            "(sbatch --dependency=singleton), or choose another --run-dir."
         )
         return End(ExitCode.REFUSED, says), is_first
-    if roll.end is not None:
+    if membership.end is not None:
         # Nodes that see a different directory decide their own membership.
-        is_heard = 2 * len(roll.cards) > allocation.nodes or not roll.cards[0].node
-        return roll.end, is_heard and roll.caller == allocation.node
-    if absent := [f"node{n}" for n in {*range(allocation.nodes)} - {c.node for c in roll.cards}]:
+        is_heard = 2 * len(membership.cards) > allocation.nodes or not membership.cards[0].node
+        return membership.end, is_heard and membership.caller == allocation.node
+    if absent := [
+        f"node{n}" for n in {*range(allocation.nodes)} - {c.node for c in membership.cards}
+    ]:
         _say(f"WARNING: The job starts without {', '.join(few(absent))}.")
-    own = None if decided else next((c for c in roll.cards if c.node == info.node), None)
+    own = None if decided else next((c for c in membership.cards if c.node == info.node), None)
     if job is None:
         return _NodeLeft(
             ExitCode.UNDRAINED, f"{info.name} does not join the job: {info.problem}"
         ), True
-    host = (own or reachable([info, *roll.cards])[0]).host
-    return _serve(_work(allocation, job, folder, roll, host, is_late=own is None), job, stdout)
+    host = (own or reachable([info, *membership.cards])[0]).host
+    return _serve(
+        _work(allocation, job, folder, membership, host, is_late=own is None), job, stdout
+    )
 
 
 def _serve(work: NodeWork, job: Prepared, stdout: int) -> tuple[End, bool]:
@@ -240,16 +244,16 @@ def _decide_membership(
     known = dict(enumerate(step_nodes(os.environ) if absent and allocation.is_slurm else ()))
     cards = reachable(cards)
     end = verdict(cards, [known.get(n, NodeState(f"node{n}")) for n in absent], needed, where)
-    roll = NodeMembership(allocation.name, allocation.node, cards, end)
+    membership = NodeMembership(allocation.name, allocation.node, cards, end)
     if end is None and job is not None and not job.config.store.endpoints:
-        _members(folder, roll).make_certificate()
-    return roll
+        _members(folder, membership).make_certificate()
+    return membership
 
 
-def _members(folder: StartFolder, roll: NodeMembership) -> EtcdMembers:
-    places = {info.node: (info.host, info.ports[0], info.ports[1]) for info in roll.members}
+def _members(folder: StartFolder, membership: NodeMembership) -> EtcdMembers:
+    places = {info.node: (info.host, info.ports[0], info.ports[1]) for info in membership.members}
     # Each node that proposes a membership creates a certificate. Only the winner's is used.
-    name = xxh3_64_hexdigest(f"{roll.allocation} {roll.caller}".encode())
+    name = xxh3_64_hexdigest(f"{membership.allocation} {membership.caller}".encode())
     return EtcdMembers(places, folder.path / f"etcd-{name}.pem")
 
 
@@ -257,15 +261,15 @@ def _work(
     allocation: Allocation,
     job: Prepared,
     folder: StartFolder,
-    roll: NodeMembership,
+    membership: NodeMembership,
     host: str,
     *,
     is_late: bool,
 ) -> NodeWork:
-    node, run, members = allocation.node, job.run, _members(folder, roll)
+    node, run, members = allocation.node, job.run, _members(folder, membership)
     is_private = not job.config.store.endpoints
     store = members.access() if is_private else job.config.store
-    is_server = any(info.node == node for info in roll.servers)
+    is_server = any(info.node == node for info in membership.servers)
     etcd = None
     if is_private and node in members.places and not is_late:
         etcd = PrivateEtcd(run.logs / f"etcd{node}.log", among=(members, node))
@@ -273,7 +277,7 @@ def _work(
         run=run,
         allocation=allocation,
         folder=folder,
-        roll=roll,
+        roll=membership,
         host=host,
         store=store,
         slurm=job.config.slurm,
@@ -330,8 +334,7 @@ def _end_of_job(result: JobOver | End, job: Prepared, work: NodeWork, *, has_tra
 
 @contextmanager
 def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
-    """Show the job's progress from its files during the block. Yield a function that adds a
-    line."""
+    """Show the job's progress during the block. Yield a function that prints an extra line."""
     config, run_dir, over = job.config, job.run.run_dir, threading.Event()
     if sentence := job.found.describe(run_dir):
         _say(sentence)

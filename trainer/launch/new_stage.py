@@ -130,7 +130,7 @@ def _left_out(config: RunConfig, found: Resumable) -> tuple[Range, ...]:
 def _record(config: RunConfig, found: Resumable) -> StageRecord:
     """Return the journal's stage record, or the checkpoint's if that has a different history.
 
-    The histories differ for a checkpoint that the run left behind with --from-step.
+    The histories differ for a checkpoint that the run abandoned with --from-step.
     """
     if found.earlier is None:
         return of_checkpoint(found.checkpoints[0].manifest.settings)

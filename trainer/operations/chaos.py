@@ -94,7 +94,7 @@ class Campaign:
     is_reckless: bool
     """Whether to inject faults that destroy the last copy of the state too."""
     say: Callable[[str], None]
-    strikes: list[InjectedFault] = field(default_factory=list)
+    history: list[InjectedFault] = field(default_factory=list)
     left_out: dict[str, str] = field(default_factory=dict)
     left_over: list[str] = field(default_factory=list)
     ended: str = ""
@@ -112,7 +112,7 @@ class Campaign:
         if not self._await_recovery(job):
             return
         for name in shuffled(self._possible(job), rng):
-            if len(self.strikes) >= faults:
+            if len(self.history) >= faults:
                 return
             job.wait(lambda: False, min(rng.expovariate(1.0) * self.mtbf, until - time.monotonic()))
             if time.monotonic() > until or not self._await_recovery(job):
@@ -146,7 +146,7 @@ class Campaign:
         heals_at = entry.get("heal_at_step", 0)
         if max(heals_at, entry.get("at_step", job.step)) + 2 * LEARNED >= job.config.train.steps:
             self.ended = "the job has too few steps left (raise train.steps)"
-            self.has_failed = not self.strikes
+            self.has_failed = not self.history
             return False
         injected = InjectedFault(name, entry, devices)
         job.listener = injected.add
@@ -158,12 +158,12 @@ class Campaign:
         # Some faults fire only during the next save.
         if not job.wait(lambda: injected.fired_at, 10 * _patience(job)):
             self.ended = f"the {name} fault has not fired yet, and still may"
-            self.has_failed = not self.strikes or not job.is_over
+            self.has_failed = not self.history or not job.is_over
             return False
         job.wait(lambda: injected.found_at, _patience(job))
-        self.strikes.append(injected)
+        self.history.append(injected)
         outcome = "detected" if injected.found_at else "MISSED"
-        self.say(f"Fault {len(self.strikes)}, {name} of {entry['target']}: {outcome}")
+        self.say(f"Fault {len(self.history)}, {name} of {entry['target']}: {outcome}")
         return self._await_recovery(job, max(heals_at, job.step) + 1)
 
     def _await_recovery(self, job: RunningJob, step: int = 0) -> bool:
@@ -197,20 +197,20 @@ class Campaign:
     def report(self) -> dict[str, Any]:
         """Return the campaign's results as a JSON object."""
         kinds = {
-            name: [fault for fault in self.strikes if fault.name == name] for name in self.names
+            name: [fault for fault in self.history if fault.name == name] for name in self.names
         }
-        whole = tally(self.strikes)
+        whole = tally(self.history)
         return {
             "passed": not (
                 whole["missed"] or whole["lost_steps"] or self.left_over or self.has_failed
             ),
             "seed": self.seed,
             "all": whole,
-            "kinds": {name: tally(strikes) for name, strikes in kinds.items() if strikes},
+            "kinds": {name: tally(injected) for name, injected in kinds.items() if injected},
             "left_out": self.left_out,
             "left_over": self.left_over,
             "ended": self.ended,
-            "faults": [fault.entry for fault in self.strikes if fault.fired_at],
+            "faults": [fault.entry for fault in self.history if fault.fired_at],
         }
 
 

@@ -93,8 +93,7 @@ def heal(run_dir: Path, target: Mapping[str, int]) -> ExitCode:
 
 
 def _held(job: RunningJob) -> dict[int, _FiredFault]:
-    """Return the faults that have fired since the job's last start and are still active, by
-    number."""
+    """Return by number the active faults that have fired since the job's last start."""
     active: dict[int, _FiredFault] = {}
     places: dict[str, str] = {}
     for entry in read_journal(job.run_dir):

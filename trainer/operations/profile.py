@@ -1,4 +1,4 @@
-"""``everstep profile``: requests profiler traces from a running job, and shows where they are."""
+"""Sends the request of ``everstep profile`` to a running job, and shows where the traces are."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``everstep scale``: sends a request for a number of replicas, and shows its progress."""
+"""Sends the request of ``everstep scale`` to a running job, and shows its progress."""
 
 from __future__ import annotations
 

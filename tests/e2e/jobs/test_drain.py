@@ -14,7 +14,7 @@ import yaml
 from tests.e2e.jobs.checks import check_like_calm
 from tests.e2e.jobs.launcher import SMALL_JOB, TOKEN, Launch, Run, launch, pause, wait_until_gone
 
-HANDED_OVER = "node1 left: its work was handed over"
+HANDED_OVER = "node1 left because its work was handed over"
 
 
 def arguments(tmp_path: Path, *overrides: str) -> list[str]:

@@ -26,11 +26,11 @@ def test_faults_are_injected_into_a_job_that_runs(tmp_path):
     with launch(["run", *job.words], PACED) as started:
         job.trains_on(0, 1)
         for words, says in {
-            "sigkill --slot 1.0": "add --yes",
+            "sigkill --slot 1.0": "Add --yes",
             "sigkill --yes": "Give one of --slot",
             "sigkill --yes --slot 1.5": "has no index 5",
             "melt --yes --slot 1.0": "must be one of sigkill",
-            "sigkill --yes --slot 1.0 --at-step 1": "name a later one",
+            "sigkill --yes --slot 1.0 --at-step 1": "Give a later step",
             "sigkill --yes --component controller": "store.kind: etcd",
         }.items():
             refused = call("inject", words)

@@ -142,7 +142,7 @@ def test_a_finished_run_is_never_written_over(
     finished = shutil.copytree(calm_run("float64").directory, tmp_path / "run")
     before = {path: path.read_bytes() for path in finished.glob("*.json*")}
     for options, exit_code, words in (
-        ([], 0, "were committed before"),
+        ([], 0, "were already committed"),
         (["--new"], 2, "already contains a run"),
     ):
         with launch(["run", str(config), "--run-dir", str(finished), *options]) as started:

@@ -28,7 +28,7 @@ def recording(job, rank=0):
     """A long profile, once it records."""
     command = [EVERSTEP, "profile", job.run_dir, "--steps", "50", f"--rank={rank}"]
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
-    assert any(line.startswith("recording") for line in process.stderr)
+    assert any(line.startswith("Recording") for line in process.stderr)
     return process
 
 
@@ -38,22 +38,22 @@ def test_a_job_is_profiled_loses_a_device_meanwhile_and_gets_it_back(tmp_path):
     with launch(["run", *job.words], PACED) as started:
         job.trains_on(0, 1)
         assert "ranks 0 to 1" in call(job, "profile --rank 2", 2)
-        assert "write ranks as" in call(job, "profile --rank first", 2)
-        assert "no injected fault" in call(job, "inject heal", 2)
+        assert "Write ranks as" in call(job, "profile --rank first", 2)
+        assert "No injected fault" in call(job, "inject heal", 2)
         check_traces(job.run_dir, call(job, "profile --rank all"), ranks=[0, 1], steps=3)
         assert len(job.entries("plan")) == 1
 
         with recording(job) as interrupted:
             call(job, "inject sigkill --slot 1.0 --yes")
-            assert "run the command again" in interrupted.stderr.read()
+            assert "Run the command again" in interrupted.stderr.read()
         assert interrupted.returncode == 4
         job.trains_on(0)
         check_traces(job.run_dir, call(job, "profile --steps 2"), ranks=[0], steps=2)
 
         assert "to heal node1/0" in call(job, "inject heal --slot 0.0", 2)
-        assert "back: node1/0" in call(job, "inject heal --slot 1.0")
+        assert "Healed node1/0" in call(job, "inject heal --slot 1.0")
         job.trains_on(0, 1)
-        assert "no injected fault" in call(job, "inject heal", 2)
+        assert "No injected fault" in call(job, "inject heal", 2)
 
         with recording(job) as left:
             assert "not done yet" in call(job, "profile", 4)
@@ -62,7 +62,7 @@ def test_a_job_is_profiled_loses_a_device_meanwhile_and_gets_it_back(tmp_path):
         with recording(job, rank=1) as too_late:
             started.process.terminate()
             started.process.communicate()
-            assert "the job ended first" in too_late.stderr.read()
+            assert "The job ended first" in too_late.stderr.read()
         assert too_late.returncode == 6
     assert "is over" in call(job, "profile", 2)
     assert [each["fault"] for each in job.entries("failure")] == [10_001]
@@ -76,7 +76,7 @@ def test_a_broken_gpu_and_a_killed_agent_are_returned(tmp_path):
         for fault in ("xid --slot 1.0 --arg code=79", "sigkill --component agent --node 1"):
             call(job, f"inject {fault} --yes")
             job.trains_on(0)
-            assert "back: node1" in call(job, "inject heal --node 1")
+            assert "Healed node1" in call(job, "inject heal --node 1")
             job.trains_on(0, 1)
         started.process.terminate()
         started.process.communicate()

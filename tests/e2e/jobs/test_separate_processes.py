@@ -118,7 +118,7 @@ def test_a_node_hands_its_work_over_when_a_user_wants_it(tmp_path: Path, etcd: P
         for undo, expected in ((), [[1]]), (("--undo",), [[1], [1]]):
             command = part(tmp_path, etcd, TWO_NODES, "drain", "1", *undo)
             with launch(command) as asked:
-                assert "asked job chaos: node1" in asked.output.read()
+                assert "Asked job chaos to drain node1" in asked.output.read()
             own.wait_for(journal, lambda expected=expected: degrees()[-1] == expected)
         assert degrees() == [[[1], [1]], [[1]], [[1], [1]]]
 

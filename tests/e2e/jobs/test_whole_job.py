@@ -184,7 +184,7 @@ def test_sigterm_to_all_saves_first_and_no_step_is_lost(
     committed = saved.summary["committed_steps"]
     assert 5 <= committed < STEPS
     run = go_on(arguments, tmp_path / "run")
-    assert f"{committed} committed steps: it goes on with step {committed}" in run.output
+    assert f"{committed} committed steps. The job resumes at step {committed}" in run.output
     check_whole(run)
     assert run.summary["lost_steps"] == 0
     struck = [entry for entry in run.journal if entry["event"] == "fault_injected"]

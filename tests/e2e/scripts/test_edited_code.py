@@ -118,7 +118,7 @@ def test_a_replacement_runs_the_old_code_and_a_resumed_run_the_new(tmp_path, scr
 
     second = run_script(tmp_path, "--set train.steps=8", script)
     assert second.exit_code == 0, second.output
-    assert "the code changed since this run last started: train.py, lazy.py." in second.output
+    assert "The code changed since this run last started: train.py, lazy.py." in second.output
     (restart,) = (entry for entry in second.journal if entry["event"] == "restart")
     assert restart["changed_code"] == ["train.py", "lazy.py"] and restart["format"] == 1
     assert dict(second.steps[-1]["metrics"]) == {"script": 20, "lazy": 20, "megatron": 1}

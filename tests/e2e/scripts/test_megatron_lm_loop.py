@@ -46,7 +46,7 @@ def test_flags_that_need_gpus_and_kernels_become_a_job(tmp_path):
         f"--save {tmp_path}/new --save-interval 3 --load {tmp_path}/old --ckpt-step 5",
         f"--tensorboard-dir {tmp_path}/curves",
     )
-    assert "# the job runs on Megatron's loop, as that is the default on GPUs" in output
+    assert "# The job runs on Megatron's loop, because that is the default on GPUs" in output
     assert "# If a GPU is lost, spares take the lost ranks" in output
     assert "# --enable-ft-package: Switched off" in output
     assert job["script"]["loop"] == "megatron" and job["script"]["world_size"] == 32
@@ -71,7 +71,7 @@ def test_a_dry_run_says_what_a_lost_gpu_costs_and_what_forbids_a_guest(tmp_path)
     flags = STEPS, "--tensor-model-parallel-size 4"
     job, output = dry_run(tmp_path, options, *flags)
     assert job["script"]["fallback"] and "1 guest at TP3" in output
-    assert "# on this machine, --transformer-impl transformer_engine needs" in output
+    assert "# On this machine, --transformer-impl transformer_engine needs" in output
     _, output = dry_run(tmp_path, options, *flags, "--bf16 --fp8-format hybrid")
     assert "No guest is used: --fp8-recipe delayed" in output
 
@@ -92,7 +92,7 @@ def test_a_run_that_has_begun_stays_on_its_loop(tmp_path):
 @pytest.mark.parametrize(
     ("options", "flags", "words"),
     [
-        ("", SGD, "has no GPUs; on GPUs, Megatron's own loop takes any flags"),
+        ("", SGD, "has no GPUs. On GPUs, Megatron's loop accepts all flags"),
         ("--loop megatron", SGD, "Megatron's loop runs on GPUs"),
         ("--dry-run", "--flag-of-a-fork", "unrecognized arguments: --flag-of-a-fork"),
         ("--loop megatron --nproc-per-node 3", "--tensor-model-parallel-size 2", "multiple of 2"),

@@ -75,7 +75,7 @@ def test_a_checkout_of_another_version_is_refused(tmp_path):
     (tmp_path / "megatron/core/package_info.py").write_text("MAJOR = 0\nMINOR = 9\nPATCH = 0\n")
     (tmp_path / "pretrain.py").touch()
     run = run_script(tmp_path, tmp_path / "pretrain.py")
-    assert run.exit_code == 2 and "has Megatron 0.9.0, and megatron-core 0." in run.output
+    assert run.exit_code == 2 and "has Megatron 0.9.0, but megatron-core 0." in run.output
 
 
 def test_outside_of_a_job_it_names_the_command():

@@ -191,7 +191,7 @@ def test_the_loss_of_the_batch_host_a_second_allocation_and_scancel(slurm, tmp_p
     slurm.boot(0)
     second = submit(slurm, job, "-N1", "--set=parallel.replicas=1")
     until(lambda: slurm.job(second)["ExitCode"] == "2:0", job.logs)
-    assert f"Slurm job {number}.0 (start 1) runs in" in (tmp_path / f"{second}.out").read_text()
+    assert f"in use by Slurm job {number}.0 (start 1)" in (tmp_path / f"{second}.out").read_text()
 
     slurm("scancel", number)
     assert ends(slurm, job, number) == ("CANCELLED", "18:0", "1"), job.logs()

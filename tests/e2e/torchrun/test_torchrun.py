@@ -68,7 +68,7 @@ def test_a_script_is_started_once_for_all_devices_of_a_node(tmp_path):
         "--standalone --local-addr 127.0.0.1 --nproc-per-node 4 -m everstep script --set "
         f"train.steps=3 --run-dir {tmp_path}/run examples/custom_training/my_training.py"
     )
-    for end in ("are committed", "were committed before"):
+    for end in ("are committed", "were already committed"):
         with launch(words.split(), TORCHRUN) as agent:
             said, _ = agent.process.communicate(timeout=SECONDS)
             assert agent.process.returncode == 0 and f"completed: all 3 steps {end}" in said, said

@@ -55,10 +55,10 @@ def test_a_confirmed_change_trains_like_the_stage_that_was_listed_from_the_start
         code, _ = run_everstep(command("run", *CHANGED), log := folder / "refused.log")
     assert code == 2 and "from step 4: seq_length 8 -> 12" in log.read_text()
     said = everstep(folder, *command("run", *CHANGED, "train.steps=6"), "--new-stage")
-    assert "the new stage begins at step 4" in said
+    assert "The new training stage begins at step 4" in said
     everstep(folder, *command("run", *CHANGED))
     assert trained(folder / "run") == trained(folder / "listed")
-    assert "with step 2" in everstep(folder, *command("run", *CHANGED), "--from-step", "1")
+    assert "resumes at step 2" in everstep(folder, *command("run", *CHANGED), "--from-step", "1")
     assert trained(folder / "run") == trained(folder / "listed")
 
 

@@ -10,12 +10,14 @@ FLAGS = SMALL, "--train-iters 3 --hidden-dropout 0 --attention-dropout 0"
 
 def test_a_script_runs_on_megatrons_loop(tmp_path):
     job = run_job(tmp_path, *FLAGS, gpus=1, options="", transformer_engine=True)
-    assert "runs on Megatron's loop, as that is the default on GPUs" in job.run.output
+    assert "runs on Megatron's loop, because that is the default on GPUs" in job.run.output
     assert (job.run.summary["outcome"], job.run.summary["loop"]) == ("completed", "megatron")
 
 
 @pytest.mark.chaos
 def test_without_transformer_engine_it_runs_on_eversteps_loop_as_it_always_did(tmp_path):
     job = run_job(tmp_path, *FLAGS, gpus=1, options="")
-    assert "runs on everstep's loop, as --transformer-impl transformer_engine" in job.run.output
+    assert (
+        "runs on everstep's loop, because --transformer-impl transformer_engine" in job.run.output
+    )
     assert job.run.summary["outcome"] == "completed" and "loop" not in job.run.summary

@@ -55,7 +55,7 @@ def test_ranks_are_profiled_without_a_restart_and_a_gpu_is_returned(stock, tmp_p
             assert len(running.entries("plan")) == 1
             call(running, "inject sigkill --slot 1.0 --yes")
             trains_with(1)
-            assert "back: node0/1" in call(running, "inject heal")
+            assert "Healed node0/1" in call(running, "inject heal")
             trains_with(2)
             return traced + 3
         finally:

@@ -125,7 +125,7 @@ def test_the_same_command_resumes_with_the_update(tmp_path):
     assert first.run.summary["outcome"] == "saved", first.run.output
 
     second = run_job(tmp_path, *flags, gpus=1, **ENGINE)
-    assert "it keeps update" in second.run.output
+    assert "The run keeps update" in second.run.output
     assert second.run.summary["outcome"] == "completed", second.run.output
     (applied,) = second.entries("update_applied")
     expected, rest = stock_resumed(tmp_path, applied["step"], flags[:-2], new, ranks=1)

@@ -268,7 +268,7 @@ def test_everstep_plan_warns_of_a_loss_that_would_not_fit():
 
     roomy = output(10**12)
     assert "WARNING" not in roomy
-    parameters = int(roomy.split("the model has ")[1].split()[0].replace(",", ""))
+    parameters = int(roomy.split("The model has ")[1].split()[0].replace(",", ""))
     # In float64 an element takes 28 bytes at full strength, and 44 during the recut.
     tight = output(parameters // 2 * 36)
     assert "WARNING After the loss of one GPU without a spare, a full replica needs" in tight

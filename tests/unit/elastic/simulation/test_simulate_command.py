@@ -47,7 +47,7 @@ def test_table_and_plot_show_sizes_at_which_everstep_does_not_win(tmp_path):
     assert result.exit_code == 0, result.output
     assert 'everstep\'s loop gains nothing over "restart" below' in result.stdout
     assert "The drop and restart policies shrink the global batch" in result.stdout
-    assert "simulating 32,768 GPUs" in result.stderr
+    assert "Simulating 32,768 GPUs" in result.stderr
     assert all(words in plot.read_text() for words in ("(simulated)", "32,768", "drop the replica"))
 
 
@@ -124,7 +124,7 @@ def test_a_job_of_megatron_s_loop_is_simulated_on_both_loops(tmp_path):
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ("--failures llama", "neither a file nor one of llama3, meta-32k, ntp-paper"),
+        ("--failures llama", "a trace file, or one of llama3, meta-32k, ntp-paper"),
         ("--failures .", "Is a directory"),
         ("--rate -1", "--rate -1 must be 0 or more"),
         ("--rate nan", "--rate nan must be 0 or more"),
@@ -134,19 +134,19 @@ def test_a_job_of_megatron_s_loop_is_simulated_on_both_loops(tmp_path):
         ("--interval inf", "--interval inf must be above 0"),
         ("--single-gpu-share 64", "must be from 0 to 0.85, because 15% of these failures"),
         ("--single-gpu-share 0.3 --single-gpu-share 0.9", "0.9 must be from 0 to 0.85"),
-        ("--cost restart", "write a name and a number, as restart=600"),
+        ("--cost restart", "Write a name and a number, such as restart=600"),
         ("--cost reboot=5", "There is no such cost. Use one of step,"),
         ("--cost everstep_ratio=0", "a ratio must be above 0"),
         ("--target nan", "--target nan must be from 0 to 1"),
         ("--price -2", "--price -2 must be 0 or more"),
-        ("--replay", "need --failures FILE"),
-        ("--plot sizes.txt", "name a .svg, .png or .pdf file"),
-        ("--plot nowhere/sizes.svg", "in a folder that exists"),
-        ("--verify 5 --json", "leave --plot and --json out"),
-        ("--verify 5 --set cluster.device_memory_bytes=1000000000", "the job does not fit"),
+        ("--replay", "Give --failures FILE"),
+        ("--plot sizes.txt", "Give a .svg, .png or .pdf file"),
+        ("--plot nowhere/sizes.svg", "in a directory that exists"),
+        ("--verify 5 --json", "Remove --plot and --json"),
+        ("--verify 5 --set cluster.device_memory_bytes=1000000000", "The job does not fit"),
         ("--calibrate nowhere", "nowhere"),
-        ("--set cluster.nodes=100", "set cluster.nodes to 258"),
-        ("--set cluster.device_memory_bytes=1000000000", "the job does not fit"),
+        ("--set cluster.nodes=100", "Set cluster.nodes to 258"),
+        ("--set cluster.device_memory_bytes=1000000000", "The job does not fit"),
     ],
 )
 def test_bad_input_is_refused_before_the_first_event(options, words, monkeypatch):

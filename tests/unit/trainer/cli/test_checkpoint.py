@@ -109,7 +109,7 @@ def test_a_run_shows_and_removes_what_this_machines_disk_has_too(
     assert listed[-1].startswith(name)
     assert invoke("verify", tmp_path).stdout.splitlines()[-2:] == [f"{node}:", f"{name}: sound"]
     removed = invoke("rm", tmp_path, name).stdout.splitlines()
-    assert removed == [f"removed {saved[0].folder}", f"removed {node / name}"]
+    assert removed == [f"Removed {saved[0].folder}.", f"Removed {node / name}."]
     assert not (node / name).exists() and not Path(saved[0].folder).exists()
 
 
@@ -147,4 +147,4 @@ def test_no_command_loads_torch(saved: list[Checkpoint], tmp_path: Path) -> None
     ended = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     )
-    assert ended.stdout.splitlines()[-2:] == ["removed step-000000004-g2", "False"]
+    assert ended.stdout.splitlines()[-2:] == ["Removed step-000000004-g2.", "False"]

@@ -36,7 +36,7 @@ def test_the_help_of_run_has_an_example_that_works() -> None:
 
 @pytest.mark.parametrize("name", ["run", "agent", "stop", "plan"])
 def test_the_exit_codes_in_a_help_exist(name: str) -> None:
-    codes = re.findall(r"[:;,]\s+(\d+)\b", COMMANDS[name].help.partition("Exit codes")[2])
+    codes = re.findall(r"\b\d+\b", COMMANDS[name].help.partition("exit code")[2])
     assert len(codes) >= 3
     assert {int(code) for code in codes} <= set(ExitCode)
 

@@ -38,7 +38,9 @@ def test_options_of_both_are_mixed_and_the_script_keeps_its_own(read, command):
     )
     theirs.check(is_allocated=False)
     assert (theirs.nproc_per_node, theirs.nnodes, theirs.allocation(8)) == (8, 1, None)
-    assert [*theirs.notes()] == ["ignoring --tee: the output of each worker is in RUN_DIR/logs"]
+    assert [*theirs.notes()] == [
+        "Ignoring --tee, because the output of each worker is in RUN_DIR/logs."
+    ]
     assert [*own["overrides"]] == ["a=1", "b=2"] and own["dry_run"]
     assert " ".join([str(own["script"]), *own["arguments"]]) == "gpt.py --nnodes 5 --set c -m"
 

@@ -120,7 +120,7 @@ def test_a_broken_line_is_named_or_left_out(tmp_path: Path, line: str, problem: 
     assert "--skip-broken" in refused.stderr
     built = CliRunner().invoke(app, [*command, "--skip-broken"])
     assert built.exit_code == 0
-    assert "2 documents, 2 tokens; 1 broken lines were left out" in built.stdout
+    assert "2 documents, 2 tokens. Skipped 1 broken line." in built.stdout
 
 
 def test_data_that_are_there_are_not_overwritten(tmp_path: Path) -> None:

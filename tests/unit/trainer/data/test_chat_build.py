@@ -114,7 +114,7 @@ def test_a_bad_conversation_is_named_or_left_out(record, said, line):
     refused = build(records)
     assert refused.exit_code == 2
     assert all(each in refused.stderr for each in (f"line {line},", said, "--skip-broken"))
-    assert "1 broken lines were left out" in build(records, "--skip-broken").stdout
+    assert "Skipped 1 broken line." in build(records, "--skip-broken").stdout
     assert len(stored()) == 2
 
 
@@ -155,7 +155,7 @@ def test_long_conversations_are_refused_or_counted():
     dropped = build(records, "--seq-length 25 --too-long drop", "dropped")
     assert "2 conversations were too long, and were dropped" in dropped.stdout
     cut = build(records, "--seq-length 25 --too-long cut", "cut")
-    assert "1 conversations were cut, by 10 tokens in all; 1 were dropped" in cut.stdout
+    assert "1 conversations were cut, by 10 tokens in total. 1 were dropped" in cut.stdout
     build(records)
     whole, (ids, marks), _ = stored()
     assert (stored("dropped"), stored("cut")) == ([whole], [whole, (ids[:26], marks[:26])])

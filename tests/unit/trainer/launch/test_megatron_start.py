@@ -340,7 +340,7 @@ def test_a_checkpoint_that_the_user_brought_in_save_is_loaded_as_the_flags_say(j
 
 def test_checkpoints_in_save_that_a_new_run_would_not_load_are_refused(job):
     saved(job.save, 50)
-    with pytest.raises(RunRefused, match=f"iteration 50, .* give --load {job.save} to resume"):
+    with pytest.raises(RunRefused, match=f"iteration 50, .* Give --load {job.save} to resume"):
         job.prepare(folder=saved(job.folder / "old", 3))
     agent = Role(range(1, 2))
     assert job.prepare(role=agent).run.shape.megatron.first_step == 0, "only controllers look"
@@ -358,7 +358,7 @@ def test_a_snapshot_on_disk_is_loaded_if_it_is_newer_than_the_checkpoint(job, st
 
 def test_the_snapshot_of_another_run_is_refused(job):
     job.has_snapshot(SnapshotId(3, 7))
-    with pytest.raises(RunRefused, match="give that run's --run-dir"):
+    with pytest.raises(RunRefused, match="Give that run's --run-dir"):
         job.prepare()
 
 
@@ -476,5 +476,5 @@ def test_snapshots_that_cannot_fit_into_host_memory_are_refused(job):
 @pytest.mark.parametrize("save", ["{}/pretrain.py/save", "msc://bucket/save"])
 def test_a_save_that_is_no_writable_folder_is_refused(job, save):
     job.settings["checkpoint"]["location"] = save = save.format(job.folder)
-    with pytest.raises(RunRefused, match=f"--save {save}: .* choose another folder"):
+    with pytest.raises(RunRefused, match=f"--save {save}: .* Choose another directory"):
         job.prepare()

@@ -179,10 +179,12 @@ def test_a_stage_in_the_past_is_refused(confirms):
     stages = "train.stages=[{{from_step: 2, seq_length: {}}}, {{from_step: 4, seq_length: 4}}{}]"
     train(6, stages.format(8, ""))
     said = refusal(stages.format(8, ", {from_step: 5, path: math}"), *confirms)
-    assert said.startswith("train.stages, stage 3: it begins at step 5, which is in the past")
-    assert "set its from_step to 6 or more" in said and "\n" not in said
+    assert said.startswith(
+        "train.stages, stage 3: The stage begins at step 5, which is in the past"
+    )
+    assert "Set its from_step to 6 or more" in said and "\n" not in said
     said = refusal(stages.format(6, ""), *confirms)
-    assert said.startswith("train.stages, stage 1:") and "set it back" in said
+    assert said.startswith("train.stages, stage 1:") and "Restore the stage" in said
 
 
 def test_an_edit_of_the_present_stage_is_a_change_from_now_on():
@@ -195,7 +197,7 @@ def test_what_no_stage_can_change_is_refused_with_how_to_keep_the_weights():
     train(6)
     for confirms in ([], [CONFIRM]):
         said = refusal(LOWER, "train.seed=7", *confirms)
-        assert "set train.seed back" in said and "checkpoint.initial" in said
+        assert "Set train.seed back" in said and "checkpoint.initial" in said
         assert "--new-stage" not in said
     assert "learning_rate 0.001 -> 0.0005" in refusal(LOWER, "train.seed=7")
 
@@ -304,7 +306,7 @@ def test_a_run_that_has_deferred_samples_keeps_its_batch(next_sample):
 def test_a_run_without_a_checkpoint_begins_again_with_the_new_settings():
     train(6)
     shutil.rmtree(RUN / "checkpoints")
-    assert "it would begin again" in refusal(LOWER)
+    assert "it would start over" in refusal(LOWER)
     assert prepared(LOWER, CONFIRM).config == job(LOWER)
 
 

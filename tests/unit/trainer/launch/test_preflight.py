@@ -58,7 +58,7 @@ def test_all_that_is_missing_is_refused_at_once_and_nothing_starts(tmp_path: Pat
         app, [*arguments, "--set", "data.kind=text", "--set", f"data.path={tmp_path}/none"]
     )
     assert result.exit_code == 2
-    assert "the package transformer_engine is not installed; set it to local" in result.output
+    assert "The package transformer_engine is not installed. Set this to local" in result.output
     assert "already contains a run (steps.jsonl)" in result.output
     assert "matches no file" in result.output
     assert [path.name for path in tmp_path.iterdir()] == ["steps.jsonl"]
@@ -104,7 +104,7 @@ def test_a_torch_without_cuda_finds_no_gpu() -> None:
 def test_each_worker_needs_a_gpu_of_its_own(gpus: Any, tmp_path: Path) -> None:
     gpus(4)
     (problem,) = missing(job(tmp_path / "run"))
-    assert problem.startswith("this machine has 4 GPUs for 8 workers")
+    assert problem.startswith("This machine has 4 GPUs for 8 workers")
     assert missing(node(tmp_path / "run")) == []
     (problem,) = missing(
         node(tmp_path / "run", "cluster.devices_per_node=8", "parallel.replicas=4")
@@ -147,7 +147,7 @@ def test_the_limit_of_open_files_is_raised_or_refused(
         assert limits.pop() == (raised, hard)
     monkeypatch.setattr(preflight.resource, "getrlimit", lambda _kind: (32, 48))
     (problem,) = missing(job(tmp_path / "run"))
-    assert "needs about 72 open files, and may have 48; raise the hard limit" in problem
+    assert "needs about 72 open files, but the limit is 48. Raise the hard limit" in problem
     assert limits == []
 
 
@@ -156,9 +156,9 @@ def test_directories_that_cannot_be_used_are_named(
 ) -> None:
     (tmp_path / "file").touch()
     (problem,) = missing(job(tmp_path / "file" / "run"))
-    assert f"nothing can be written to {tmp_path}/file (Not a directory)" in problem
+    assert f"Nothing can be written to {tmp_path}/file (Not a directory)" in problem
     (problem,) = missing(job(Path("/proc/run")))
-    assert "nothing can be written to /proc (" in problem
+    assert "Nothing can be written to /proc (" in problem
     long = str(tmp_path / ("a" * 100))
     monkeypatch.setattr(preflight.multiprocessing.util, "get_temp_dir", lambda: long)
     (problem,) = missing(job(tmp_path / "run"))
@@ -167,7 +167,10 @@ def test_directories_that_cannot_be_used_are_named(
 
 def test_an_address_of_another_machine_is_refused(tmp_path: Path) -> None:
     (problem,) = missing(node(tmp_path, host="192.0.2.1"))
-    assert "at 192.0.2.1 (Cannot assign requested address)" in problem
+    assert (
+        "at 192.0.2.1, because no port can be opened there (Cannot assign requested address)"
+        in problem
+    )
     assert missing(node(tmp_path, host="127.0.0.1")) == []
 
 
@@ -188,16 +191,16 @@ def test_an_etcd_that_cannot_be_used_is_refused(
 def test_a_checkpoint_location_is_tried(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for location, why in (
-        (f"{tmp_path}/file/ckpt", f"nothing can be written to {tmp_path}/file (Not a directory)"),
-        ("memory://ckpt", "the processes of a job do not share their memory"),
+        (f"{tmp_path}/file/ckpt", f"Nothing can be written to {tmp_path}/file (Not a directory)"),
+        ("memory://ckpt", "The processes of a job do not share their memory"),
         (f"file://{tmp_path}/ckpt", None),
-        ("nowhere://ckpt", "nothing can be written there (Protocol not known: nowhere)"),
+        ("nowhere://ckpt", "Nothing can be written there (Protocol not known: nowhere)"),
     ):
         problems = missing(job(tmp_path / "run", f"checkpoint.location={location}"))
-        expected = f"checkpoint.location: {location}: {why}; choose another one, or set"
+        expected = f"checkpoint.location: {location}: {why}. Choose another location, or set"
         assert [each.startswith(expected) for each in problems] == [True] * (why is not None)
     (problem,) = missing(job(tmp_path / "run", "checkpoint.location=../file/ckpt"))
-    assert f"nothing can be written to {tmp_path}/file (Not a directory)" in problem
+    assert f"Nothing can be written to {tmp_path}/file (Not a directory)" in problem
     (problem,) = missing(job(Path("/proc/run")))
     assert problem.startswith("--run-dir")
     off = ("checkpoint.location=/proc/ckpt", "checkpoint.every_seconds=null")

@@ -115,7 +115,7 @@ def test_it_goes_on_behind_the_newest_checkpoint_and_says_so(
     before = (run_dir / "journal.jsonl").read_bytes(), (run_dir / "steps.jsonl").read_bytes()
     result = everstep_run("parallel.tensor=2", "parallel.replicas=4", "train.micro_batch_size=2")
     assert result.exit_code == 0, result.output
-    found = f"{run_dir} has a run with 12 committed steps: it goes on with step 10, from step-"
+    found = f"{run_dir} has a run with 12 committed steps. The job resumes at step 10, from step-"
     assert found in result.output
     (run,) = started
     assert run.restart is not None
@@ -142,7 +142,7 @@ def test_it_goes_on_behind_the_newest_checkpoint_and_says_so(
 
 
 def test_without_a_checkpoint_it_begins_again(everstep_run: Callable[..., Result]) -> None:
-    assert "no checkpoint: it begins again with step 0" in everstep_run().output
+    assert "no checkpoint. The job starts again at step 0" in everstep_run().output
 
 
 def test_an_older_checkpoint_may_be_chosen_and_stays_chosen(
@@ -150,14 +150,16 @@ def test_an_older_checkpoint_may_be_chosen_and_stays_chosen(
 ) -> None:
     for step in (3, 6, 9):
         checkpoint(run_dir / "checkpoints", step)
-    assert "goes on with step 7" in everstep_run(options=["--from-step", "6"]).output
+    assert "resumes at step 7" in everstep_run(options=["--from-step", "6"]).output
     assert started[0].checkpoint.ignore == ("step-000000009-g2",)
-    assert "goes on with step 7" in everstep_run().output
+    assert "resumes at step 7" in everstep_run().output
     assert started[1].checkpoint.ignore == ("step-000000009-g2",)
     result = everstep_run(options=["--from-step", "5"])
     assert result.exit_code == 2
-    assert f"no whole checkpoint of that step in {run_dir / 'checkpoints'} or on" in result.output
-    assert "; there are those of steps 9, 6, 3" in result.output
+    assert (
+        f"no complete checkpoint of that step in {run_dir / 'checkpoints'} or on" in result.output
+    )
+    assert "Choose one of these steps: 9, 6, 3" in result.output
 
 
 def test_the_same_command_rolls_back_only_once(
@@ -167,17 +169,17 @@ def test_the_same_command_rolls_back_only_once(
         checkpoint(run_dir / "checkpoints", step)
     back = ["--from-step", "3"]
     for _ in range(2):  # The first one was killed before it saved anything.
-        assert "committed steps: it goes on with step 4" in everstep_run(options=back).output
+        assert "committed steps. The job resumes at step 4" in everstep_run(options=back).output
     checkpoint(run_dir / "checkpoints", 5)
     shutil.rmtree(run_dir / "checkpoints" / "step-000000003-g2")
     for _ in range(2):
         output = everstep_run(options=back).output
-        assert "which went back to step 3 before: it goes on with step 6" in output
+        assert "which was rolled back to step 3 earlier. The job resumes at step 6" in output
         assert started[-1].checkpoint.ignore == ("step-000000009-g2",)
-    assert "committed steps: it goes on with step 6" in everstep_run().output
+    assert "committed steps. The job resumes at step 6" in everstep_run().output
     checkpoint(run_dir / "checkpoints", 7)
     other = everstep_run(options=["--from-step", "5"]).output
-    assert "committed steps: it goes on with step 6" in other
+    assert "committed steps. The job resumes at step 6" in other
 
 
 LOCAL = ("checkpoint.local.directory=disk", "checkpoint.local.every_steps=2")
@@ -201,15 +203,16 @@ def test_it_goes_on_from_the_disks_of_the_nodes_if_these_have_a_newer_one(
 ) -> None:
     for step in (3, 9):
         checkpoint(run_dir / "checkpoints", step)
-    assert "goes on with step 10, from step-000000009-g2\n" in everstep_run(*LOCAL).output
+    assert "resumes at step 10, from step-000000009-g2.\n" in everstep_run(*LOCAL).output
     newest = checkpoint(disk / "node1", 10)
     assert (
-        "goes on with step 11, from step-000000010-g2 on the disks" in everstep_run(*LOCAL).output
+        "resumes at step 11, from step-000000010-g2 on the local disks"
+        in everstep_run(*LOCAL).output
     )
     assert started[-1].restart is not None
     assert started[-1].restart.entry.checkpoint == "step-000000010-g2"
     Path(newest.folder, MANIFEST).write_bytes(b"damaged")
-    assert "goes on with step 10, from step-000000009-g2\n" in everstep_run(*LOCAL).output
+    assert "resumes at step 10, from step-000000009-g2.\n" in everstep_run(*LOCAL).output
 
 
 def test_what_the_nodes_may_have_on_their_disks_is_ignored_if_it_is_too_new(
@@ -218,10 +221,10 @@ def test_what_the_nodes_may_have_on_their_disks_is_ignored_if_it_is_too_new(
     for step in (3, 9):
         checkpoint(run_dir / "checkpoints", step)
     checkpoint(disk / "node0", 10)
-    assert "goes on with step 4" in everstep_run(*LOCAL, options=["--from-step", "3"]).output
+    assert "resumes at step 4" in everstep_run(*LOCAL, options=["--from-step", "3"]).output
     ignored = tuple(f"step-{step:09}-g2" for step in (4, 7, 9, 10))
     assert started[-1].checkpoint.ignore == ignored
-    assert "goes on with step 4" in everstep_run(*LOCAL).output
+    assert "resumes at step 4" in everstep_run(*LOCAL).output
     assert started[-1].checkpoint.ignore == ignored
 
 
@@ -232,7 +235,7 @@ def test_a_checkpoint_on_the_disks_of_the_nodes_may_be_chosen_if_it_is_whole(
     for step in (4, 7, 10):
         saved = checkpoint(disk / "node1", step)
     output = everstep_run(*LOCAL, options=["--from-step", "7"]).output
-    assert "goes on with step 8, from step-000000007-g2 on the disks of its nodes" in output
+    assert "resumes at step 8, from step-000000007-g2 on the local disks of its nodes" in output
     assert started[0].checkpoint.ignore == ("step-000000010-g2",)
     # The shares of the newest one are on a node that is not here; the manifest of another is lost.
     rewritten(saved, files=())
@@ -240,7 +243,7 @@ def test_a_checkpoint_on_the_disks_of_the_nodes_may_be_chosen_if_it_is_whole(
     for missing in ("4", "10"):
         result = everstep_run(*LOCAL, options=["--from-step", missing])
         assert result.exit_code == 2
-        assert "; there are those of steps 7, 3" in result.output
+        assert "Choose one of these steps: 7, 3" in result.output
     assert len(started) == 1
 
 
@@ -250,11 +253,11 @@ def test_a_completed_run_says_so(everstep_run: Callable[..., Result], run_dir: P
     before = files(run_dir)
     result = everstep_run()
     assert result.exit_code == 0
-    assert f"completed: all {STEPS} steps were committed before" in result.output
+    assert f"completed: all {STEPS} steps were already committed" in result.output
     assert {name: files(run_dir)[name] for name in before} == before
     checkpoint(run_dir / "checkpoints", 9)
     again = everstep_run(options=["--from-step", "9"])
-    assert "it goes on with step 10" in again.output, again.output
+    assert "resumes at step 10" in again.output, again.output
     longer = everstep_run(f"train.steps={STEPS + 5}")
     assert longer.exit_code == 2
     assert f"set train.decay_steps to {STEPS}" in longer.output
@@ -266,12 +269,12 @@ def test_a_completed_run_says_so(everstep_run: Callable[..., Result], run_dir: P
 @pytest.mark.parametrize(
     ("overrides", "options", "words"),
     [
-        (["train.seed=7"], [], "set train.seed back to 1234: it is 7 now"),
-        (["data.kind=mock"], [], f"give it the same data: they had {CORPUS}, and have"),
-        (["job=other"], [], "has a run of job demo, and this is job other"),
-        (["train.steps=9"], [], "train.steps: 9, but the run"),
-        ([], ["--new"], "or leave --new out to go on with it"),
-        ([], ["--from-step", "3"], "; there are none"),
+        (["train.seed=7"], [], "Set train.seed back to 1234. It is 7 now"),
+        (["data.kind=mock"], [], f"the run started with (then: {CORPUS}; now:"),
+        (["job=other"], [], "has a run of job demo, but this is job other"),
+        (["train.steps=9"], [], "train.steps: The value is 9, but the run"),
+        ([], ["--new"], "To resume that run, remove --new"),
+        ([], ["--from-step", "3"], "There are no checkpoints"),
     ],
 )
 def test_what_would_mix_two_runs_is_refused_and_changes_nothing(
@@ -299,9 +302,9 @@ def test_a_foreign_checkpoint_is_refused_with_what_differs(
     saved = checkpoint(location, 9)
     assert everstep_run(there).exit_code == 0
     rewritten(saved, settings={**SETTINGS, "train.seed": 5})
-    assert "set train.seed back to 5: it is 1234 now" in everstep_run(there).output
+    assert "Set train.seed back to 5. It is 1234 now" in everstep_run(there).output
     result = everstep_run(there, "model.hidden_size=32")
-    assert "is of another model" in result.output
+    assert "belongs to another model" in result.output
     line = "  embedding.word_embeddings.weight: (256, 64) in the checkpoint, (256, 32) in the model"
     assert line in result.output.splitlines()
     rewritten(saved, format=FORMAT + 1)
@@ -325,7 +328,7 @@ def test_fewer_steps_than_were_done_need_an_older_checkpoint(
     assert result.exit_code == 2
     (line,) = result.output.splitlines()
     newest = run_dir / "checkpoints" / "step-000000009-g2"
-    assert f"train.steps: 9, but {newest} has the state behind 10 steps" in line
+    assert f"train.steps: The value is 9, but {newest} was saved after 10 steps" in line
     assert everstep_run(*fewer, there, options=[*elsewhere, "--from-step", "3"]).exit_code == 0
     assert len(started) == 2
 
@@ -353,7 +356,7 @@ def test_a_job_that_ends_too_early_says_how_it_goes_on(
     monkeypatch.setattr(local, "run_local", lambda _run, _listener: ended)
     result = everstep_run("checkpoint.every_seconds=null", f"checkpoint.every_steps={interval}")
     assert result.exit_code == ExitCode.of(outcome)
-    hint = f"to resume it, call the same command with --run-dir {run_dir}"
+    hint = f"To resume the run, repeat the command with --run-dir {run_dir}"
     assert (hint in result.output) is is_told
 
 
@@ -364,13 +367,13 @@ def test_a_new_run_goes_on_without_the_option_that_refuses_it(
     ended = RunResult("saved", "SIGTERM", {})
     monkeypatch.setattr(local, "run_local", lambda _run, _listener: ended)
     output = everstep_run(options=["--new"]).output
-    assert f"the same command with --run-dir {run_dir} and without --new\n" in output
+    assert f"the command with --run-dir {run_dir} and without --new.\n" in output
 
 
 def test_a_location_out_of_reach_is_one_message(everstep_run: Callable[..., Result]) -> None:
     result = everstep_run("checkpoint.location=nowhere://x")
     assert (result.exit_code, len(result.output.splitlines())) == (2, 1)
-    assert "nothing can be written there (Protocol not known: nowhere)" in result.output
+    assert "Nothing can be written there (Protocol not known: nowhere)" in result.output
 
 
 def test_files_without_a_journal_are_no_run_to_go_on_from(
@@ -412,12 +415,12 @@ def test_a_controller_on_one_of_many_hosts_refuses_the_same(
     before = files(run_dir)
     result = everstep_controller("train.seed=7")
     assert (result.exit_code, files(run_dir)) == (2, before)
-    assert "set train.seed back to 1234: it is 7 now" in result.output
+    assert "Set train.seed back to 1234. It is 7 now" in result.output
     result = everstep_controller("checkpoint.from_step=3")
     assert (result.exit_code, files(run_dir)) == (2, before)
-    assert "name the newer checkpoints in checkpoint.ignore" in result.output
+    assert "list the newer checkpoints in checkpoint.ignore" in result.output
     rewritten(checkpoint(run_dir / "checkpoints", 9), settings={**SETTINGS, "train.seed": 5})
-    assert "set train.seed back to 5: it is 1234 now" in everstep_controller().output
+    assert "Set train.seed back to 5. It is 1234 now" in everstep_controller().output
 
 
 def test_a_controller_goes_on_with_the_files_of_a_run_that_ended(
@@ -486,7 +489,7 @@ def test_a_vocabulary_keeps_its_padding_at_another_degree(
         assert everstep_run(*padded, "parallel.tensor=1", "parallel.replicas=8").exit_code == 0
         assert started[-1].shape.counts.vocab_rows == 512
         assert softmax_rows(started[-1].settings) == 257
-    assert "back to 257 token ids" in everstep_run(*padded, "model.vocab_size=260").output
+    assert "back to 257 token IDs" in everstep_run(*padded, "model.vocab_size=260").output
     assert everstep_run(*padded, "model.vocab_size=600").exit_code == ExitCode.REFUSED
 
 

@@ -29,10 +29,10 @@ def test_the_first_source_that_is_there_gives_the_number(
         (
             "auto",
             {},
-            "EVERSTEP_NODE, JOB_COMPLETION_INDEX are not set, and the host's name, login,",
+            "EVERSTEP_NODE, JOB_COMPLETION_INDEX are not set, and the host name login does",
         ),
-        ("auto", {"EVERSTEP_NODE": "x"}, "EVERSTEP_NODE is 'x', and must be a number"),
-        ("first", {}, "write a number, or auto"),
+        ("auto", {"EVERSTEP_NODE": "x"}, "EVERSTEP_NODE is 'x', but must be a number"),
+        ("first", {}, "Write a number, or auto"),
     ],
 )
 def test_a_node_without_a_number_is_refused(

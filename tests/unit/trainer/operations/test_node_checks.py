@@ -85,7 +85,7 @@ def test_a_device_that_ends_the_checks_is_wrong(
     code, found = run()
     assert code == 2
     last = found["findings"][-1]  # type: ignore[index]
-    assert last["detail"] == "the checks ended with 134: CUDA error"
+    assert last["detail"] == "the tests exited with code 134: CUDA error"
 
 
 def test_a_device_that_keeps_the_checks_waiting_is_wrong(
@@ -95,7 +95,7 @@ def test_a_device_that_keeps_the_checks_waiting_is_wrong(
     monkeypatch.setitem(node_checks.LIMITS, "quick", 0.01)
     code, found = run()
     assert code == 2
-    assert "a device hangs" in found["findings"][-1]["detail"]  # type: ignore[index]
+    assert "a device may hang" in found["findings"][-1]["detail"]  # type: ignore[index]
 
 
 DIAGNOSED = """

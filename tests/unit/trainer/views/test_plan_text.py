@@ -176,7 +176,7 @@ def test_the_command_prints_and_draws(tmp_path: Path) -> None:
     result = command("--fail", "1.2", "--fail", "node0/1", "--svg", str(path))
     assert result.exit_code == 0, result.output
     assert "demo: replica 0 slot 1, replica 1 slot 2 lost (2 of 8 GPUs)" in result.output
-    assert "throughput" in result.output and f"the drawing is in {path}" in result.output
+    assert "throughput" in result.output and f"Wrote the drawing to {path}" in result.output
     assert len(slots(ElementTree.parse(path).getroot(), "slot vacant")) == 2
 
 
@@ -195,7 +195,7 @@ def test_a_drawing_that_cannot_be_written_is_refused_before_anything_is_printed(
         (
             ("--fail", "0.3", "--fail", "1.3"),
             3,
-            "the job would halt: no surviving worker holds KV groups 6-7, MLP columns 258-343 and",
+            "The job would halt: no surviving worker holds KV groups 6-7, MLP columns 258-343 and",
         ),
         (("--svg", "/nowhere/x.svg"), 2, "refused: --svg /nowhere/x.svg cannot be written"),
     ],
@@ -231,6 +231,6 @@ def test_random_losses_and_what_would_keep_more() -> None:
         assert figure in words
     assert said("--lose", "8") == (
         2,
-        "refused: --lose 8: the job has 8 devices in slots; lose fewer",
+        "refused: --lose 8: The job trains on only 8 GPUs. Give a smaller number.",
     )
     assert said("--lose", "1", "--fail", "0.0")[0] == 2
