@@ -63,6 +63,17 @@ def elastic_job(tmp_path, comes_back):
 
 
 @pytest.mark.chaos
+def test_a_job_that_the_user_stops_is_not_restarted_by_torchrun(tmp_path):
+    job = Job(tmp_path).write(replicas=1)
+    options = "--standalone --local-addr 127.0.0.1 --no-python"
+    with launch([*options.split(), *PACED, *job.words], TORCHRUN) as agent:
+        job.trains_on(0)
+        with launch(["stop", str(job.run_dir / "config.yaml")]) as stopping:
+            stopping.process.communicate(timeout=SECONDS)
+        said, _ = agent.process.communicate(timeout=SECONDS)
+    assert agent.process.returncode == 0 and "interrupted: everstep stop was called" in said, said
+
+
 def test_a_script_is_started_once_for_all_devices_of_a_node(tmp_path):
     words = (
         "--standalone --local-addr 127.0.0.1 --nproc-per-node 4 -m everstep script --set "
