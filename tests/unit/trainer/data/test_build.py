@@ -136,7 +136,7 @@ def test_inspect_shows_a_document_as_text(tmp_path: Path) -> None:
     data_set.build_set(texts(tmp_path), tmp_path / "set", RULES, 1)
     shown = CliRunner().invoke(app, ["data", "inspect", str(tmp_path / "set"), "--document", "240"])
     assert shown.exit_code == 0
-    assert "documents: 241 of" in shown.stdout
+    assert "documents: 241, with" in shown.stdout
     assert "'ein Text mit Ümlauten'" in shown.stdout
 
 

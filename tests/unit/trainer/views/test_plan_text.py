@@ -197,7 +197,11 @@ def test_a_drawing_that_cannot_be_written_is_refused_before_anything_is_printed(
             3,
             "The job would halt: no surviving worker holds KV groups 6-7, MLP columns 258-343 and",
         ),
-        (("--svg", "/nowhere/x.svg"), 2, "refused: --svg /nowhere/x.svg cannot be written"),
+        (
+            ("--svg", "/nowhere/x.svg"),
+            2,
+            "refused: --svg /nowhere/x.svg: The file cannot be written",
+        ),
     ],
 )
 def test_the_command_refuses_with_a_reason(
