@@ -161,7 +161,9 @@ def _forecasts(job: Job, seeds: int) -> Table:
             )
             draws = [result for result in found if isinstance(result, Plans)]
             full = played_rate(config, draws[0].before)
-            for plans in ([d.after for d in draws], [d.gathered for d in draws])[bool(number) :]:
+            for plans in ([d.after for d in draws], [d.consolidated for d in draws])[
+                bool(number) :
+            ]:
                 pairs = [(plan.throughput, played_rate(config, plan) / full) for plan in plans]
                 worst = max(worst, *(abs(ours / true - 1) for ours, true in pairs))
                 ours, true = (100 * mean(values) for values in zip(*pairs, strict=True))

@@ -252,7 +252,7 @@ def _step(job: Job, place: Assignment) -> StepDone:
         member=place.member,
         replica=place.coordinate.replica,
         step=job.step,
-        figures=StepMetrics(2.5, 1.25, 4096 * job.shape.global_batch_size, "0123456789abcdef"),
+        step_metrics=StepMetrics(2.5, 1.25, 4096 * job.shape.global_batch_size, "0123456789abcdef"),
         sharded_digest=None,
         replicated_digest=None,
         started_at=time.monotonic(),

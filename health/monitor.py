@@ -172,7 +172,7 @@ class Monitor:
             watched.since = began
             self._reading = watched
         signals: list[HardwareSignal] = []
-        state, reason, pause = ProbeState.WELL, "", watched.probe.seconds
+        state, reason, pause = ProbeState.HEALTHY, "", watched.probe.seconds
         try:
             # Signals that the probe yields before it fails still count.
             for signal in watched.probe.read(began):

@@ -61,7 +61,7 @@ HardwareSignal = Message | Reading
 class ProbeState(StrEnum):
     """The working state of a probe. `ABSENT` means that this host lacks the probe's source."""
 
-    WELL = "well"
+    HEALTHY = "well"
     FAILING = "failing"
     ABSENT = "absent"
 

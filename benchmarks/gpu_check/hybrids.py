@@ -20,7 +20,7 @@ from benchmarks.lib.common import DEMO_CONFIG
 from benchmarks.lib.ranks import give
 from everstep.ntp.comm.communicator import CPU
 from everstep.ntp.layout.geometry import full_layout, with_active
-from everstep.ntp.model.measure import Pretended
+from everstep.ntp.model.measure import FakeGroup
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.metadata import model_metadata
@@ -75,7 +75,7 @@ def _reference(
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
     config = _configuration(name, "train.dtype=float32")
     layout = full_layout(model_metadata(config).counts, 1, 1).replicas[0]
-    torch.save(computed(config, layout, 0, Pretended(), CPU)[:2], file)
+    torch.save(computed(config, layout, 0, FakeGroup(), CPU)[:2], file)
     give(connection, None)
 
 

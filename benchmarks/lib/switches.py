@@ -58,10 +58,10 @@ class Exchange:
         limits: TransferLimits,
     ) -> None:
         self.group = CountingGroup(group)
-        groups: Any = SimpleNamespace(meeting=self.group)
+        groups: Any = SimpleNamespace(reshard_group=self.group)
         plan: Any = SimpleNamespace(
             moves_of=lambda _: moves,
-            meeting_ranks=lambda _: ranks,
+            reshard_ranks=lambda _: ranks,
             layout=target,
             recuts=False,
             experts=None,

@@ -69,12 +69,12 @@ def preload(checkout: Path) -> None:
 
 def outcome_of(case: Case, checkout: Path, loop: str) -> Outcome:
     """Run the dry run, and Megatron's own parser if the case is rejected. Call `preload` first."""
-    from everstep.trainer.inspection.copies import in_copies
+    from everstep.trainer.inspection.copies import in_forked_children
 
-    ((code, said),) = in_copies(1, lambda _: _dry_run(case, checkout, loop))
+    ((code, said),) = in_forked_children(1, lambda _: _dry_run(case, checkout, loop))
     if code == 0:
         return Outcome("megatron" if "loop: megatron" in said else "everstep", said)
-    return Outcome(None, said, *in_copies(1, lambda _: _stock_refusal(case, checkout)))
+    return Outcome(None, said, *in_forked_children(1, lambda _: _stock_refusal(case, checkout)))
 
 
 def _dry_run(case: Case, checkout: Path, loop: str) -> tuple[int, str]:

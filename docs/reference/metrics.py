@@ -67,7 +67,7 @@ RUN: tuple[JournalEntry | StepLine, ...] = (
 
 
 class _Agent:
-    def figures(self) -> AgentStats:
+    def stats(self) -> AgentStats:
         return AgentStats(0, State.SERVING, {DeviceId(0, 0): DeviceState.READY}, {}, 5.0)
 
 

@@ -37,7 +37,7 @@ from everstep.elastic.agent.node_disk import NodeDisk
 from everstep.elastic.agent.processes import NodeProcesses, NodeSpec
 from everstep.elastic.agent.spawn import ServerEvent, Spawner
 from everstep.elastic.faults.injection import injected
-from everstep.elastic.faults.schema import Fault, strikes_one
+from everstep.elastic.faults.schema import Fault, fires_once
 from everstep.elastic.protocol.keys import (
     agent_key,
     decode,
@@ -78,7 +78,7 @@ class AgentStats:
     """The time for which the agent's record is guaranteed to last."""
     refused: int = 0
     """The number of clients that were rejected at the agent's ports in this life."""
-    was_struck: bool = False
+    fault_has_fired: bool = False
     """Whether an injected fault has fired on the node in this life."""
 
 
@@ -111,7 +111,7 @@ class Agent:
         self._life: _Life | None = None
         self._failures: Counter[tuple[DeviceId, FaultKind]] = Counter()
 
-    def figures(self) -> AgentStats:
+    def stats(self) -> AgentStats:
         """Return the agent's current statistics. Any thread may call this method."""
         node, life = self._spec.node, self._life
         if life is None or life.lease is None:
@@ -124,7 +124,7 @@ class Agent:
             dict(self._failures),
             life.lease_seconds,
             life.refused,
-            life.machine.was_struck,
+            life.machine.fault_has_fired,
         )
 
     def drain(self) -> None:
@@ -402,7 +402,7 @@ class _Life:
 def _injected(fault: Fault) -> InjectedFault:
     return InjectedFault(
         id=fault.id,
-        strikes_one=strikes_one(fault),
+        fires_once=fires_once(fault),
         fails_worker=fault.fails_worker,
         heal_at_step=fault.heal_at_step,
         is_of_hardware=fault.is_of_hardware,

@@ -331,7 +331,7 @@ class NodeDevices:
     def exclude_fault(self, notice: FaultFiredNotice) -> None:
         """Keep a fault that fired somewhere from firing here too, if it targets only one worker."""
         known = self._faults.get(notice.fault)
-        if notice.everywhere or (known is not None and known.strikes_one):
+        if notice.everywhere or (known is not None and known.fires_once):
             self._may_fire -= {notice.fault}
 
     def heal(self, progress: NodeProgress) -> list[Effect]:
@@ -355,7 +355,7 @@ class NodeDevices:
         # A worker in which the fault fired may not have ended yet.
         known = self._faults[fault] = replace(self._faults[fault], heal_at_step=0)
         # An NVSwitch error also takes out the devices in whose workers the fault did not fire.
-        has_node = known.is_of_hardware and not known.strikes_one
+        has_node = known.is_of_hardware and not known.fires_once
         effects: list[Effect] = []
         for id, device in self.by_id.items():
             has_other_trouble = id in self._hardware.failed and device.injected is None

@@ -55,7 +55,7 @@ class InjectedFault:
     """The properties of an entry of the faults file that an agent needs."""
 
     id: int
-    strikes_one: bool
+    fires_once: bool
     """Whether the fault fires in only one worker of the job."""
     fails_worker: bool
     """Whether the fault makes its worker fail."""

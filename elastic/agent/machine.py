@@ -156,7 +156,7 @@ class AgentMachine:
     classify hardware problems. `hardware` carries over what an earlier life of this process knew,
     and `failures` counts the failures of all lives by device and kind.
 
-    The attribute `was_struck` says whether an injected fault has fired on the node.
+    The attribute `fault_has_fired` says whether an injected fault has fired on the node.
     """
 
     def __init__(
@@ -198,7 +198,7 @@ class AgentMachine:
         self._progress = PendingProgress(node)
         self._report_is_due = False
         self._lost_fork_servers = 0
-        self.was_struck = False
+        self.fault_has_fired = False
 
     @property
     def record(self) -> AgentRecord:
@@ -473,7 +473,7 @@ class AgentMachine:
             case Quiesced():
                 return self._answered(message)
             case FaultFired():
-                self.was_struck = True
+                self.fault_has_fired = True
                 effects = [
                     events.Write(FaultFiredNotice(message.fault)),
                     *self._add_report(member, message),

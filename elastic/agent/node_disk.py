@@ -12,7 +12,10 @@ import logging
 from collections.abc import Callable
 from typing import TypeVar
 
-from everstep.elastic.checkpoint.node_directory import list_parts, remove_parts
+from everstep.elastic.checkpoint.node_directory import (
+    list_local_checkpoints,
+    remove_local_checkpoints,
+)
 from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.checkpoint.served_files import FileServer
 from everstep.elastic.protocol.messages import RemoveOld
@@ -50,7 +53,7 @@ class NodeDisk:
         """Return the checkpoints on the disk, or the previous listing if the disk fails."""
         directory = self._directory
         if directory is not None:
-            listing = await self._done(lambda: list_parts(directory))
+            listing = await self._done(lambda: list_local_checkpoints(directory))
             if listing is not None:
                 self._parts = listing.parts
                 for problem in listing.problems:
@@ -61,7 +64,7 @@ class NodeDisk:
         """Remove the old checkpoints that `order` describes, as far as the disk allows."""
         directory = self._directory
         if directory is not None:
-            await self._done(lambda: remove_parts(directory, order.kept, order.before))
+            await self._done(lambda: remove_local_checkpoints(directory, order.kept, order.before))
 
     async def close(self) -> None:
         """Stop the file server."""

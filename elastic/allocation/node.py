@@ -62,7 +62,7 @@ class NodeWork:
     run: RunSpec
     allocation: Allocation
     folder: StartFolder
-    roll: NodeMembership
+    membership: NodeMembership
     host: str
     store: StoreConfig
     slurm: SlurmConfig
@@ -181,8 +181,9 @@ class _Node:
         Raises OtherJob if an earlier launch is still running.
         """
         work, run = self._work, self._work.run
-        start = f"{work.roll.allocation} {work.folder.path} {work.roll.cards[0].ports}".encode()
-        if work.allocation.node == work.roll.caller and not work.is_late:
+        ports = work.membership.node_infos[0].ports
+        start = f"{work.membership.allocation} {work.folder.path} {ports}".encode()
+        if work.allocation.node == work.membership.caller and not work.is_late:
             async with claimed(store, self._job, run.lease_seconds, self._notify):
                 if run.restart is not None:
                     await run.restart.prepare(store, self._job)
@@ -196,7 +197,7 @@ class _Node:
         spec = ProcessSpec(name, (*work.controller, "--name", name))
         self._controller = self._start(ProcessKeeper(spec, work.run.logs, os.environ).run())
         if work.allocation.is_slurm:
-            names = {card.node: card.name for card in work.roll.cards}
+            names = {node_info.node: node_info.name for node_info in work.membership.node_infos}
             workers = work.run.shape.workers
             self._start(follow_drains(store, self._job, name, names, workers, work.slurm))
 
@@ -232,7 +233,7 @@ class _Node:
             await store.create(f"{start_key(self._job)}/left", b"%d" % work.allocation.node)
         except AlreadyExists:
             return False
-        return await work.etcd.others_suffice()
+        return await work.etcd.others_have_quorum()
 
     # The end.
 
@@ -272,7 +273,9 @@ class _Node:
 
     def _lose_store(self) -> None:
         work = self._work
-        where = ", ".join(member.name for member in work.roll.members) if work.is_private else ""
+        where = (
+            ", ".join(member.name for member in work.membership.members) if work.is_private else ""
+        )
         says = f"failed: The job's etcd on {where or work.store.endpoints[0]} is not responding."
         self._end(End(NODES_LOST, f"{says} See the logs in {work.run.logs}."))
 

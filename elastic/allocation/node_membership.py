@@ -56,18 +56,18 @@ class NodeMembership(msgspec.Struct, frozen=True):
 
     allocation: str
     caller: int
-    cards: tuple[NodeInfo, ...]
+    node_infos: tuple[NodeInfo, ...] = msgspec.field(name="cards")
     end: End | None = None
 
     @property
     def servers(self) -> tuple[NodeInfo, ...]:
         """The nodes that run a controller."""
-        return self.cards[:SERVERS]
+        return self.node_infos[:SERVERS]
 
     @property
     def members(self) -> tuple[NodeInfo, ...]:
         """The nodes that run the private etcd: three or one, because two tolerate no failure."""
-        return self.servers if len(self.cards) >= SERVERS else self.cards[:1]
+        return self.servers if len(self.node_infos) >= SERVERS else self.node_infos[:1]
 
 
 def verdict(

@@ -100,7 +100,7 @@ class StartFolder:
         info = replace(info, ahead=max(wall() - self._now() for _ in range(3)))
         # Later nodes wait longer, so they decide only if the first nodes are missing.
         until = time.monotonic() + seconds + (STALE_SECONDS if info.node >= SERVERS else 0.0)
-        while (roll := self.read(NodeMembership)) is None:
+        while (membership := self.read(NodeMembership)) is None:
             with suppress(FileNotFoundError):  # The membership was decided in the meantime.
                 replace_file(directory / f"{info.node}.json", msgspec.json.encode(info))
             is_late = time.monotonic() > until
@@ -111,11 +111,11 @@ class StartFolder:
             defers = info.problem and any(n < SERVERS and not found[n].problem for n in found)
             if (is_late or len(found) == allocation.nodes) and not defers:
                 found[info.node] = info
-                if self.decide(roll := call([found[node] for node in sorted(found)])):
+                if self.decide(membership := call([found[node] for node in sorted(found)])):
                     shutil.rmtree(directory, ignore_errors=True)
                     break
             time.sleep(min(STALE_SECONDS / 4, LOOK_SECONDS * (1 + allocation.nodes / 200)))
-        return roll
+        return membership
 
     def _fresh(self, directory: Path, nodes: int) -> dict[int, NodeInfo]:
         found, since = {}, self._now() - STALE_SECONDS
@@ -139,7 +139,11 @@ def current_start(run_dir: Path) -> StartFolder:
     numbers = sorted(int(path.parent.name) for path in parent.glob("[0-9]*/roll.json"))
     folders = (StartFolder(parent / str(number)) for number in reversed(numbers))
     begun = next(
-        (folder for folder in folders if (roll := folder.read(NodeMembership)) and not roll.end),
+        (
+            folder
+            for folder in folders
+            if (membership := folder.read(NodeMembership)) and not membership.end
+        ),
         None,
     )
     if begun is not None and begun.lives():

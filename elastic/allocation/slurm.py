@@ -232,11 +232,11 @@ async def report_broken(agent: Agent, name: str, seconds: float) -> None:
     broken: list[str] = []
     while not broken:
         await asyncio.sleep(seconds)
-        figures = agent.figures()
+        stats = agent.stats()
         broken = [
             f"device {device.index} {kind}"
-            for device, kind in figures.failures
-            if figures.devices[device] is DeviceState.FAILED and not figures.was_struck
+            for device, kind in stats.failures
+            if stats.devices[device] is DeviceState.FAILED and not stats.fault_has_fired
         ]
     update = f"NodeName={name}", "State=DRAIN", f"Reason={REPORTED}{', '.join(broken)}"
     await asyncio.to_thread(_ask, "scontrol", "update", *update)

@@ -149,7 +149,7 @@ class WrittenShard(NamedTuple):
     files: tuple[FileRecord, FileRecord]
 
 
-def written_share(folder: str, shard: str) -> WrittenShard:
+def written_shard(folder: str, shard: str) -> WrittenShard:
     """Read the index of a checkpoint shard, without reading the shard's data.
 
     Raises DamagedCheckpoint if a file is missing or has the wrong size, and OSError.

@@ -103,7 +103,7 @@ def checkpoint_id(folder: str) -> CheckpointId | None:
     return found if found and found.folder == folder else None
 
 
-def share_file(stage: int, writer: SlotRef) -> str:
+def shard_file(stage: int, writer: SlotRef) -> str:
     """Return the file name of the checkpoint shard that a slot of a pipeline stage writes."""
     return f"s{stage}-r{writer.replica}-t{writer.slot}.distcp"
 
@@ -236,7 +236,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the loss scaler, if the job has one."""
     left_out: tuple[Range, ...] = ()
     """The data steps that training skips."""
-    unsettled: PendingRerunRecord | None = None
+    pending_rerun: PendingRerunRecord | None = msgspec.field(default=None, name="unsettled")
     """The suspect step that the job must rerun when it resumes."""
     versions: dict[str, str] = {}
     """The versions of torch and megatron-core."""
@@ -264,13 +264,13 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     def shares(self, stages: Iterable[int] | None = None) -> tuple[str, ...]:
         """Return the file names of the checkpoint shards of `stages`, by default of all stages."""
         return tuple(
-            share_file(stage, slot)
+            shard_file(stage, slot)
             for stage in (range(self.stages) if stages is None else sorted(stages))
             for slot in self.layout.slots()
         )
 
     @property
-    def present_shares(self) -> tuple[str, ...]:
+    def present_shards(self) -> tuple[str, ...]:
         """The names of the checkpoint shards that are among `files`, in order."""
         names = {file.name for file in self.files}
         return tuple(shard for shard in self.shares() if shard in names)

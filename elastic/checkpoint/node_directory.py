@@ -18,7 +18,7 @@ from everstep.elastic.checkpoint.folder import (
     new_file,
     read_manifest,
     remove,
-    written_share,
+    written_shard,
 )
 from everstep.elastic.checkpoint.manifest import (
     MANIFEST,
@@ -37,7 +37,7 @@ def node_folder(node: int) -> str:
     return f"node{node}"
 
 
-def finalize_part(folder: str, manifest: Manifest) -> Manifest:
+def finalize_local_checkpoint(folder: str, manifest: Manifest) -> Manifest:
     """Write and return the manifest of a node-local checkpoint whose shards are all in `folder`.
 
     `manifest` describes what was saved, and its files are filled in here. Raises DamagedCheckpoint
@@ -48,7 +48,7 @@ def finalize_part(folder: str, manifest: Manifest) -> Manifest:
         record
         for shard in manifest.shares()
         if index_file(shard) in present
-        for record in written_share(folder, shard).files
+        for record in written_shard(folder, shard).files
     ]
     part = replace(manifest, files=tuple(files))
     with new_file(join(folder, MANIFEST)) as file:
@@ -63,7 +63,7 @@ class Listing(NamedTuple):
     problems: tuple[str, ...]
 
 
-def list_parts(directory: str) -> Listing:
+def list_local_checkpoints(directory: str) -> Listing:
     """List the node-local checkpoints in a directory, which need not exist.
 
     Raises OSError if the directory cannot be read.
@@ -87,7 +87,9 @@ def list_parts(directory: str) -> Listing:
     return Listing(tuple(parts), tuple(problems))
 
 
-def remove_parts(directory: str, kept: Collection[CheckpointId], before: CheckpointId) -> None:
+def remove_local_checkpoints(
+    directory: str, kept: Collection[CheckpointId], before: CheckpointId
+) -> None:
     """Remove all saves older than `before`, complete or not, except `kept`. Raises OSError."""
     for location in _locations(directory):
         for checkpoint in folders(str(location)):
@@ -108,5 +110,5 @@ def _part(location: Path, checkpoint: CheckpointId) -> LocalCheckpoint:
     manifest = read_manifest(str(location / checkpoint.folder))
     folder, total = f"{location.name}/{checkpoint.folder}", len(manifest.shares())
     return LocalCheckpoint(
-        checkpoint, folder, manifest.present_shares, total, manifest.size, manifest.position
+        checkpoint, folder, manifest.present_shards, total, manifest.size, manifest.position
     )

@@ -43,7 +43,7 @@ class CheckpointSource(msgspec.Struct, frozen=True, array_like=True):
     shares: tuple[str, ...]
 
 
-def whole_checkpoints(parts: Iterable[LocalCheckpoint]) -> frozenset[CheckpointId]:
+def complete_checkpoints(parts: Iterable[LocalCheckpoint]) -> frozenset[CheckpointId]:
     """Return the checkpoints of which these node-local checkpoints together have all shards."""
     shares: defaultdict[tuple[CheckpointId, int], set[str]] = defaultdict(set)
     for part in parts:

@@ -16,7 +16,7 @@ from everstep.elastic.controller.journal_entries import drained_entry
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.planner import can_replace, newcomers, still_needed
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.planning.straggler_mitigation import best_left_out, gain_of_new_shares
+from everstep.elastic.planning.straggler_mitigation import best_to_exclude, gain_of_rebalancing
 from everstep.elastic.protocol.journal.requests import DrainWaitsEntry
 from everstep.elastic.protocol.messages import Leave
 from everstep.elastic.protocol.plan import Plan
@@ -101,12 +101,12 @@ class Draining:
             return []
         self._mitigated, least = known, job.shape.rules.least_gain
         placed = [member.device for member in job.placed if member.device in overdue]
-        devices, gain = best_left_out(job.shape, job.situation(now), plan, slow.slowness, placed)
+        devices, gain = best_to_exclude(job.shape, job.situation(now), plan, slow.slowness, placed)
         if gain > least:
             slow.leave_out(devices, now)
             names = ", ".join(few(map(str, devices)))
             return job.announce(f"the job is {gain:.0%} faster without {names}", False, now)
-        if (gain := gain_of_new_shares(job.shape, plan, slow.slowness)) > least:
+        if (gain := gain_of_rebalancing(job.shape, plan, slow.slowness)) > least:
             return job.announce(f"the job is {gain:.0%} faster with a rebalanced batch", False, now)
         return []
 

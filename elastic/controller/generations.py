@@ -360,7 +360,7 @@ class Job:
             asked=asked - leaving,
             checkpoint=checkpoint,
             checkpoint_sample=self.tiers.next_sample(checkpoint),
-            gathers=self._consolidates,
+            consolidates=self._consolidates,
             left_out=self.pending_reruns.left_out,
             rollback=self.pending_reruns.rollback[1] if self.pending_reruns.rollback else None,
             silent=self.quiescence.lost,

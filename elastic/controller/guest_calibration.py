@@ -80,7 +80,7 @@ class GuestCalibration:
         if job.slow.slowness:
             # The steps before a straggler was detected have also waited for it.
             self._seconds.clear()
-        elif is_warm and report.figures.samples == job.shape.global_batch_size:
+        elif is_warm and report.step_metrics.samples == job.shape.global_batch_size:
             self._seconds.append(report.compute_seconds)
 
     def hand_to(self, plan: Plan) -> Plan:

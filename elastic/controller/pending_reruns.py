@@ -31,7 +31,7 @@ class PendingReruns:
     """
 
     def __init__(self, shape: JobShape, plan: Plan | None) -> None:
-        self.open = _resumed_rerun(shape.unsettled) if plan is None else None
+        self.open = _resumed_rerun(shape.pending_rerun) if plan is None else None
         self.rollback: tuple[CheckpointId, str] | None = None
         self.left_out = plan.left_out if plan else shape.left_out
 

@@ -157,7 +157,7 @@ class Scaling:
         job = self._job
         if (replicas := self._target(now)) != job.shape.replicas:
             return job.announce(self._change(job.shape.replicas, replicas), False, now)
-        if self._is_unsettled and self._packed_for != (self._state.request, replicas):
+        if self._is_pending and self._packed_for != (self._state.request, replicas):
             self._pack(now)
         return []
 
@@ -165,7 +165,7 @@ class Scaling:
         """Report the size that the job has reached, once it trains there and no move is due."""
         job, state = self._job, self._state
         is_packed = self._packed_for == (state.request, job.shape.replicas)
-        if not (self._is_unsettled and is_packed and self._has_trained):
+        if not (self._is_pending and is_packed and self._has_trained):
             return []
         free = tuple(sorted({device.node for device in self.vacated} - job.nodes_in_use()))
         self.vacated, self._packed_for, self._failed = frozenset(), None, set()
@@ -248,7 +248,7 @@ class Scaling:
         )
 
     @property
-    def _is_unsettled(self) -> bool:
+    def _is_pending(self) -> bool:
         """Whether the journal is yet to say that the job has reached its present size."""
         state, size = self._state, self._job.shape.replicas
         return state.replicas != size or (state.wanted == size and not state.generation)

@@ -28,7 +28,7 @@ class SkippedUpdates:
         """Record a rank's committed step. Ranks report the same result, in any order."""
         if report.step <= self._newest_update:
             return
-        if report.figures.update_skipped:
+        if report.step_metrics.update_skipped:
             self._skipped.add(report.step)
         else:
             self._newest_update = report.step

@@ -27,7 +27,7 @@ class SlowUserCode:
     @property
     def reason(self) -> str | None:
         """A clause that names the worker that delays the job and its activity, if there is one."""
-        return described(self._newest) if self._newest else None
+        return describe_wait(self._newest) if self._newest else None
 
     def record(self, slow: UserCodeSlow) -> list[Effect]:
         """Record that a worker is still waiting."""
@@ -43,7 +43,7 @@ class SlowUserCode:
                 activity=slow.activity,
                 began_at=slow.at - slow.seconds,
                 limit_seconds=limit.seconds,
-                reason=f"{described(slow)}; {limit.basis} allows {duration(limit.seconds)}",
+                reason=f"{describe_wait(slow)}; {limit.basis} allows {duration(limit.seconds)}",
             )
         ]
 
@@ -56,7 +56,7 @@ class SlowUserCode:
         return [UserCodeReturnedEntry(step=slow.step, ended_at=slow.at)]
 
 
-def described(slow: UserCodeSlow) -> str:
+def describe_wait(slow: UserCodeSlow) -> str:
     """Describe a worker's wait for data or for a callback, as a clause."""
     doing = "waiting for the data" if slow.activity is Activity.DATA else "running the callback"
     return f"{slow.member.device} has been {doing} of step {slow.step} for {duration(slow.seconds)}"

@@ -15,7 +15,7 @@ from everstep.elastic.checkpoint.manifest import (
     Tier,
     newest_first,
 )
-from everstep.elastic.checkpoint.node_local import LocalCheckpoint, whole_checkpoints
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint, complete_checkpoints
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.membership import Membership
@@ -55,7 +55,7 @@ class Tiers(dict[Tier, Saves]):
     def newest_on_disks(self) -> CheckpointId | None:
         """Return the latest checkpoint that is complete on the disks of the live nodes."""
         saves = self[Tier.LOCAL]
-        return saves.newest_among(whole_checkpoints(self.parts())) if saves.is_on else None
+        return saves.newest_among(complete_checkpoints(self.parts())) if saves.is_on else None
 
     def next_sample(self, checkpoint: CheckpointId | None) -> int | None:
         """Return the first sample after a checkpoint, as `Plan.first_sample` records it."""

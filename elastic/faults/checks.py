@@ -110,7 +110,7 @@ def _without_process(fault: Fault, store: StoreConfig) -> Iterable[str]:
 
 
 def _not_on_megatron_loop(fault: Fault, checkpoint: CheckpointConfig) -> Iterable[str]:
-    if fault.strikes_writer or fault.fills_scratch:
+    if fault.targets_writer or fault.fills_local_disk:
         yield (
             "target: On Megatron's loop, the ranks write the checkpoints. Target a rank with "
             "phase: checkpoint and args: {during: writing}."
@@ -152,7 +152,7 @@ def _not_on_own_loop(
 
 
 def _without_saves(fault: Fault, checkpoint: CheckpointConfig) -> Iterable[str]:
-    if fault.fills_scratch and checkpoint.local.directory is None:
+    if fault.fills_local_disk and checkpoint.local.directory is None:
         yield "target: The job saves no node-local checkpoints. Set checkpoint.local.directory."
     if fault.phase is FaultPhase.CHECKPOINT and not checkpoint.is_on:
         yield (

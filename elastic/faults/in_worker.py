@@ -35,7 +35,7 @@ from everstep.elastic.faults.schema import (
     SampleTarget,
     SaveMoment,
     SlotTarget,
-    without_struck,
+    without_fired,
 )
 from everstep.ntp.layout.groups import Coordinate
 
@@ -99,10 +99,10 @@ class FaultHook:
         """Whether no fault is pending."""
         return not self._faults
 
-    def forget(self, struck: Collection[int]) -> None:
+    def forget(self, fired: Collection[int]) -> None:
         """Drop the faults with these ids, which have fired in this worker or in another."""
         with self._changing:
-            self._faults = without_struck(self._faults, struck)
+            self._faults = without_fired(self._faults, fired)
 
     def due(
         self,
@@ -134,7 +134,7 @@ class FaultHook:
                 return fault
         return None
 
-    def strike(
+    def fire(
         self,
         coordinate: Coordinate,
         step: int,
@@ -155,28 +155,30 @@ class FaultHook:
         carry_out(fault)
         return fault
 
-    def follow_node(self, struck: int, step: int) -> None:
+    def follow_node(self, fired: int, step: int) -> None:
         """Inject a fault that has fired in another worker, if it ends all workers of this node.
 
         This worker may never reach the fault's phase, because it may be waiting for the other one.
         """
         here = NodeTarget(self._node)
         for fault in self._faults:
-            if fault.id == struck and fault.target == here and fault.kind in ENDINGS:
+            if fault.id == fired and fault.target == here and fault.kind in ENDINGS:
                 with self._changing:
                     self._faults = [other for other in self._faults if other is not fault]
                     due = max(step, fault.at_step or 0)
                     self._announce(fault, due, fault.phase or FaultPhase.FORWARD)
                     carry_out(fault)
 
-    def take_for_scratch(self, step: int, now: float) -> Fault | None:
+    def take_for_local_disk(self, step: int, now: float) -> Fault | None:
         """Announce and return the fault that is due in a save of `step` to this node's disk."""
         here = NodeTarget(self._node)
         return self._take(
             step,
             FaultPhase.CHECKPOINT,
             now,
-            lambda fault: fault.fills_scratch and fault.target == here and _has_come(fault, step),
+            lambda fault: (
+                fault.fills_local_disk and fault.target == here and _has_come(fault, step)
+            ),
         )
 
     def take(
@@ -225,7 +227,7 @@ class FaultHook:
             FaultPhase.CHECKPOINT,
             now,
             lambda fault: (
-                fault.strikes_writer
+                fault.targets_writer
                 and fault.moment is moment
                 and _has_come(fault, step)
                 and fits(fault)

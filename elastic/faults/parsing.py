@@ -112,11 +112,11 @@ def fault_of(number: int, entry: object) -> Fault:
         found = "Neither field is" if fault.at_step is None else "Both fields are"
         raise FaultsError(f"at_step, at_seconds: {found} given. Give exactly one of them.")
     row = KINDS[fault.kind]
-    check = _check_writer_fault if fault.strikes_writer else row.check
+    check = _check_writer_fault if fault.targets_writer else row.check
     check(fault)
     if row.if_missing and fault.argument(row.arguments[0]) is None:
         raise FaultsError(f"args: {row.if_missing}")
-    return replace(fault, phase=FaultPhase.CHECKPOINT) if fault.strikes_writer else fault
+    return replace(fault, phase=FaultPhase.CHECKPOINT) if fault.targets_writer else fault
 
 
 def _validated(adapter: TypeAdapter[Value], value: object, where: str = "") -> Value:
@@ -200,7 +200,7 @@ def _check_partition(fault: Fault) -> None:
 
 
 def _check_bytes(fault: Fault) -> None:
-    if fault.fills_scratch:
+    if fault.fills_local_disk:
         return
     if fault.kind is not FaultInjection.BITFLIP or not isinstance(fault.target, SlotTarget):
         raise FaultsError(
@@ -302,7 +302,7 @@ def _arguments_of(fault: Fault) -> tuple[str, ...]:
             return "state", "bit"
         case kind, SampleTarget() if kind in NUMERICAL_FAULTS:
             return tuple(name for name in row.arguments if name != "persistent")
-        case _ if fault.strikes_writer and row.check not in (_check_bytes, _check_numerical_faults):
+        case _ if fault.targets_writer and row.check not in (_check_bytes, _check_numerical_faults):
             return ("during",)
         case (FaultInjection.SIGSTOP, ComponentTarget()) | (
             FaultInjection.SIGKILL,

@@ -345,17 +345,17 @@ class Fault:
         return found if isinstance(found, str) else None
 
     @property
-    def strikes_writer(self) -> bool:
+    def targets_writer(self) -> bool:
         """Whether the fault targets the checkpoint writer, so that no worker fails."""
         return self.target == ComponentTarget(Component.WRITER)
 
     @property
-    def fills_scratch(self) -> bool:
+    def fills_local_disk(self) -> bool:
         """Whether the fault fills a node's local disk in the next save to it."""
         return self.kind is FaultInjection.DISK_FULL and isinstance(self.target, NodeTarget)
 
     @property
-    def spoils_products(self) -> bool:
+    def fails_burn_in(self) -> bool:
         """Whether the fault makes a GPU fail its burn-in test, before its worker joins."""
         return self.kind is FaultInjection.BITFLIP and self.text("state") == PRODUCT
 
@@ -375,7 +375,7 @@ class Fault:
         """Whether the fault makes the targeted worker fail."""
         harmless = self.kind in HARMLESS or isinstance(self.target, SampleTarget)
         once = self.kind in (*NUMERICAL_FAULTS, FaultInjection.BITFLIP) and not self.is_persistent
-        return not (harmless or once or self.strikes_writer or self.is_of_hardware)
+        return not (harmless or once or self.targets_writer or self.is_of_hardware)
 
     @property
     def may_hold_device(self) -> bool:
@@ -399,15 +399,15 @@ class Fault:
         """The part of a save in which the fault fires, if it fires in a save."""
         if self.kind in DAMAGES:
             return SaveMoment.FINALIZED
-        by_default = SaveMoment.WRITING if self.strikes_writer else SaveMoment.STAGING
+        by_default = SaveMoment.WRITING if self.targets_writer else SaveMoment.STAGING
         return SaveMoment(self.text("during") or by_default)
 
 
-def strikes_one(fault: Fault) -> bool:
+def fires_once(fault: Fault) -> bool:
     """Return whether the fault fires in only one process, unlike a fault of a whole node."""
-    return isinstance(fault.target, SlotTarget) or fault.strikes_writer
+    return isinstance(fault.target, SlotTarget) or fault.targets_writer
 
 
-def without_struck(faults: Iterable[Fault], struck: Collection[int]) -> list[Fault]:
+def without_fired(faults: Iterable[Fault], fired: Collection[int]) -> list[Fault]:
     """Return the faults that may still fire, given the ids of those that have fired."""
-    return [fault for fault in faults if fault.id not in struck or not strikes_one(fault)]
+    return [fault for fault in faults if fault.id not in fired or not fires_once(fault)]

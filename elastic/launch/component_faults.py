@@ -58,7 +58,7 @@ def launcher_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
     return tuple(
         fault
         for fault in faults
-        if (isinstance(fault.target, ComponentTarget) and not fault.strikes_writer)
+        if (isinstance(fault.target, ComponentTarget) and not fault.targets_writer)
         or fault.kind is FaultInjection.PARTITION
     )
 
@@ -67,7 +67,7 @@ async def follow(tail: RunTail, injector: ComponentFaults) -> None:
     """Follow the run's files, and fire each fault when it is due, until canceled."""
     while True:
         tail.deliver()
-        await injector.poll(tail.committed, tail.struck)
+        await injector.poll(tail.committed, tail.fired)
         await asyncio.sleep(POLL_SECONDS)
 
 

@@ -75,7 +75,7 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
         for spec in (node_spec(run, node, LOOPBACK, clock) for node in run.all_nodes)
     ]
     metrics = ProcessMetrics(run, run.metrics.port)
-    candidate = make_candidate(run, store, "launcher", metrics.beside(listener), clock)
+    candidate = make_candidate(run, store, "launcher", metrics.wrap_listener(listener), clock)
     loop = asyncio.get_running_loop()
     handler = StopHandler(candidate.stop, listener, saves=run.checkpoint.is_on)
     for number in heeded:

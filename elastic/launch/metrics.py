@@ -44,9 +44,9 @@ class ProcessMetrics:
 
             self._job = JobMetrics(version("everstep"))
 
-    def beside(self, listener: Listener) -> Listener:
+    def wrap_listener(self, listener: Listener) -> Listener:
         """Wrap a journal listener so that it also updates the metrics."""
-        for tool in self._run.curves:
+        for tool in self._run.scalar_logs:
             if find_spec(tool) is None:
                 says = (
                     f"train.{tool}: Nothing is logged to {tool}, because it is not installed. "
@@ -80,7 +80,7 @@ class ProcessMetrics:
         run = self._run
         loggers = [
             ScalarLog(tool, run.run_dir, leads)
-            for tool in run.curves
+            for tool in run.scalar_logs
             if leads is not None and find_spec(tool) is not None
         ]
         for logger in loggers:

@@ -123,7 +123,7 @@ async def _run(
             switch(node, False)
         injector = ComponentFaults(run.faults_left, run.job, store, processes, etcd, network, clock)
         metrics = ProcessMetrics(run, run.metrics.port)
-        noting = pass_notices(store, run.job, metrics.beside(listener))
+        noting = pass_notices(store, run.job, metrics.wrap_listener(listener))
         background = [
             asyncio.create_task(noting),
             asyncio.create_task(follow_size(run, store, switch)),

@@ -26,6 +26,6 @@ class Restart:
         """Write the IDs that the earlier run used to the store. Call before any process starts."""
         for node, life in self.earlier.lives.items():
             await store.put(f"{life_key(job, node)}/{life}", b"earlier run")
-        for fault in sorted(self.earlier.struck):
+        for fault in sorted(self.earlier.fired):
             notice = FaultFiredNotice(fault, everywhere=True)
             await store.put(key_of(job, notice), encode(notice))

@@ -69,7 +69,7 @@ class RunSpec:
     restart: Restart | None = None
     metrics: MetricsConfig = field(default_factory=MetricsConfig)
     kubernetes: KubernetesConfig = field(default_factory=KubernetesConfig)
-    curves: tuple[str, ...] = ()
+    scalar_logs: tuple[str, ...] = ()
     """The tools to log the training metrics to, such as TensorBoard or W&B."""
     is_launched: bool = False
     """Whether everstep's launcher started this process."""
@@ -98,7 +98,7 @@ class RunSpec:
     @property
     def faults_left(self) -> tuple[Fault, ...]:
         """The faults that did not fire in an earlier run."""
-        fired = self.restart.earlier.struck if self.restart is not None else ()
+        fired = self.restart.earlier.fired if self.restart is not None else ()
         return tuple(fault for fault in self.faults if fault.id not in fired)
 
     @property

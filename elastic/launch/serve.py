@@ -101,7 +101,7 @@ async def serve_controller(
                 )
                 Thread(target=notify, args=(text,), daemon=True).start()
 
-        candidate = make_candidate(run, store, name, metrics.beside(listen), clock)
+        candidate = make_candidate(run, store, name, metrics.wrap_listener(listen), clock)
         kube_nodes = KubeNodes(
             store, run.job, name, run.cluster.nodes, run.kubernetes, candidate.note, notify
         )

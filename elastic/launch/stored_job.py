@@ -207,7 +207,7 @@ async def request_stop(store: Store, job: str, request: StopRequested) -> None:
 async def is_stopped_by_user(store: Store, job: str) -> bool:
     """Return whether the latest request to end `job` came from `everstep stop`."""
     requests = [StopRequested(ASKED, save=save) for save in (False, True)]
-    return await store.get(key_of(job, requests[0])) in map(encode, requests)
+    return await store.get(key_of(job, requests[0])) in [encode(request) for request in requests]
 
 
 async def request_drain(store: Store, job: str, node: int, reason: str) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from operator import attrgetter
 
 from everstep.elastic.controller.journal_entries import guests_of
-from everstep.elastic.controller.slow_user_code import described
+from everstep.elastic.controller.slow_user_code import describe_wait
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.launch.stored_job import NoJob
 from everstep.elastic.protocol.keys import controller_key, decode, job_prefix, leader_key
@@ -49,7 +49,7 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
     condition, reason = _condition(snapshot, plan, leader is not None, last, now)
     is_slow = slow and now - slow.at < SILENT_SECONDS and (last is None or last.at < slow.at)
     if slow and is_slow and condition not in ENDED:
-        condition, reason = Condition(slow.activity), described(slow)
+        condition, reason = Condition(slow.activity), describe_wait(slow)
     placed = {assignment.member for assignment in plan.placement} if plan is not None else set()
     snapshots = plan.snapshots if plan is not None else None
     asked = snapshot.scale if snapshot.scale and snapshot.scale.wanted else None

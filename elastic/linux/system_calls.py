@@ -58,17 +58,17 @@ def call(function: str, *arguments: int | bytes) -> int:
     return result
 
 
-def as_child(*command: str, is_deaf: bool = False) -> tuple[str, ...]:
+def as_child(*command: str, ignores_stop_signals: bool = False) -> tuple[str, ...]:
     """Wrap a command so that the kernel kills it when the thread that started it exits.
 
-    With `is_deaf`, the command ignores the signals that ask a job to stop.
+    With `ignores_stop_signals`, the command ignores the signals that ask a job to stop.
 
     A small wrapper program calls prctl and then executes the command. Calling prctl between fork
     and exec would run Python in the child of a multithreaded process, which is unsafe.
     """
     program = f"""
 import ctypes, os, signal, sys
-for name in {("SIGINT", "SIGTERM", "SIGUSR1", "SIGUSR2") if is_deaf else ()}:
+for name in {("SIGINT", "SIGTERM", "SIGUSR1", "SIGUSR2") if ignores_stop_signals else ()}:
     signal.signal(getattr(signal, name), signal.SIG_IGN)
 ctypes.CDLL(None).prctl(1, {signal.SIGKILL:d})  # PR_SET_PDEATHSIG
 if os.getppid() == {os.getpid()}:

@@ -100,7 +100,7 @@ class ProcessPage:
             if leads and feed.has_read and feed.problem is None:
                 yield from feed.metrics.collect(self._now())
         if self._agents:
-            yield from agent_families([agent.figures() for agent in self._agents])
+            yield from agent_families([agent.stats() for agent in self._agents])
         if self._store is not None:
             yield self._store.collect()
 
@@ -112,5 +112,5 @@ class ProcessPage:
             return self._feed.problem
         if self._store is not None and self._store.waits > STORE_SECONDS:
             return f"The store has not answered for {self._store.waits:.0f} s."
-        missing = [stats.node for stats in map(Agent.figures, self._agents) if stats.state is None]
+        missing = [stats.node for stats in map(Agent.stats, self._agents) if stats.state is None]
         return f"The agent of node {missing[0]} is not registered." if missing else None

@@ -24,7 +24,7 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import StartEntry
 from everstep.elastic.protocol.journal.recovery import TakenBackEntry
 from everstep.elastic.run_files.run_reader import RunReader
-from everstep.elastic.run_files.speed import speed_curves
+from everstep.elastic.run_files.speed import speed_scalars
 from everstep.elastic.run_files.time_breakdown import StepLine
 
 TOOLS: Final = tuple(WRITERS)
@@ -155,7 +155,7 @@ def _step_values(line: StepLine) -> Iterator[tuple[str, object]]:
     for name, value in (line.get("metrics") or {}).items():
         yield f"script/{name}", value
     yield "speed/seconds_waiting_for_data", line["data_seconds"]
-    yield from speed_curves([line]).items()
+    yield from speed_scalars([line]).items()
 
 
 def _one_line(error: Exception) -> str:

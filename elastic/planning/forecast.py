@@ -88,7 +88,7 @@ class Plans(NamedTuple):
 
     before: Plan
     after: Plan
-    gathered: Plan
+    consolidated: Plan
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +104,7 @@ class Forecast:
     failed: tuple[Coordinate, ...]
     before: Plan
     after: Plan
-    gathered: Plan
+    consolidated: Plan
     alike: tuple[ReplicasAlike, ...]
     transfers: tuple[Transfer, ...]
     least: int
@@ -204,13 +204,13 @@ def forecast(
     plans = plans_after(shape, devices, failed)
     if isinstance(plans, NoPlan):
         return plans
-    before, after, gathered = plans
+    before, after, consolidated = plans
     return Forecast(
         shape=shape,
         failed=tuple(failed),
         before=before,
         after=after,
-        gathered=gathered,
+        consolidated=consolidated,
         alike=_alike(before, after),
         transfers=_transfers(shape.sizes, after),
         least=_least(shape.sizes, before, after),
@@ -236,9 +236,9 @@ def plans_after(
     later = stopped(after, workers, homes)
     if not gain_of_consolidation(shape, later, after):
         return Plans(before, after, after)
-    gathered = _next_plan(shape, dataclasses.replace(later, gathers=True))
-    assert isinstance(gathered, Plan), "no worker was lost"
-    return Plans(before, after, gathered)
+    consolidated = _next_plan(shape, dataclasses.replace(later, consolidates=True))
+    assert isinstance(consolidated, Plan), "no worker was lost"
+    return Plans(before, after, consolidated)
 
 
 def stopped(
@@ -299,7 +299,7 @@ def _totals(amounts: Iterable[tuple[SlotRef, int]]) -> dict[SlotRef, int]:
 def _transfers(sizes: Sequence[AtomSizes], plan: Plan) -> tuple[Transfer, ...]:
     amounts: defaultdict[tuple[SlotRef, SlotRef], int] = defaultdict(int)
     for stage, (stage_sizes, moves) in enumerate(zip(sizes, stage_moves(plan), strict=True)):
-        ranks = plan.meeting_ranks(stage)
+        ranks = plan.reshard_ranks(stage)
         for move in moves:
             # A worker that changes position keeps the state that it needs in the new one.
             if ranks[move.source] != ranks[move.target]:

@@ -185,7 +185,7 @@ class JobShape:
     """Whether every replica reads a checkpoint itself, instead of receiving it from the first."""
     left_out: tuple[Range, ...] = ()
     """The data steps that training skips."""
-    unsettled: PendingRerunRecord | None = None
+    pending_rerun: PendingRerunRecord | None = None
     """The pending rerun that an earlier start of the job left to this one."""
     rules: PlacementRules = field(default_factory=PlacementRules)
     start_seconds: float | None = None

@@ -167,7 +167,7 @@ def is_better(plan: Plan, other: Plan) -> bool:
     """Return whether `plan` is faster than `other`, has more full replicas, or uses more GPUs."""
     return (
         plan.throughput > other.throughput
-        or len(plan.whole_replicas) > len(other.whole_replicas)
+        or len(plan.full_tp_replicas) > len(other.full_tp_replicas)
         or len(plan.placement) > len(other.placement)
     )
 

@@ -70,7 +70,7 @@ def running_step(shape: JobShape, plan: Plan) -> Step:
     """Return the step of `plan` with its own microbatch counts, at the guests' current speed."""
     degrees = {replica.replica: replica.degree for replica in plan.layout.replicas}
     sizes = [GuestSize(len(guest.replicas), degrees[guest.replicas[0]]) for guest in plan.guests]
-    world, runners = _runners(shape, len(plan.whole_replicas), sizes)
+    world, runners = _runners(shape, len(plan.full_tp_replicas), sizes)
     return _timed(shape, world, runners, [guest.microbatches for guest in plan.guests])
 
 

@@ -20,7 +20,7 @@ MOST_TURNS = 8
 """The most strides in which the ring crosses an EP group. The fewest is 2."""
 
 
-def with_mirrors_apart(shape: JobShape, devices: Sequence[DeviceId]) -> JobShape:
+def with_best_mirror_ring(shape: JobShape, devices: Sequence[DeviceId]) -> JobShape:
     """Return the shape with the best mirror ring for these GPUs, if its experts have mirrors."""
     if (ep_groups := shape.ep_groups) is None or not ep_groups.mirrors:
         return shape

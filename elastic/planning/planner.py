@@ -356,7 +356,7 @@ def _choice(
         return choose(shape, workers_at_home(shape, workers, homes), slowness)
     given_up, free = state.lost + state.leaving, free_workers(workers, situation, state)
     available = survivors_in_place(shape, state.source.rows, given_up, free, homes)
-    consolidates = situation.gathers and not given_up and not available.surplus
+    consolidates = situation.consolidates and not given_up and not available.surplus
     consolidated = consolidate(shape, available, slowness) if consolidates else None
     return consolidated.choice if consolidated else choose(shape, available, slowness)
 

@@ -72,7 +72,7 @@ class Situation:
     """The workers that were not asked for an answer. With None, they are computed."""
     checkpoint_sample: int | None = None
     """The first sample after the checkpoint, as `Plan.first_sample` records it."""
-    gathers: bool = False
+    consolidates: bool = False
     """Whether the generation was announced to consolidate failures."""
     guests_refused: str = ""
     """The reason why a job on Megatron's loop can never have guests again, if any."""

@@ -93,7 +93,7 @@ def speeds_by_devices(
     return speeds
 
 
-def gain_of_new_shares(shape: JobShape, plan: Plan, slowness: Slowness) -> float:
+def gain_of_rebalancing(shape: JobShape, plan: Plan, slowness: Slowness) -> float:
     """Return the fraction by which splitting the batch again would speed up the job."""
     if shape.split_batch_by is not SplitBatchBy.SPEED:
         return 0.0
@@ -101,7 +101,7 @@ def gain_of_new_shares(shape: JobShape, plan: Plan, slowness: Slowness) -> float
     return now / _step(shape, plan.layout, plan.rows, slowness) - 1
 
 
-def best_left_out(
+def best_to_exclude(
     shape: JobShape, situation: Situation, plan: Plan, slowness: Slowness, may: Collection[DeviceId]
 ) -> tuple[Sequence[DeviceId], float]:
     """Choose which GPUs of `may` to exclude, and return them with the gain over rebalancing.

@@ -80,7 +80,7 @@ class LocalBatch:
         return cls(kept, merged(run for batch in shares for run in batch.fresh))
 
     @property
-    def anew(self) -> LocalBatch:
+    def all_fresh(self) -> LocalBatch:
         """This local batch without kept gradients, so that all of its samples are computed."""
         return LocalBatch((), tuple(sorted((*self.kept, *self.fresh))))
 

@@ -332,7 +332,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         """Return whether the plan relies on the state that a participant holds."""
         return self.source_layout is not None and member not in self.newcomers
 
-    def came_anew(self, member: Member) -> bool:
+    def has_new_position(self, member: Member) -> bool:
         """Return whether a participant gets a position that it did not have before."""
         return member in self.newcomers or any(member == mover for _, mover in self.movers)
 
@@ -364,7 +364,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return frozenset(member for row in rows for _, member in row)
 
     @cached_property
-    def whole_replicas(self) -> tuple[int, ...]:
+    def full_tp_replicas(self) -> tuple[int, ...]:
         """The replicas that are not guests."""
         guests = {replica for guest in self.guests for replica in guest.replicas}
         return tuple(replica for replica in self.rows if replica not in guests)
@@ -374,7 +374,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         """The workers of Megatron's world, with its first rank first and its last rank last."""
         if not self.guests:
             return self.placement
-        return tuple(chain.from_iterable(self.rows[replica] for replica in self.whole_replicas))
+        return tuple(chain.from_iterable(self.rows[replica] for replica in self.full_tp_replicas))
 
     def megatron_rank(self, place: Coordinate) -> int:
         """Return a position's rank in Megatron's order. Guests come after Megatron's world."""
@@ -389,7 +389,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         """Return a position's torch.distributed rank in Megatron's or its guest's world."""
         assert self.snapshots is not None
         guest = self.guest_of(place.replica)
-        replicas = guest.replicas if guest else self.whole_replicas
+        replicas = guest.replicas if guest else self.full_tp_replicas
         adjacent = self.snapshots.adjacent_replicas or len(replicas)
         block, within = divmod(replicas.index(place.replica), adjacent)
         row = (block * self.stages + place.stage) * adjacent + within
@@ -402,7 +402,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             rank, self.layout, self.stages, len(self.donors), self.ep_groups, self.holders
         )
 
-    def meeting_ranks(self, stage: int) -> dict[SlotRef, int]:
+    def reshard_ranks(self, stage: int) -> dict[SlotRef, int]:
         """Return the reshard group's rank for each slot of `stage`, including vacated slots."""
         ranks = {
             place.slot_ref: rank
@@ -457,7 +457,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             ).values()
         )
 
-    def ep_group_shares(self, step: int, ep_group: int) -> list[LocalBatch]:
+    def ep_group_batches(self, step: int, ep_group: int) -> list[LocalBatch]:
         """Return the samples of `step` for each context-parallel group of an EP group."""
         first = self.by_ep_group[ep_group][0].replica
         shares = dropwhile(lambda entry: entry[0] < first, self.shares(step))

@@ -99,9 +99,10 @@ class Session:
         self._check("commit", StepPoint.VOTED)
         return replace(self, point=StepPoint.IDLE, committed=self.step)
 
-    def drop(self, salvaged: bool = False) -> Session:
-        """Abandon the current step so that it is redone. With `salvaged`, keep its gradients."""
-        return replace(self, point=StepPoint.IDLE, kept=self.kept if salvaged else 0)
+    def drop(self, keeps_gradients: bool = False) -> Session:
+        """Abandon the current step so that it is redone. With `keeps_gradients`, keep its
+        gradients."""
+        return replace(self, point=StepPoint.IDLE, kept=self.kept if keeps_gradients else 0)
 
     def _check(self, event: str, source: StepPoint) -> None:
         if self.point is not source:

@@ -19,7 +19,7 @@ from xxhash import xxh3_64, xxh3_64_digest
 from everstep.elastic.protocol import journal
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.lines import replace_file
-from everstep.elastic.run_files.run_dir import FIGURES
+from everstep.elastic.run_files.run_dir import STATS_CACHE
 from everstep.elastic.run_files.run_reader import Position, RunReader
 
 WORTH_BYTES = 5_000_000
@@ -35,7 +35,7 @@ class CachedStats:
     """The statistics of the run in a directory. The cache covers `cached_bytes` of its files."""
 
     def __init__(self, run_dir: Path) -> None:
-        self._path = run_dir / FIGURES
+        self._path = run_dir / STATS_CACHE
         self._reader, self._stats = RunReader(run_dir), JobStats()
         with suppress(OSError):
             content = memoryview(self._path.read_bytes())

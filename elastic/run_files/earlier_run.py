@@ -40,7 +40,7 @@ class EarlierRun:
     committed_steps: int = 0
     completed: bool = False
     """Whether the run ended because it had no steps left."""
-    struck: frozenset[int] = frozenset()
+    fired: frozenset[int] = frozenset()
     """The ids of the injected faults that have fired."""
     lives: Mapping[int, int] = field(default_factory=dict)
     """The latest life of each node's agent. The identifiers of earlier lives are never reused."""
@@ -69,7 +69,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     code: Mapping[str, str] = {}
     stages: Mapping[str, Any] | None = None
     update: Mapping[str, Any] | None = None
-    struck: set[int] = set()
+    fired: set[int] = set()
     lives: dict[int, int] = {}
     on_disks: set[CheckpointId] = set()
     left_out: list[Range] = []
@@ -83,7 +83,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
             case UpdateAppliedEntry():
                 update = {"id": entry.id, "step": entry.step, "settings": entry.settings}
             case FaultInjectedEntry():
-                struck.add(entry.fault)
+                fired.add(entry.fault)
             case CheckpointEntry(tier=Tier.LOCAL):
                 on_disks.add(CheckpointId(entry.step, entry.generation))
             case RollbackEntry(data=(first, last)):
@@ -101,7 +101,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
         config=read_config(run_dir),
         committed_steps=max((line.step for _, line in steps), default=-1) + 1,
         completed=read_summary(run_dir).get("outcome") == "completed",
-        struck=frozenset(struck),
+        fired=frozenset(fired),
         lives=lives,
         on_disks=frozenset(on_disks),
         left_out=merged(left_out),

@@ -323,7 +323,7 @@ class Recorder:
             if committed.replicas_equal is False:
                 digests = {str(replica): digest for replica, digest in committed.replica_digests}
                 self._add_once(line.at, ReplicasDifferEntry(step=line.step, digests=digests))
-            if line.figures.update_skipped:
+            if line.step_metrics.update_skipped:
                 self._add_once(line.at, NonFiniteEntry(step=line.step))
             fields = line.entry()
             self._add_line(self._steps_file, msgspec.json.encode(fields) + b"\n", committed.since)

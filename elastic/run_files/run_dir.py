@@ -22,10 +22,10 @@ INPUTS = ("config.yaml", "faults.yaml", "model.json")
 JOURNAL, STEPS = "journal.jsonl", "steps.jsonl"
 SUMMARY, CHECKPOINTS = "summary.json", "checkpoints"
 RECORDS = (JOURNAL, STEPS, SUMMARY)
-FIGURES = "figures.cache"
+STATS_CACHE = "figures.cache"
 CODE_FILE = "code.zip"
 """The snapshot of the user's code, which processes that join the job later run."""
-PARTS = (*RECORDS, FIGURES, CODE_FILE, *INPUTS, "logs", "injected")
+PARTS = (*RECORDS, STATS_CACHE, CODE_FILE, *INPUTS, "logs", "injected")
 LOCK = "launcher.lock"
 
 

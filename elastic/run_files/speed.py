@@ -47,7 +47,7 @@ def speed_of(lines: Sequence[StepLine]) -> Speed:
     return Speed(*(part / whole if whole else None for part, whole in (*ratios, (used, possible))))
 
 
-def speed_curves(lines: Sequence[StepLine]) -> dict[str, float]:
+def speed_scalars(lines: Sequence[StepLine]) -> dict[str, float]:
     """Return the known throughput scalars of these lines, by their TensorBoard and W&B names."""
     speed = speed_of(lines)
     points = {

@@ -52,7 +52,7 @@ class StepLine(msgspec.Struct, frozen=True):
 
     step: int
     generation: int
-    figures: StepMetrics
+    step_metrics: StepMetrics
     weights_digest: str | None
     seconds: float
     """The time since the previous commit, including any recovery. It is measured on one rank that
@@ -215,13 +215,13 @@ class StepAssembler:
         first = valid[0]
         digests = _with_experts(plan, reports, _replica_digests(plan, reports))
         seconds = self._seconds(valid)
-        samples = first.figures.samples or sum(plan.batch_split)
+        samples = first.step_metrics.samples or sum(plan.batch_split)
         peaks = [report.peak_memory_bytes or 0 for report in valid]
         peaks += [self._fullest[1]] if self._fullest[0] == generation else []
         line = StepLine(
             step=step,
             generation=generation,
-            figures=first.figures,
+            step_metrics=first.step_metrics,
             weights_digest=digests[0][1] if digests else None,
             seconds=seconds,
             samples_per_second=samples / seconds if seconds > 0 else None,

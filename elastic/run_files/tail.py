@@ -86,7 +86,7 @@ class RunTail:
         self._newest = max(((line.generation, line.step) for _, line in lines), default=(0, -1))
         self.committed = -1
         """The last step that was delivered, or -1."""
-        self.struck: set[int] = set()
+        self.fired: set[int] = set()
         """The ids of the injected faults that the delivered entries report as fired."""
 
     def deliver(self) -> None:
@@ -98,5 +98,5 @@ class RunTail:
                 self._listener(step)
         for entry in self._journal.read():
             if isinstance(entry, FaultInjectedEntry):
-                self.struck.add(entry.fault)
+                self.fired.add(entry.fault)
             self._listener(entry)

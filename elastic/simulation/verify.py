@@ -82,8 +82,8 @@ def _last_plan(shape: JobShape, planner: Planner, lost: frozenset[int]) -> Layou
     plan = plan_generation(shape, replace(stopped(full, everyone, homes), leaving=leaving))
     if isinstance(plan, NoPlan) or any(member.device in leaving for _, member in plan.placement):
         return Layout()
-    for gathers, is_wanted in ((False, newcomers), (True, gain_of_consolidation)):
-        situation = replace(stopped(plan, workers, homes), gathers=gathers)
+    for consolidates, is_wanted in ((False, newcomers), (True, gain_of_consolidation)):
+        situation = replace(stopped(plan, workers, homes), consolidates=consolidates)
         if is_wanted(shape, situation, plan):
             plan = plan_generation(shape, situation)
             assert isinstance(plan, Plan), plan.reason

@@ -124,7 +124,7 @@ class Done(Message, frozen=True, tag="Done"):
     """The response to a successful request."""
 
 
-class Described(Message, frozen=True, tag="Described"):
+class ShardInfo(Message, frozen=True, tag="Described"):
     """The sizes and checksums of a snapshot shard."""
 
     checksums: Checksums

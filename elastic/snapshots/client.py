@@ -19,12 +19,12 @@ from everstep.elastic.snapshots import files
 from everstep.elastic.snapshots.channel import (
     Channel,
     Describe,
-    Described,
     Done,
     FinalizeSlot,
     OpenSlot,
     ReadBlocks,
     Release,
+    ShardInfo,
     Verify,
 )
 from everstep.elastic.snapshots.checksums import (
@@ -177,7 +177,7 @@ class SnapshotReader:
         self._lock = threading.Lock()
         self._channels: dict[int, Channel] = {}
         self._unreachable: set[int] = set()
-        self._files = files.share_files(plan.folder) if plan.folder else []
+        self._files = files.shard_files(plan.folder) if plan.folder else []
         if plan.folder and not self._files:
             raise SnapshotLost(f"The snapshot {plan.folder} does not have a file for every rank.")
         self.world_size = len(self._files or plan.holders)
@@ -274,14 +274,14 @@ class _CopyInMemory:
 
     def index(self) -> bytes:
         self._channel.send(Describe(*self._shard, with_index=True))
-        checksums = self._channel.answer(Described).checksums
+        checksums = self._channel.answer(ShardInfo).checksums
         index = self._channel.receive_bytes(checksums.index_size)
         checksums.verify_index(index)
         return index
 
     def checksums(self) -> Checksums:
         self._channel.send(Describe(*self._shard, with_index=False))
-        return self._channel.answer(Described).checksums
+        return self._channel.answer(ShardInfo).checksums
 
     def request(self, numbers: Sequence[int]) -> None:
         """Request several blocks at once. The caller must then read them in the same order."""

@@ -40,7 +40,7 @@ def newest_on_disk(
     found = filter(counts, _on_disk(save))
     newest_first = sorted(found, key=lambda snapshot: (snapshot.step, snapshot), reverse=True)
     return next(
-        (snapshot for snapshot in newest_first if share_files(snapshot.folder_in(save))), None
+        (snapshot for snapshot in newest_first if shard_files(snapshot.folder_in(save))), None
     )
 
 
@@ -54,7 +54,7 @@ def remove_up_to(save: str, step: int) -> None:
             shutil.rmtree(snapshot.folder_in(save), ignore_errors=True)
 
 
-def share_files(folder: str) -> list[Path]:
+def shard_files(folder: str) -> list[Path]:
     """Return each rank's file in a snapshot's directory, or an empty list if any is missing."""
     starts: dict[tuple[int, str], dict[int, Path]] = {}
     for found in _matching(Path(folder), _FILE):
@@ -66,7 +66,7 @@ def share_files(folder: str) -> list[Path]:
     return []
 
 
-def share_name(rank: int, world_size: int, token: str) -> str:
+def shard_name(rank: int, world_size: int, token: str) -> str:
     """Return the name of a rank's snapshot file.
 
     Two launches of a job may both write a snapshot of the same step and generation. The name
@@ -76,7 +76,7 @@ def share_name(rank: int, world_size: int, token: str) -> str:
     return f"rank-{rank:05}-of-{world_size:05}-{start}.share"
 
 
-def write_share(path: Path, checksums: Checksums, index: bytes, buffer: memoryview) -> None:
+def write_shard(path: Path, checksums: Checksums, index: bytes, buffer: memoryview) -> None:
     """Write a snapshot shard to a file atomically.
 
     Raises Damaged if the shard does not match its checksums, and OSError if the write fails.

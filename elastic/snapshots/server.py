@@ -38,7 +38,6 @@ from everstep.elastic.snapshots.channel import (
     Channel,
     CopySlot,
     Describe,
-    Described,
     Done,
     Failure,
     FinalizeSlot,
@@ -46,6 +45,7 @@ from everstep.elastic.snapshots.channel import (
     ReadBlocks,
     Release,
     Request,
+    ShardInfo,
     Verify,
     local_name,
 )
@@ -320,7 +320,7 @@ class SnapshotServer:
             hashing.join()
         with self._lock:
             self._shards.admit(finalize.slot.generation)
-        buddy.send(Described(hashed[0]))
+        buddy.send(ShardInfo(hashed[0]))
         buddy.answer(Done)
 
     def _hold(self, request: FinalizeSlot | CopySlot, shard: _Shard) -> None:
@@ -335,7 +335,7 @@ class SnapshotServer:
             index = channel.receive_bytes(request.index_size)
             digests = _receive_and_hash(channel, memory.view)
             checksums = Checksums(memory.size, digests, len(index), digest(index))
-            if channel.receive(Described).checksums != checksums:
+            if channel.receive(ShardInfo).checksums != checksums:
                 self._notify_of_damage(SnapshotId(slot.generation, request.step), slot.rank)
                 raise Refused(
                     f"the snapshot of rank {slot.rank} for step {request.step} arrived corrupted "
@@ -396,7 +396,7 @@ class SnapshotServer:
 
     def _describe(self, channel: Channel, request: Describe) -> None:
         shard = self._find(request.snapshot, request.rank)
-        channel.send(Described(shard.checksums))
+        channel.send(ShardInfo(shard.checksums))
         if request.with_index:
             channel.send_bytes(shard.index)
 
@@ -464,9 +464,9 @@ class SnapshotServer:
 
     def _write(self, order: WriteSnapshot, rank: int) -> None:
         shard = self._find(order.snapshot, rank)
-        path = Path(order.folder, files.share_name(rank, len(order.writers), self._token))
+        path = Path(order.folder, files.shard_name(rank, len(order.writers), self._token))
         try:
-            files.write_share(path, shard.checksums, shard.index, shard.memory.view)
+            files.write_shard(path, shard.checksums, shard.index, shard.memory.view)
         except Damaged:
             self._drop(order.snapshot, rank, shard)
             raise

@@ -152,7 +152,7 @@ class PrivateEtcd:
                 if self._process is None or self._process.returncode >= 0:
                     raise
 
-    async def others_suffice(self) -> bool:
+    async def others_have_quorum(self) -> bool:
         """Return whether enough other members are listening to form a quorum without this one."""
         assert self._among is not None
         (members, own), listening = self._among, 0

@@ -108,7 +108,7 @@ class WorkerMachine:
         self.coordinate = Coordinate(0, 0, 0)
         self.announcement: Quiesce | None = None
         self.save_requests: dict[Tier, SaveRequested] = {}
-        self.struck: set[int] = set()
+        self.fired: set[int] = set()
         """The injected faults that have fired anywhere in the job."""
         self.cold = True
         """Whether the step time of this generation is still unknown."""
@@ -198,7 +198,7 @@ class WorkerMachine:
         """
         match message:
             case FaultFiredNotice(fault):
-                self.struck.add(fault)
+                self.fired.add(fault)
             case SaveRequested() as request:
                 self.save_requests[request.tier] = request
             case Finalize(checkpoint) as finalize:
@@ -319,7 +319,7 @@ class WorkerMachine:
         has_state = self.layout_generation > 0
         keeps = plan.kept_from(self.coordinate.replica) if has_state else 0
         assert keeps in (0, self.session.kept), f"kept {self.session.kept}, the plan keeps {keeps}"
-        self.session = self.session.drop(salvaged=keeps > 0)
+        self.session = self.session.drop(keeps_gradients=keeps > 0)
         committed, resume = self.session.committed, plan.resume_step
         assert not has_state or committed == resume - 1, f"at {committed}, to resume at {resume}"
         self.activity = Activity.REBUILD
@@ -426,7 +426,7 @@ class WorkerMachine:
             member=self.member,
             replica=replica,
             step=step,
-            figures=outcome.figures,
+            step_metrics=outcome.step_metrics,
             sharded_digest=outcome.sharded_digest,
             replicated_digest=outcome.replicated_digest,
             started_at=started_at,

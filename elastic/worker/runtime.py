@@ -358,13 +358,13 @@ class Worker:
                         trainable.reshard(plan, place)
                 except CheckpointUnusable as error:
                     return events.CheckpointUnusable(str(error))
-                self._wait_for(self.groups.meeting)
+                self._wait_for(self.groups.reshard_group)
                 return Progress.SHARDS_EXCHANGED
             case Order.PASS_BARRIER:
                 flag = torch.zeros(1, device=self._device)
-                dist.all_reduce(flag, group=self.groups.meeting)
+                dist.all_reduce(flag, group=self.groups.reshard_group)
                 # Only this read proves that all ranks have received their shards.
-                self.groups.meeting.read_together(flag)
+                self.groups.reshard_group.read_together(flag)
                 return Progress.BARRIER_PASSED
             case events.Apply(step, vote):
                 trainable.apply(step, vote)
@@ -404,7 +404,7 @@ class Worker:
     def _compare_digests(self, plan: Plan) -> None:
         mine = int.from_bytes(hashlib.sha256(plan.digest.encode()).digest()[:6], "big")
         both = torch.tensor([mine, -mine], dtype=torch.float64, device=self._device)
-        dist.all_reduce(both, op=dist.ReduceOp.MAX, group=self.groups.meeting)
-        most, least = self.groups.meeting.read_together(both).tolist()
+        dist.all_reduce(both, op=dist.ReduceOp.MAX, group=self.groups.reshard_group)
+        most, least = self.groups.reshard_group.read_together(both).tolist()
         if most != -least:
             raise PlanMismatch(f"The ranks hold different plans for generation {plan.generation}.")

@@ -15,7 +15,7 @@ from everstep.ntp.layout.groups import Coordinate
 class StepOutcome:
     """The trainer's results for a committed step. `StepDone` documents the fields."""
 
-    figures: StepMetrics
+    step_metrics: StepMetrics
     sharded_digest: int | None
     replicated_digest: int | None
     difference: float | None = None

@@ -48,7 +48,7 @@ class ProcessGroups:
         )
         self.world = StableGroup(GroupAxis.WORLD, observer, self.collective_log)
         self.tensor = StableGroup(GroupAxis.TENSOR, observer, self.collective_log)
-        self.meeting = self.world
+        self.reshard_group = self.world
         """The reshard group: `world` and the donors, which only hand over their state."""
         self.stage = self.world
         """All ranks of this pipeline stage. This is `world` if there is only one stage."""
@@ -138,7 +138,7 @@ class ProcessGroups:
         for key in [key for key in self._live if key not in kept]:
             self._live.pop(key).close()
         self.release_cached_memory()
-        self.meeting = self.world
+        self.reshard_group = self.world
         self.instance = self.home = self.expert_home = None
         for spec in mine:
             key = (spec.axis, spec.index)
@@ -181,9 +181,11 @@ class ProcessGroups:
         match axis:
             case GroupAxis.WORLD:
                 self.world.communicator = serving
-            case GroupAxis.MEETING:
-                self.meeting = StableGroup(GroupAxis.MEETING, self.observer, self.collective_log)
-                self.meeting.communicator = serving
+            case GroupAxis.RESHARD:
+                self.reshard_group = StableGroup(
+                    GroupAxis.RESHARD, self.observer, self.collective_log
+                )
+                self.reshard_group.communicator = serving
             case GroupAxis.STAGE:
                 if self.stage is self.world:
                     self.stage = StableGroup(GroupAxis.STAGE, self.observer, self.collective_log)

@@ -25,7 +25,7 @@ from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.layout.groups import GroupAxis
 
 _TITLES = {
-    GroupAxis.MEETING: "reshard",
+    GroupAxis.RESHARD: "reshard",
     GroupAxis.STAGE: "pipeline stage",
     GroupAxis.TENSOR: "tensor-parallel",
     GroupAxis.PIPELINE: "pipeline-parallel",

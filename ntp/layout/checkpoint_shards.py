@@ -19,7 +19,7 @@ from everstep.ntp.layout.optimizer_shards import OptimizerShard, atoms_of_part
 from everstep.ntp.layout.ranges import merged
 
 
-def share(
+def checkpoint_shard(
     specs: Sequence[TensorSpec], layout: ParallelLayout, writer: SlotRef
 ) -> dict[str, list[Box]]:
     """Return the boxes of each tensor within which `writer` saves the elements that it holds.

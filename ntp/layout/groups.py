@@ -40,7 +40,7 @@ class GroupAxis(StrEnum):
     """The kind of a process group. MEETING is the reshard group, and HOME a data-parallel group."""
 
     WORLD = "world"
-    MEETING = "meeting"
+    RESHARD = "meeting"
     STAGE = "stage"
     TENSOR = "tensor"
     PIPELINE = "pipeline"
@@ -110,7 +110,7 @@ def groups_of(
         world += replica.degree * stages
     if not 0 <= rank < world + donors:
         raise ValueError(f"Rank {rank} is not one of 0..{world + donors - 1}.")
-    reshard = [GroupSpec(GroupAxis.MEETING, (), tuple(range(world + donors)))] if donors else []
+    reshard = [GroupSpec(GroupAxis.RESHARD, (), tuple(range(world + donors)))] if donors else []
     if rank >= world:
         return tuple(reshard)
     number, begin = max((item for item in begins.items() if item[1] <= rank), key=itemgetter(1))

@@ -111,7 +111,9 @@ def in_messages(all_pieces: Iterable[Piece], most: int) -> list[list[Piece]]:
     return messages
 
 
-def misfit(takes: Sequence[Block], givers: Sequence[Sequence[Block]], *, is_padded: bool) -> str:
+def coverage_error(
+    takes: Sequence[Block], givers: Sequence[Sequence[Block]], *, is_padded: bool
+) -> str:
     """Check that a rank receives each element of `takes` exactly once from the ranks in `givers`.
 
     Returns a description of the first violation, or an empty string. If the receiver `is_padded`,

@@ -74,7 +74,7 @@ class ContextParallel:
         got = _wanted(cp_ranks, rank)
         given = {peer: _wanted(cp_ranks, peer).get(rank, []) for peer in cp_ranks}
         peers = sorted(peer for peer in cp_ranks if got.get(peer) or given[peer])
-        self.partners = AllToAll(ep_group, peers, KEYS_TAG, sums)
+        self.all_to_all = AllToAll(ep_group, peers, KEYS_TAG, sums)
         self._heads = len(me.groups)
         self._given = torch.tensor([there for p in peers for _, there in given[p]], device=device)
         # If KV groups are split, several heads of a slot have the same keys.
@@ -109,8 +109,10 @@ class ContextParallel:
 
     def sum(self, values: Tensor) -> Tensor:
         """Sum `values`, which are equal within a replica, over the CP group, without gradient."""
-        ones = [1] * len(self.partners.peers)
-        arrived = self.partners.start(values.detach().expand(len(ones), *values.shape), ones, ones)
+        ones = [1] * len(self.all_to_all.peers)
+        arrived = self.all_to_all.start(
+            values.detach().expand(len(ones), *values.shape), ones, ones
+        )
         return arrived()[self._one_of_each].sum(dim=0)
 
     def attend(self, core: Any, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
@@ -122,7 +124,7 @@ class ContextParallel:
         # [heads, positions, batch, 1 or more, channels of both]
         both = torch.cat(parts, dim=-1).permute(2, 0, 1, 3, 4)
         rows = take_rows(both, self._given, self._runs).flatten(0, 1)
-        rows = self.partners.start(rows, self._sent, self._got)().index_select(0, self._order)
+        rows = self.all_to_all.start(rows, self._sent, self._got)().index_select(0, self._order)
         both = rows.unflatten(0, (self._heads, -1)).permute(1, 2, 0, 3, 4).flatten(2, 3)
         keys, values = both.split([key.shape[-1], value.shape[-1]], dim=-1)
         outputs = [

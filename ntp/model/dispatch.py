@@ -40,7 +40,7 @@ class Dispatch:
         device: torch.device,
         sums: PartialSums | None = None,
     ) -> None:
-        self.partners = AllToAll(ep_group, range(len(experts)), ROWS_TAG, sums)
+        self.all_to_all = AllToAll(ep_group, range(len(experts)), ROWS_TAG, sums)
         self._lengths = list(map(len, experts))
         self._all = list(chain.from_iterable(experts))
         self._on_device = torch.tensor(self._all, device=device)
@@ -53,9 +53,9 @@ class Dispatch:
         runs, and a host tensor ``[ranks, own experts]`` with the number of incoming rows.
         """
         load, ranks = chosen.bincount(minlength=experts), len(self._lengths)
-        heard = self.partners.start(load[self._on_device], self._lengths, [self._own] * ranks)()
+        heard = self.all_to_all.start(load[self._on_device], self._lengths, [self._own] * ranks)()
         # This is the only point at which a layer synchronizes with the GPU.
-        load, heard = self.partners.group.read(torch.cat([load, heard])).tensor_split([experts])
+        load, heard = self.all_to_all.group.read(torch.cat([load, heard])).tensor_split([experts])
         by_expert = chosen.argsort(stable=True).split(load.tolist())
         runs = [by_expert[expert] for expert in self._all]
         return torch.cat(runs), list(map(len, runs)), heard.view(ranks, -1)
@@ -73,13 +73,13 @@ class Dispatch:
         """
         sent = [int(lengths.sum()) for lengths in torch.tensor(runs).split(self._lengths)]
         got = heard.sum(dim=1).tolist()
-        arrived = self.partners.start(rows, sent, got)
+        arrived = self.all_to_all.start(rows, sent, got)
 
         def answers() -> Tensor:
             experts = torch.arange(self._own).repeat(len(heard)).repeat_interleave(heard.flatten())
             order = experts.argsort(stable=True)
             order, back = (indexes.to(rows.device) for indexes in (order, order.argsort()))
             computed = compute(arrived().index_select(0, order), heard.sum(dim=0).tolist())
-            return self.partners.start(computed.index_select(0, back), got, sent)()
+            return self.all_to_all.start(computed.index_select(0, back), got, sent)()
 
         return answers

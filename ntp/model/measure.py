@@ -43,7 +43,7 @@ EXACT = ModelNumerics(torch.float64)
 _OF_GROUPS = ("linear_qkv.weight", "linear_qkv.bias", "linear_proj.weight", "softmax_offset")
 
 
-class Pretended(dist.ProcessGroup):
+class FakeGroup(dist.ProcessGroup):
     """A fake process group that acts as rank 0 of `ranks`. With several ranks, every sum is 1."""
 
     def __init__(self, ranks: int = 1) -> None:
@@ -72,7 +72,7 @@ class _Built(NamedTuple):
 
 def whole_slot(model: Definition, ranks: int = 1) -> Slot:
     """Return a slot that owns all atoms, in a fake TP group of size `ranks`."""
-    return Slot({axis: (Range(0, model.atoms(axis)),) for axis in model.axes}, Pretended(ranks))
+    return Slot({axis: (Range(0, model.atoms(axis)),) for axis in model.axes}, FakeGroup(ranks))
 
 
 def measure(model: Definition) -> ModelMetadata:

@@ -184,7 +184,7 @@ def step_done(generation: int, member: Member, step: int, at: float, **changes: 
         "member": member,
         "replica": member.device.node,
         "step": step,
-        "figures": FIGURES,
+        "step_metrics": FIGURES,
         "sharded_digest": None,
         "replicated_digest": None,
         "started_at": at - 1,

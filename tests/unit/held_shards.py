@@ -124,7 +124,7 @@ class Process:
         assert after.current is not None and plan.source_layout is not None
         belongs = shard(plan.source_layout, current.place)
         assert after.current.pieces == dict.fromkeys(belongs, plan.resume_step - 1)
-        return replace(after, session=after.session.drop(salvaged=keeps > 0))
+        return replace(after, session=after.session.drop(keeps_gradients=keeps > 0))
 
     def passed(self) -> Process:
         """Behind the barrier, where donors, who received nothing, forget everything."""
@@ -144,7 +144,7 @@ def received(plan: Plan, settled: Mapping[Member, Process]) -> dict[Member, Proc
             pieces = dict.fromkeys(belongs, -1)
         elif held and held.place == place:
             pieces = {piece: step for piece, step in held.pieces.items() if piece in belongs}
-        ranks = plan.meeting_ranks(place.stage)
+        ranks = plan.reshard_ranks(place.stage)
         for move in plan.moves_of(place.stage).moves:
             if move.target == place.slot_ref:
                 sender = settled[everybody[ranks[move.source]]].current

@@ -10,11 +10,11 @@ import torch
 
 from benchmarks.lib.shapes import ModelShape, tensor_specs
 from everstep.elastic.checkpoint.folder import Checkpoint, join
-from everstep.elastic.checkpoint.manifest import Manifest, StateKind, saved_tensors, share_file
+from everstep.elastic.checkpoint.manifest import Manifest, StateKind, saved_tensors, shard_file
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
-from everstep.trainer.checkpoint.chunk_file import write_share
+from everstep.trainer.checkpoint.chunk_file import write_shard
 from everstep.trainer.checkpoint.saved_job import SlotState
 from everstep.trainer.checkpoint.torch_metadata import finalize
 from everstep.trainer.step.shard_state import ShardState
@@ -76,5 +76,5 @@ def save(
                 part = state.local_part(placement.spec, numbered(shape, kind, placement.spec))
                 state.shards.tensor(flat, placement).copy_(part + (step - 9))
         held = SlotState(state.shards, state.persistent)
-        write_share(join(folder, share_file(stage, ref)), held.written(layout, ref, copied))
+        write_shard(join(folder, shard_file(stage, ref)), held.written(layout, ref, copied))
     return Checkpoint(str(location), finalize(folder, written))

@@ -51,7 +51,7 @@ def accelerator_name(device: torch.device) -> str:
 
 def in_training(faults: Iterable[Fault]) -> tuple[Fault, ...]:
     """Return the injected faults that fire during training, and not during the burn-in."""
-    return tuple(fault for fault in faults if not fault.spoils_products)
+    return tuple(fault for fault in faults if not fault.fails_burn_in)
 
 
 def _thoroughness(level: str, device: torch.device, *, thorough: bool) -> Thoroughness | None:
@@ -62,7 +62,7 @@ def _thoroughness(level: str, device: torch.device, *, thorough: bool) -> Thorou
 
 def _corrupts_matmuls(fault: Fault, spec: WorkerSpec, config: RunConfig) -> bool:
     """Return whether an injected fault corrupts the burn-in matmuls of this worker's device."""
-    if not fault.spoils_products or not isinstance(fault.target, SlotTarget):
+    if not fault.fails_burn_in or not isinstance(fault.target, SlotTarget):
         return False
     target = fault.target
     preferred = home_devices(job_shape(config), cluster_devices(config))

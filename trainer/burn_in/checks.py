@@ -14,7 +14,7 @@ from itertools import cycle, islice
 import torch
 
 from everstep.trainer.burn_in.findings import Finding, Outcome
-from everstep.trainer.burn_in.matmuls import Multiply, known_products
+from everstep.trainer.burn_in.matmuls import Multiply, known_matmuls
 from everstep.trainer.burn_in.memory import wrong_word
 
 GIGABYTE = 1e9
@@ -65,7 +65,7 @@ def _check_matmuls(
     device: torch.device, dtype: torch.dtype, number: int, multiply: Multiply
 ) -> Finding:
     name = f"products in {str(dtype).removeprefix('torch.')}"
-    matmuls = list(known_products(dtype, device))
+    matmuls = list(known_matmuls(dtype, device))
     began = 0.0
     for index, matmul in enumerate(islice(cycle(matmuls), len(matmuls) + number)):
         if index == len(matmuls):
@@ -100,12 +100,12 @@ def check_exchange(devices: Sequence[torch.device], size: int) -> Iterator[Findi
     parts = [numbers.to(device) for device in devices]
     torch.cuda.nccl.all_reduce(parts)
     is_right = all(torch.equal(part.cpu(), len(devices) * numbers) for part in parts)
-    outcome = Outcome.WELL if is_right else Outcome.WRONG
+    outcome = Outcome.HEALTHY if is_right else Outcome.WRONG
     yield Finding(SUM, "node", outcome, f"NCCL all-reduce over {len(devices)} GPUs")
 
 
 def _finding(
     check: str, device: torch.device, wrong: str | None, detail: str, speed: float | None
 ) -> Finding:
-    outcome = Outcome.WELL if wrong is None else Outcome.WRONG
+    outcome = Outcome.HEALTHY if wrong is None else Outcome.WRONG
     return Finding(check, str(device), outcome, detail, speed)

@@ -18,7 +18,7 @@ SLOWER = 1.5
 class Outcome(StrEnum):
     """The verdict of one check on one device."""
 
-    WELL = "well"
+    HEALTHY = "well"
     SLOW = "slow"
     WRONG = "wrong"
     NOT_TESTED = "not tested"
@@ -38,7 +38,7 @@ class Finding:
     def is_comparable(self) -> bool:
         """Whether the speed is meaningful. A CPU's is not, because other processes share the
         CPU."""
-        return self.outcome is Outcome.WELL and self.speed is not None and self.device != "cpu"
+        return self.outcome is Outcome.HEALTHY and self.speed is not None and self.device != "cpu"
 
 
 def compared(findings: Sequence[Finding], before: Mapping[str, Sequence[float]]) -> list[Finding]:

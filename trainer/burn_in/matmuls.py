@@ -51,7 +51,7 @@ class Matmul:
         )
 
 
-def known_products(dtype: torch.dtype, device: torch.device) -> Iterator[Matmul]:
+def known_matmuls(dtype: torch.dtype, device: torch.device) -> Iterator[Matmul]:
     """Yield matmuls of every shape in `dtype`, with integers and with random numbers."""
     generator = torch.Generator().manual_seed(0)
     # Sums are accumulated in float32 or better, and then rounded once more to `dtype`.

@@ -111,7 +111,7 @@ def as_saved(blocks: Iterable[StateBlock], is_bounded: bool = False) -> Iterator
             atom += count
 
 
-def write_share(path: str, chunks: Iterable[StateChunk]) -> FileRecord:
+def write_shard(path: str, chunks: Iterable[StateChunk]) -> FileRecord:
     """Write a checkpoint shard and its index to disk, and return the record of the shard's file.
 
     Raises OSError, and then leaves no partial file.

@@ -21,23 +21,23 @@ class SaveFaults:
     machine: WorkerMachine
     clock: JobClock
 
-    def strike(self, checkpoint: CheckpointId, moment: SaveMoment) -> None:
+    def fire(self, checkpoint: CheckpointId, moment: SaveMoment) -> None:
         """Fire the fault in this worker that is due at this moment of a save, if there is one."""
         if not self.faults.is_empty:
-            self.faults.forget(self.machine.struck)
+            self.faults.forget(self.machine.fired)
             coordinate, now = self.machine.coordinate, self.clock.now()
-            self.faults.strike(coordinate, checkpoint.step, FaultPhase.CHECKPOINT, now, moment)
+            self.faults.fire(coordinate, checkpoint.step, FaultPhase.CHECKPOINT, now, moment)
 
     def for_writer(self, checkpoint: CheckpointId, moment: SaveMoment) -> Fault | None:
         """Return the fault that the writer must fire at this moment of a save, if there is one."""
         if self.faults.is_empty or not self._is_first:
             return None
-        self.faults.forget(self.machine.struck)
+        self.faults.forget(self.machine.fired)
         return self.faults.take_for_writer(checkpoint.step, moment, self.clock.now())
 
-    def for_scratch(self, checkpoint: CheckpointId) -> Fault | None:
+    def for_local_disk(self, checkpoint: CheckpointId) -> Fault | None:
         """Return the fault that the writer must fire on the node's local disk, if there is one."""
-        return self.faults.take_for_scratch(checkpoint.step, self.clock.now())
+        return self.faults.take_for_local_disk(checkpoint.step, self.clock.now())
 
     def damage(self, checkpoint: CheckpointId, folder: str) -> None:
         """Damage the checkpoint just finalized in `folder`, if a fault is due and storage

@@ -18,10 +18,10 @@ from everstep.elastic.checkpoint.manifest import (
     Manifest,
     StateKind,
     saved_tensors,
-    share_file,
+    shard_file,
 )
 from everstep.elastic.protocol.messages import Finalize
-from everstep.ntp.layout.checkpoint_shards import share
+from everstep.ntp.layout.checkpoint_shards import checkpoint_shard
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.roles import Holders
@@ -56,7 +56,7 @@ class SlotState(NamedTuple):
         part, flat = self.shards.part, self.persistent[0]
         specs = [placement.spec for placement in self.shards.placements]
         everywhere = [spec for spec in specs if part is None or spec.axis is None]
-        boxes = share(everywhere, *(self.ep_group or (layout, slot)))
+        boxes = checkpoint_shard(everywhere, *(self.ep_group or (layout, slot)))
         blocks = [block for block in self.shards.blocks(flat) if block.spec.name not in copies]
         common = (
             StateBlock(spec, box, values[box.slices_in(held)])
@@ -113,7 +113,7 @@ class SavedJob:
         found = [chunk for state in states for chunk in state.written(layout, slot, copies)]
         chunks = tuple(chunk for kind in StateKind for chunk in found if chunk.kind is kind)
         written = CheckpointShard(
-            file=share_file(place.stage, slot),
+            file=shard_file(place.stage, slot),
             dtype=states[0].persistent[0].dtype,
             chunks=tuple((r.spec, r.box) for r in chunks if r.kind is StateKind.MASTER),
         )
@@ -151,6 +151,6 @@ class SavedJob:
             weights_digest=f"{finalize.weights_digest:016x}",
             loss_scale=loss_scale,
             left_out=finalize.left_out,
-            unsettled=finalize.unsettled,
+            pending_rerun=finalize.pending_rerun,
             next_sample=UNSET if finalize.next_sample is None else finalize.next_sample,
         )

@@ -34,7 +34,7 @@ import torch
 
 from everstep.elastic.checkpoint.folder import join
 from everstep.elastic.checkpoint.manifest import CheckpointId, Manifest, Tier
-from everstep.elastic.checkpoint.node_directory import finalize_part, node_folder
+from everstep.elastic.checkpoint.node_directory import finalize_local_checkpoint, node_folder
 from everstep.elastic.faults.schema import Fault, SaveMoment
 from everstep.elastic.protocol.messages import (
     Finalize,
@@ -287,7 +287,7 @@ class Saver:
             self._inject_fault(checkpoint, SaveMoment.WRITING)
             fault = self._fault_for_writer(checkpoint, SaveMoment.WRITING)
         elif self._faults is not None:
-            fault = self._faults.for_scratch(checkpoint)
+            fault = self._faults.for_local_disk(checkpoint)
         order: WriteShard | CopyShard = WriteShard(save.number, folder, shard, fault)
         if written is not None:
             source = self._folder(Tier.LOCAL, checkpoint)
@@ -334,7 +334,7 @@ class Saver:
             return
         folder = self._folder(Tier.LOCAL, finalize.checkpoint)
         try:
-            part = finalize_part(folder, manifest())
+            part = finalize_local_checkpoint(folder, manifest())
         except Exception as error:
             self._report_finalized(finalize, not_written(folder, error))
         else:
@@ -349,7 +349,7 @@ class Saver:
 
     def _inject_fault(self, checkpoint: CheckpointId, moment: SaveMoment) -> None:
         if self._faults is not None:
-            self._faults.strike(checkpoint, moment)
+            self._faults.fire(checkpoint, moment)
 
     def _fault_for_writer(self, checkpoint: CheckpointId, moment: SaveMoment) -> Fault | None:
         return None if self._faults is None else self._faults.for_writer(checkpoint, moment)

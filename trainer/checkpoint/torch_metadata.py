@@ -28,7 +28,7 @@ from torch.distributed.checkpoint.metadata import (
     TensorStorageMetadata,
 )
 
-from everstep.elastic.checkpoint.folder import join, new_file, written_share
+from everstep.elastic.checkpoint.folder import join, new_file, written_shard
 from everstep.elastic.checkpoint.manifest import (
     MANIFEST,
     TORCH_METADATA,
@@ -54,7 +54,7 @@ def finalize(folder: str, manifest: Manifest) -> Manifest:
     files: list[FileRecord] = []
     indexes: dict[str, ShardIndex] = {}
     for shard in manifest.shares():
-        written = written_share(folder, shard)
+        written = written_shard(folder, shard)
         indexes[shard] = written.contents
         files += written.files
     chunks = [chunk for index in indexes.values() for chunk in index.chunks]

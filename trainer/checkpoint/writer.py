@@ -30,7 +30,7 @@ from typing import NoReturn
 import torch
 from xxhash import xxh3_64
 
-from everstep.elastic.checkpoint.folder import join, new_file, open_file, written_share
+from everstep.elastic.checkpoint.folder import join, new_file, open_file, written_shard
 from everstep.elastic.checkpoint.manifest import DamagedCheckpoint, Manifest, StateKind
 from everstep.elastic.faults.in_worker import carry_out
 from everstep.elastic.faults.schema import Fault
@@ -38,7 +38,7 @@ from everstep.elastic.linux.system_calls import end_with
 from everstep.health.classify import describe_exit
 from everstep.health.formatting import duration
 from everstep.trainer.checkpoint.chunk_digest import box_digest
-from everstep.trainer.checkpoint.chunk_file import StateChunk, write_share
+from everstep.trainer.checkpoint.chunk_file import StateChunk, write_shard
 from everstep.trainer.checkpoint.staging import COPY_BYTES, CheckpointShard, is_dropped
 from everstep.trainer.checkpoint.torch_metadata import finalize
 
@@ -274,14 +274,14 @@ def _write_shard(order: WriteShard, memory: int) -> Written:
                 digest += box_digest(chunk.spec.name, chunk.box, chunk.values)
             yield chunk
 
-    record = write_share(path, staged())
+    record = write_shard(path, staged())
     return Written(record.size, digest % 2**64)
 
 
 def _copy_shard(order: CopyShard, memory: int) -> Written:
     """Copy a checkpoint shard and its index from the local disk. Raises _SourceFails."""
     try:
-        shard, index = written_share(order.source, order.share.file).files
+        shard, index = written_shard(order.source, order.share.file).files
     except (DamagedCheckpoint, OSError):
         raise _SourceFails from None
     for record in (shard, index):

@@ -178,7 +178,7 @@ def status(
             read: Callable[[], JobStatus] = partial(read_store, config)
         else:
             reader = StatusReader(job)
-            read, known = reader.read, reader.figures.cached_bytes
+            read, known = reader.read, reader.stats.cached_bytes
         with _reading(job, known):
             found = read()
         if as_json:

@@ -64,7 +64,7 @@ def plan(
     from everstep.trainer.launch.written_job import Use
     from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
     from everstep.trainer.model.metadata import model_metadata
-    from everstep.trainer.views.plan_ep_groups import ep_group_figures
+    from everstep.trainer.views.plan_ep_groups import ep_group_rows
     from everstep.trainer.views.plan_failure_costs import random_losses, what_would_help
     from everstep.trainer.views.plan_megatron import forecast_losses
     from everstep.trainer.views.plan_stages import stage_report
@@ -108,9 +108,9 @@ def plan(
         except OSError as error:
             refuse(f"--svg {svg}: The file cannot be written ({error}). Choose another path.")
     helps = what_would_help(
-        loaded, positions, Plans(expected.before, expected.after, expected.gathered)
+        loaded, positions, Plans(expected.before, expected.after, expected.consolidated)
     )
-    helps += ep_group_figures(expected, devices, loaded.train.seq_length)
+    helps += ep_group_rows(expected, devices, loaded.train.seq_length)
     console().print(render(loaded.job, expected, element, helps))
     whole, frozen = model_metadata(loaded).parameters, model_metadata(loaded).frozen_parameters
     typer.echo(

@@ -63,7 +63,7 @@ def profile(
         with refusing(ValueError, OSError):
             job = RunningJob(run_dir)
             progress = ProfileProgress(job, math.inf if timeout is None else timeout)
-            progress.wait(lambda: job.figures.phase == "running" and job.figures.line)
+            progress.wait(lambda: job.stats.phase == "running" and job.stats.line)
             progress.ask(profile_request(job, rank or ["0"], steps))
     except KeyboardInterrupt:
         typer.echo(

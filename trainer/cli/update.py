@@ -140,5 +140,5 @@ def update(
         )
         raise typer.Exit(ExitCode.INTERRUPTED) from None
     if not codes:
-        typer.echo(f"The job ended ({job.figures.condition}) without the update.", err=True)
+        typer.echo(f"The job ended ({job.stats.condition}) without the update.", err=True)
     raise typer.Exit(codes[0] if codes else ExitCode.FAILED)

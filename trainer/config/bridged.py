@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.hf import is_known, text_model
-from everstep.trainer.config.model import BESIDE_PROVIDER, ModelConfig
+from everstep.trainer.config.model import ALLOWED_WITH_PROVIDER, ModelConfig
 
 BRIDGE_MODEL: Final = "everstep.trainer.megatron_loop.adapter.bridge_models:provider"
 """The model.provider of a model that Bridge builds. Only this provider receives model.hf_config."""
@@ -28,7 +28,7 @@ def bridged_settings(config: Mapping[str, Any], own: Mapping[str, Any]) -> dict[
         return None
     usual, text = ModelConfig().model_dump(), text_model(config)
     if sizes := sorted(
-        n for n in own.keys() & usual.keys() - BESIDE_PROVIDER if own[n] != usual[n]
+        n for n in own.keys() & usual.keys() - ALLOWED_WITH_PROVIDER if own[n] != usual[n]
     ):
         raise ModelRefused(
             f"Megatron Bridge builds a {text.get('model_type')} from its config.json alone, so "

@@ -11,7 +11,7 @@ from everstep.elastic.config.cluster import MOST_DEVICES, ParallelConfig, check_
 from everstep.elastic.config.limits import MOST_DIMENSION, MOST_EXPERTS, MOST_LAYERS
 from everstep.elastic.config.yaml_file import shown
 from everstep.trainer.config.megatron_checks import megatron_problems, unused_section
-from everstep.trainer.config.model import BESIDE_PROVIDER, BYTE_VALUES, SIZES, ModelConfig
+from everstep.trainer.config.model import ALLOWED_WITH_PROVIDER, BYTE_VALUES, SIZES, ModelConfig
 from everstep.trainer.config.replica_range import range_problems
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL
@@ -103,7 +103,7 @@ def _source_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator[s
             "instead."
         )
     if model.provider:
-        for name in sorted(model.model_dump(exclude_defaults=True).keys() - BESIDE_PROVIDER):
+        for name in sorted(model.model_dump(exclude_defaults=True).keys() - ALLOWED_WITH_PROVIDER):
             yield (
                 f"model.{name}: This setting would be ignored, because model.provider defines the "
                 "model. Set it in the provider instead."

@@ -14,7 +14,7 @@ BYTE_VALUES: Final = 256
 """The smallest vocabulary size for data whose tokens are bytes."""
 SIZES: Final = ("num_layers", "hidden_size", "num_attention_heads")
 """The settings that are required for a model without a provider."""
-BESIDE_PROVIDER: Final = frozenset(
+ALLOWED_WITH_PROVIDER: Final = frozenset(
     {"provider", "megatron", "check", "vocab_size", "padded_vocab_size"}
     | {"hf", "hf_config"}  # see `trainer.config.bridged`
     | {"make_vocab_size_divisible_by", "recompute_granularity", "transformer_impl", "peak_flops"}

@@ -25,7 +25,7 @@ def batch_size(train: TrainConfig, step: int) -> int:
     return samples_before(train, step + 1) - samples_before(train, step)
 
 
-def lag_of(train: TrainConfig, plan: Plan, step: int) -> int:
+def deferred_samples(train: TrainConfig, plan: Plan, step: int) -> int:
     """Return the number of samples that the steps before `step` have deferred to later ones."""
     first = plan.first_of(step)
     return 0 if first is None else samples_before(train, step) - first

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from everstep.elastic.protocol.data_order import data_parts
 from everstep.elastic.protocol.plan import Plan
-from everstep.trainer.config.ramp import lag_of
+from everstep.trainer.config.ramp import deferred_samples
 from everstep.trainer.config.run import TrainConfig
 from everstep.trainer.config.stages import largest_batch
 from everstep.trainer.data.read_ahead import Request
@@ -56,5 +56,5 @@ class StepSamples:
         return found
 
     def _parts(self, step: int, indices: Collection[int]) -> dict[int, dict[int, int]]:
-        lag, batch = lag_of(self.train, self.plan, step), largest_batch(self.train)
+        lag, batch = deferred_samples(self.train, self.plan, step), largest_batch(self.train)
         return data_parts(step, lag, indices, batch, self.plan.left_out)

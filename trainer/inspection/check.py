@@ -33,10 +33,10 @@ from everstep.ntp.layout.stages import stage_chunks, stage_specs
 from everstep.ntp.model.binding import tensors_of
 from everstep.ntp.model.definition import Definition
 from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.measure import EXACT, Pretended, measure, usual_value
+from everstep.ntp.model.measure import EXACT, FakeGroup, measure, usual_value
 from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
 from everstep.ntp.model.slot import Slot
-from everstep.trainer.inspection.copies import in_copies
+from everstep.trainer.inspection.copies import in_forked_children
 from everstep.trainer.model.metadata import Checked
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import Request
@@ -65,12 +65,12 @@ def check(request: Request) -> Checked:
     Raises ModelRefused, which names the faulty tensor or module. This function forks, so the
     process must have no threads.
     """
-    ((model, wanted),) = in_copies(1, lambda _: _train_unsharded(request))
+    ((model, wanted),) = in_forked_children(1, lambda _: _train_unsharded(request))
     base = min(4, *map(model.counts.of, model.counts.axes))
     active = tuple(slot for slot in range(base) if slot != 1 or base == 2)
     layout = with_active(full_layout(model.counts, base, 1).replicas[0], active)
     with tempfile.TemporaryDirectory() as directory:
-        found = in_copies(
+        found = in_forked_children(
             len(active),
             lambda rank: _train_sharded(request, model, layout, rank, directory, wanted),
         )
@@ -90,7 +90,7 @@ class _Trial:
         sequence_parallel: bool = False,
     ) -> None:
         layout = layout or full_layout(model.counts, 1, 1).replicas[0]
-        self._group = group = group or Pretended()
+        self._group = group = group or FakeGroup()
         slot = layout.active[group.rank()]
         self.specs = stage_specs(model, stage_chunks(model.layers, 1, 0, 1), sequence_parallel)
         self.state = state = ShardState(self.specs, layout, slot, torch.float64, CPU)
@@ -119,7 +119,7 @@ class _Trial:
         """Train one step, and return its results."""
         state, self._outputs = self.state, {}
         tokens = torch.randint(self._vocabulary, (SAMPLES, LENGTH + 1), generator=self._random)
-        sizes = [SAMPLES] if isinstance(self._group, Pretended) else [1, SAMPLES - 1]
+        sizes = [SAMPLES] if isinstance(self._group, FakeGroup) else [1, SAMPLES - 1]
         batches = [MicroBatch(ids[:, :-1], ids[:, 1:]) for ids in tokens.split(sizes)]
         torch._foreach_zero_([bucket.gradients for bucket in self._optimizer.buckets])
         before = self._named(state.master.clone())

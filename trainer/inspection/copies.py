@@ -21,7 +21,7 @@ from everstep.trainer.script.tracebacks import users_traceback
 Result = TypeVar("Result")
 
 
-def in_copies(count: int, function: Callable[[int], Result]) -> list[Result]:
+def in_forked_children(count: int, function: Callable[[int], Result]) -> list[Result]:
     """Call ``function(rank)`` in `count` forked child processes, and return their results.
 
     Raises ModelRefused for the first child that fails, and kills the others.

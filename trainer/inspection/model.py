@@ -13,7 +13,7 @@ from msgspec import structs
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.measure import measure
 from everstep.trainer.inspection.check import check
-from everstep.trainer.inspection.copies import in_copies
+from everstep.trainer.inspection.copies import in_forked_children
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.model.metadata import Answer, file_digest
@@ -38,7 +38,7 @@ def reply(function: str, question: bytes, _doing: str = "") -> bytes:
     import_megatron()
     try:
         return msgspec.json.encode(
-            [None, *in_copies(1, lambda _: resolve_name(function)(question))]
+            [None, *in_forked_children(1, lambda _: resolve_name(function)(question))]
         )
     except ModelRefused as error:
         return msgspec.json.encode([str(error), isinstance(error, Inconclusive)])
@@ -56,7 +56,7 @@ def checked(question: bytes) -> Answer:
         # Import this once, instead of in every child process.
         resolve_name("everstep.trainer.step.script_preload")
     try:
-        (found,) = in_copies(1, lambda _: _measured(request))
+        (found,) = in_forked_children(1, lambda _: _measured(request))
         return structs.replace(found, checked=check(request))
     except ModelRefused as error:
         return structs.replace(found, refusal=str(error))

@@ -19,7 +19,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.layout.stages import Chunk
 from everstep.ntp.model.binding import tensors_of
 from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.measure import EXACT, Pretended, whole_slot
+from everstep.ntp.model.measure import EXACT, FakeGroup, whole_slot
 from everstep.ntp.model.pipeline import MicroBatch
 from everstep.ntp.model.slot import Slot
 from everstep.trainer.config.run import USUALLY_UNDECAYED, RunConfig
@@ -79,7 +79,7 @@ def trial(question: bytes) -> Tried:
     samples, valid = open_script_data(recipe, config.train)
     sample = samples.read(0, [0])[0]
     chunk, length = _Blank(config.softmax_rows), config.train.seq_length
-    passes = ScriptPasses(recipe.loss, model.config, length, (), [chunk], Pretended(), None, CPU)
+    passes = ScriptPasses(recipe.loss, model.config, length, (), [chunk], FakeGroup(), None, CPU)
     batches = [MicroBatch([sample], None)]
     random_state = _random_state()
     # torch.manual_seed goes through this name, also where fork_rng restores the state afterwards.
@@ -125,7 +125,7 @@ class _Blank:
 
     def __init__(self, vocabulary: int) -> None:
         self.local_rows, self.training = torch.arange(vocabulary), True
-        self.slot, self.chunk = Slot({}, Pretended()), Chunk(0, 1, True, True)
+        self.slot, self.chunk = Slot({}, FakeGroup()), Chunk(0, 1, True, True)
         self.config = SimpleNamespace(sequence_parallel=False)
 
     def begin_run(self) -> None:

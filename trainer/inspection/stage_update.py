@@ -19,7 +19,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import SOURCES, sources_of, with_update
 from everstep.trainer.data.identity import fingerprints
 from everstep.trainer.launch.run_spec import checked_data
-from everstep.trainer.model.fit import fitting
+from everstep.trainer.model.fit import validated_metadata
 from everstep.trainer.script import snapshot
 
 
@@ -38,7 +38,7 @@ def check_stages(payload: Payload, order: CheckUpdate) -> UpdateChecked:
         return checked
     config = with_update(payload.config, checked.update)
     try:
-        fitting(config)
+        validated_metadata(config)
         sources = _sources(config, payload.sources | sources_of(order.current))
     except (ValueError, OSError) as error:
         return UpdateChecked(checked.id, problem=str(error))

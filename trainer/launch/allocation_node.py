@@ -139,18 +139,20 @@ def _participate(
         return End(ExitCode.REFUSED, says), is_first
     if membership.end is not None:
         # Nodes that see a different directory decide their own membership.
-        is_heard = 2 * len(membership.cards) > allocation.nodes or not membership.cards[0].node
+        is_heard = (
+            2 * len(membership.node_infos) > allocation.nodes or not membership.node_infos[0].node
+        )
         return membership.end, is_heard and membership.caller == allocation.node
     if absent := [
-        f"node{n}" for n in {*range(allocation.nodes)} - {c.node for c in membership.cards}
+        f"node{n}" for n in {*range(allocation.nodes)} - {c.node for c in membership.node_infos}
     ]:
         _say(f"WARNING: The job starts without {', '.join(few(absent))}.")
-    own = None if decided else next((c for c in membership.cards if c.node == info.node), None)
+    own = None if decided else next((c for c in membership.node_infos if c.node == info.node), None)
     if job is None:
         return _NodeLeft(
             ExitCode.UNDRAINED, f"{info.name} does not join the job: {info.problem}"
         ), True
-    host = (own or reachable([info, *membership.cards])[0]).host
+    host = (own or reachable([info, *membership.node_infos])[0]).host
     return _serve(
         _work(allocation, job, folder, membership, host, is_late=own is None), job, stdout
     )
@@ -233,18 +235,18 @@ def _decide_membership(
     job: Prepared | None,
     folder: StartFolder,
     where: str,
-    cards: Sequence[NodeInfo],
+    node_infos: Sequence[NodeInfo],
 ) -> NodeMembership:
     """Decide which of the registered nodes form the job, and create its etcd's certificate."""
     needed = None
     if job is not None and job.config.cluster.start_timeout_seconds is None:
         needed = -(-job.config.parallel.devices // job.config.cluster.devices_per_node)
-    cards = without_unfit(cards, allocation.nodes, needed) if job else cards
-    absent = sorted({*range(allocation.nodes)} - {info.node for info in cards})
+    node_infos = without_unfit(node_infos, allocation.nodes, needed) if job else node_infos
+    absent = sorted({*range(allocation.nodes)} - {info.node for info in node_infos})
     known = dict(enumerate(step_nodes(os.environ) if absent and allocation.is_slurm else ()))
-    cards = reachable(cards)
-    end = verdict(cards, [known.get(n, NodeState(f"node{n}")) for n in absent], needed, where)
-    membership = NodeMembership(allocation.name, allocation.node, cards, end)
+    node_infos = reachable(node_infos)
+    end = verdict(node_infos, [known.get(n, NodeState(f"node{n}")) for n in absent], needed, where)
+    membership = NodeMembership(allocation.name, allocation.node, node_infos, end)
     if end is None and job is not None and not job.config.store.endpoints:
         _members(folder, membership).make_certificate()
     return membership
@@ -277,7 +279,7 @@ def _work(
         run=run,
         allocation=allocation,
         folder=folder,
-        roll=membership,
+        membership=membership,
         host=host,
         store=store,
         slurm=job.config.slurm,
@@ -300,7 +302,7 @@ def _controller(job: Prepared, store: StoreConfig, path: Path) -> tuple[str, ...
     if job.run.faults:
         (faults := path.with_suffix(".faults.yaml")).write_text(dump_faults(job.run.faults))
         words += ["--faults", str(faults)]
-    return as_child(sys.executable, "-m", "everstep", *words, is_deaf=True)
+    return as_child(sys.executable, "-m", "everstep", *words, ignores_stop_signals=True)
 
 
 def _end_of_job(result: JobOver | End, job: Prepared, work: NodeWork, *, has_trained: bool) -> End:
@@ -320,7 +322,9 @@ def _end_of_job(result: JobOver | End, job: Prepared, work: NodeWork, *, has_tra
     if code in FINAL or by_user:
         return End(code, says)
     now = newest_saved(job.config, job.run.run_dir)
-    has_progressed = now is not None and now.step > max(info.saved for info in work.roll.cards)
+    has_progressed = now is not None and now.step > max(
+        info.saved for info in work.membership.node_infos
+    )
     # Slurm takes minutes to notice that a node is lost.
     lost_servers = code == NODES_LOST and has_trained
     if (

@@ -257,7 +257,7 @@ def _as_launched(run: RunSpec, role: Role) -> RunSpec:
     The launcher logs to TensorBoard and W&B itself. A controller keeps copies of the launcher's
     files, to write them again if they are lost.
     """
-    run = replace(run, curves=(), is_launched=True)
+    run = replace(run, scalar_logs=(), is_launched=True)
     if not role.has_controller:
         return run
     code = {CODE_FILE: Path(run.code.archive).read_bytes()} if run.code else {}

@@ -26,8 +26,8 @@ from everstep.elastic.checkpoint.manifest import (
     newest_first,
     saved_tensors,
 )
-from everstep.elastic.checkpoint.node_directory import list_parts
-from everstep.elastic.checkpoint.node_local import whole_checkpoints
+from everstep.elastic.checkpoint.node_directory import list_local_checkpoints
+from everstep.elastic.checkpoint.node_local import complete_checkpoints
 from everstep.elastic.config.differences import differing
 from everstep.elastic.launch.code import Code, changed_files
 from everstep.elastic.launch.restart import Restart
@@ -113,9 +113,9 @@ class Resumable:
         return (*known, *(self.checkpoints[0].manifest.left_out if self.checkpoints else ()))
 
     @property
-    def unsettled(self) -> PendingRerunRecord | None:
+    def pending_rerun(self) -> PendingRerunRecord | None:
         """The pending rerun that the previous start left for this one, if any."""
-        return self.checkpoints[0].manifest.unsettled if self.checkpoints else None
+        return self.checkpoints[0].manifest.pending_rerun if self.checkpoints else None
 
     @property
     def settings(self) -> list[Mapping[str, Any]]:
@@ -129,7 +129,7 @@ class Resumable:
         return replace(
             shape,
             left_out=merged((*shape.left_out, *self.left_out)),
-            unsettled=self.unsettled,
+            pending_rerun=self.pending_rerun,
             draws_by_counters=earlier is None or earlier.job is None or DRAW in earlier.settings,
             # The setting came with the faster kernels, and every run since has stored it.
             keeps_kernels=any(REVISION not in settings for settings in self.settings),
@@ -357,7 +357,7 @@ def _whole_on_disks(
     directory = config.checkpoint.under(run_dir).local.directory
     if earlier is not None and directory is not None:
         with suppress(OSError):  # Then the agents cannot use it either.
-            return earlier.on_disks & whole_checkpoints(list_parts(directory).parts)
+            return earlier.on_disks & complete_checkpoints(list_local_checkpoints(directory).parts)
     return frozenset()
 
 

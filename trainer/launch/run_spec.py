@@ -89,7 +89,7 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Run
         _of_either_loop(config, faults, run_dir, worker_main, payload, code),
         preload=tuple(preload),
         settings=stored_settings(config, corpus, sources) | {DRAW: "counters"},
-        curves=tuple(tool for tool in TOOLS if getattr(config.train, tool)),
+        scalar_logs=tuple(tool for tool in TOOLS if getattr(config.train, tool)),
         staging=Staging(partial(restaged, payload.config)),
     )
 

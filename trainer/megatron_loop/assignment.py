@@ -56,7 +56,7 @@ class Assignment:
     @property
     def world(self) -> list[Member]:
         """The workers in this rank's torch.distributed world, which is Megatron's or a guest's."""
-        replicas = self.guest.replicas if self.guest else self.plan.whole_replicas
+        replicas = self.guest.replicas if self.guest else self.plan.full_tp_replicas
         return [member for replica in replicas for _, member in self.plan.rows[replica]]
 
     @property

@@ -70,7 +70,7 @@ class RankFaults:
         """Fire the fault that is due, if there is one."""
         self._step = step
         if not self._hook.is_empty:
-            self._hook.strike(self._assignment.place, step, phase, self._now(), moment, run)
+            self._hook.fire(self._assignment.place, step, phase, self._now(), moment, run)
 
     def slowed(self, step: int, work: Callable[[], Any]) -> Any:
         """Run `work`, and then keep the GPU busy for the extra time that a slow GPU would need."""

@@ -66,7 +66,7 @@ class GuestCheck:
     def _why_no_guests(self, callback: str) -> str:
         """Return an obstacle to guests that the flags do not show. One rank per stage checks."""
         plan, place = self._assignment.plan, self._assignment.place
-        is_first = (place.replica, place.slot) == (plan.whole_replicas[0], 0)
+        is_first = (place.replica, place.slot) == (plan.full_tp_replicas[0], 0)
         if self._assignment.snapshots.why_no_guests or not is_first:
             return ""
         if callback and self._assignment.config.megatron.damaged_replicas != "guest":

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.snapshots import Guest
-from everstep.ntp.layout.guest_routes import Block, misfit
+from everstep.ntp.layout.guest_routes import Block, coverage_error
 from everstep.ntp.sync.guest_link import Held, Link, Route, in_planned_order, routes
 from everstep.trainer.megatron_loop.adapter.state import Progress
 from everstep.trainer.megatron_loop.assignment import Assignment
@@ -112,7 +112,7 @@ class GuestRendezvous:
             for tables in () if gives else worlds.values():
                 givers = [peer_table[flow] for peer_table in tables.values()]
                 is_padded = flow in (WEIGHTS, FROZEN)
-                if why := misfit(table[flow], givers, is_padded=is_padded):
+                if why := coverage_error(table[flow], givers, is_padded=is_padded):
                     raise GuestUnfit(f"the padded model does not match the full model: {why}")
             peers = {
                 peer: peer_table[flow]

@@ -24,7 +24,7 @@ from typing import Any
 from msgspec.structs import asdict
 
 from everstep.elastic.protocol.messages import StepDone
-from everstep.elastic.run_files.speed import speed_curves
+from everstep.elastic.run_files.speed import speed_scalars
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.logged_steps import LoggedSteps, Mark, Rows
 
@@ -130,12 +130,12 @@ class Loggers:
         if self._iteration is None:
             return
         began, self._last_step_at = self._last_step_at or done.started_at, done.at
-        line = asdict(done) | asdict(done.figures) | {"seconds": done.at - began}
+        line = asdict(done) | asdict(done.step_metrics) | {"seconds": done.at - began}
         line["peak_memory_bytes"] = max(done.peak_memory_bytes or 0, peak_of_others) or None
         self._unplotted.append(line)
         if (iteration := done.step + 1) % interval:
             return
-        points, self._unplotted = speed_curves(self._unplotted), []
+        points, self._unplotted = speed_scalars(self._unplotted), []
         for name, value in points.items() if self._writer is not None else ():
             self._writer.add_scalar(name, value, iteration)
         if self._wandb is not None:

@@ -104,7 +104,7 @@ def _run_full_replica(assignment: Assignment, link: AgentLink, watch: Watch) -> 
     spec, guests = assignment.spec, GuestCheck(assignment, link)
     store = worlds.join(assignment)
     if assignment.world_size != assignment.config.parallel.devices or assignment.plan.guests:
-        replicas = worlds.share_the_batch(assignment)
+        replicas = worlds.divide_global_batch(assignment)
         if assignment.plan.guests:
             rendezvous = GuestRendezvous(worlds.store_of_megatron(assignment), assignment)
             guests = GuestExchange(assignment, link, rendezvous, replicas)
@@ -135,7 +135,7 @@ def _run_guest(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
     # The store of the guest's world lives as long as this variable.
     _store = worlds.join(assignment)
     rendezvous = GuestRendezvous(worlds.store_of_megatron(assignment), assignment)
-    guest = GuestRank(assignment, link, watch, rendezvous, worlds.share_the_batch(assignment))
+    guest = GuestRank(assignment, link, watch, rendezvous, worlds.divide_global_batch(assignment))
     watch.install()
     link.start(watch.receive)
     try:

@@ -88,7 +88,7 @@ class StepReports:
             member=assignment.spec.member,
             replica=assignment.place.replica,
             step=step,
-            figures=_metrics(logged, {}, gpus, peak),
+            step_metrics=_metrics(logged, {}, gpus, peak),
             sharded_digest=None,
             replicated_digest=None,
             started_at=started_at,
@@ -107,8 +107,8 @@ class StepReports:
         self._valid_loss, self._valid_seconds, self._save_seconds = None, 0.0, 0.0
 
         def completed() -> StepDone:
-            metrics = _metrics(logged, copies.result(), gpus, peak) if copies else done.figures
-            return replace(done, figures=metrics, own_seconds=own_seconds())
+            metrics = _metrics(logged, copies.result(), gpus, peak) if copies else done.step_metrics
+            return replace(done, step_metrics=metrics, own_seconds=own_seconds())
 
         self._waiting[step] = self._thread.submit(completed)
         return done
@@ -117,7 +117,9 @@ class StepReports:
         """Return a function that encodes the new metrics, for the next ballot."""
         fresh = [done for step, done in self._waiting.items() if step > self._announced]
         self._announced = max(self._waiting, default=self._announced)
-        return lambda: msgspec.msgpack.encode({d.result().step: d.result().figures for d in fresh})
+        return lambda: msgspec.msgpack.encode(
+            {d.result().step: d.result().step_metrics for d in fresh}
+        )
 
     def receive(self, news: bytes) -> None:
         """Store the metrics that the last rank sent with its ballot."""
@@ -137,7 +139,7 @@ class StepReports:
         for step in [step for step in self._metrics if step <= committed]:
             metrics, waiting = self._metrics.pop(step), self._waiting.pop(step, None)
             if waiting is not None:
-                done = replace(waiting.result(), figures=metrics, awaited=awaited)
+                done = replace(waiting.result(), step_metrics=metrics, awaited=awaited)
                 is_own = (step, done.generation) == (committed, self._assignment.plan.generation)
                 done = replace(done, is_saved=is_saved and is_own)
                 (self._link.send if awaited else self._link.send_later)(done)

@@ -26,7 +26,7 @@ from setproctitle import setproctitle
 
 from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
 from everstep.elastic.faults.injection import injected
-from everstep.elastic.faults.schema import Fault, without_struck
+from everstep.elastic.faults.schema import Fault, without_fired
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -152,7 +152,7 @@ class Supervisor:
             case SaveRequested():
                 self._save_request = message
             case FaultFiredNotice(fired):
-                self._faults = without_struck(self._faults, [fired])
+                self._faults = without_fired(self._faults, [fired])
             case HealRequested(healed):
                 self._lasting_faults = tuple(f for f in self._lasting_faults if f.id != healed)
             case NewFault() if (fault := injected(message)) is not None:

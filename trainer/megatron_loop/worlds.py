@@ -39,7 +39,7 @@ def set_variables(assignment: Assignment) -> None:
     os.environ.update({name: str(number) for name, number in numbers.items()})
 
 
-def share_the_batch(assignment: Assignment) -> Callable[[], Replicas]:
+def divide_global_batch(assignment: Assignment) -> Callable[[], Replicas]:
     """Make a world whose size differs from the script's flags run its part of each global batch."""
     config, guests, own = assignment.config, assignment.plan.guests, assignment.guest
     if config.megatron.bridge:

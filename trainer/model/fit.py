@@ -17,7 +17,7 @@ from everstep.trainer.data.samples import has_conversations
 from everstep.trainer.model.metadata import expert_blocks, model_metadata
 
 
-def fitting(config: RunConfig, *, checked: bool = False) -> ModelMetadata:
+def validated_metadata(config: RunConfig, *, checked: bool = False) -> ModelMetadata:
     """Return the metadata of a job's model, after validating the job's settings against it.
 
     Raises ModelRefused with one line for each problem. `checked` is as in `model_metadata`.

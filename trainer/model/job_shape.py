@@ -16,7 +16,7 @@ from everstep.elastic.planning.job_shape import (
 )
 from everstep.elastic.planning.job_shape import cluster_devices as devices_of
 from everstep.elastic.planning.megatron_model import MegatronModel
-from everstep.elastic.planning.mirror_ring import with_mirrors_apart
+from everstep.elastic.planning.mirror_ring import with_best_mirror_ring
 from everstep.elastic.planning.module_grids import ModuleGrid
 from everstep.elastic.planning.pace import paces
 from everstep.elastic.protocol.data_order import merged
@@ -30,7 +30,7 @@ from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.replica_range import why_fixed
 from everstep.trainer.config.run import MOST_STEPS, RunConfig
 from everstep.trainer.config.stages import largest_batch
-from everstep.trainer.model.fit import fitting
+from everstep.trainer.model.fit import validated_metadata
 from everstep.trainer.model.metadata import sharded
 from everstep.trainer.model.revisions import has_fixed_microbatches
 
@@ -44,7 +44,7 @@ def job_shape(config: RunConfig) -> JobShape:
     """Return the shape of a job: its model in atoms, parallel sizes, batch size and steps."""
     if config.on_megatron_loop:
         return replace(_megatron_shape(config), scaling=_replica_range(config))
-    fitting(config)
+    validated_metadata(config)
     model, parallel, train = sharded(config), config.parallel, config.train
     stages = [
         stage_chunks(model.layers, parallel.pipeline, stage, parallel.virtual_pipeline)
@@ -207,7 +207,7 @@ def _with_ep_groups(shape: JobShape, config: RunConfig) -> JobShape:
         speeds,
         dense,
     )
-    return with_mirrors_apart(replace(shape, ep_groups=ep_groups), cluster_devices(config))
+    return with_best_mirror_ring(replace(shape, ep_groups=ep_groups), cluster_devices(config))
 
 
 def _mirrors(config: RunConfig) -> int:

@@ -142,7 +142,7 @@ class Campaign:
     def _inject(self, job: RunningJob, name: str, rng: Random) -> bool:
         """Inject one fault, and return whether the job has fully recovered from it."""
         entry, devices = _drawn(job, name, rng)
-        self._active = job.figures.active
+        self._active = job.stats.active
         heals_at = entry.get("heal_at_step", 0)
         if max(heals_at, entry.get("at_step", job.step)) + 2 * LEARNED >= job.config.train.steps:
             self.ended = "the job has too few steps left (raise train.steps)"
@@ -172,26 +172,26 @@ class Campaign:
         On Megatron's loop, as many slots as before the fault are enough, so that guests get faults
         too.
         """
-        figures = job.figures
+        stats = job.stats
 
         def has_recovered() -> bool:
-            is_full = figures.condition is Condition.STEPPING and all(figures.members.values())
-            if job.config.on_megatron_loop and figures.condition is Condition.DEGRADED:
-                is_full = figures.active >= self._active
-            since = figures.plan.resume_step if figures.plan else 0
+            is_full = stats.condition is Condition.STEPPING and all(stats.members.values())
+            if job.config.on_megatron_loop and stats.condition is Condition.DEGRADED:
+                is_full = stats.active >= self._active
+            since = stats.plan.resume_step if stats.plan else 0
             return is_full and job.step > max(step, since + LEARNED + 1)
 
         until = time.monotonic() + _patience(job)
         while not job.wait(has_recovered, 10.0):
-            excluded = figures.quarantined | figures.slow
+            excluded = stats.quarantined | stats.slow
             if excluded and time.monotonic() > max(until, self._until):
                 self.ended = f"its time is up, and the job still excludes {', '.join(excluded)}"
                 return False
             if job.is_over or (time.monotonic() > until and not excluded):
-                self.ended = f"the job is {figures.condition}: {figures.reason}"
-                self.has_failed = figures.condition not in (Condition.COMPLETED, Condition.SAVED)
+                self.ended = f"the job is {stats.condition}: {stats.reason}"
+                self.has_failed = stats.condition not in (Condition.COMPLETED, Condition.SAVED)
                 return False
-            self.say(f"Waiting in step {job.step}. The job is {figures.condition}.")
+            self.say(f"Waiting in step {job.step}. The job is {stats.condition}.")
         return True
 
     def report(self) -> dict[str, Any]:
@@ -216,9 +216,9 @@ class Campaign:
 
 def _step_seconds(job: RunningJob) -> float:
     """Return the job's usual step time, or its last one if the job has never had all its GPUs."""
-    figures = job.figures
-    return figures.time_breakdown.usual_seconds or (
-        float(figures.line["seconds"]) if figures.line else 0.0
+    stats = job.stats
+    return stats.time_breakdown.usual_seconds or (
+        float(stats.line["seconds"]) if stats.line else 0.0
     )
 
 
@@ -231,7 +231,7 @@ def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], fro
     kind, parallel = KINDS[name], job.config.parallel
     sizes = parallel.most_replicas, parallel.pipeline, parallel.tensor
     position = Coordinate(*map(rng.randrange, sizes))
-    while not job.figures.members.get(str(position)):
+    while not job.stats.members.get(str(position)):
         position = Coordinate(*map(rng.randrange, sizes))
     nodes = job.dispensable_nodes() or [0]
     node = nodes[int(rng.random() * len(nodes))]
@@ -240,7 +240,7 @@ def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], fro
     if kind.target == "slot":
         target, devices = (
             position._asdict(),
-            [str(job.figures.members.get(str(position))).split("#")[0]],
+            [str(job.stats.members.get(str(position))).split("#")[0]],
         )
     elif kind.target in ("node", "agent"):
         target["node"] = node

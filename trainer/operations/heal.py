@@ -71,7 +71,7 @@ def heal(run_dir: Path, target: Mapping[str, int]) -> ExitCode:
     killed = {one for fired in chosen.values() if fired.fault.fails_worker for one in fired.members}
 
     def missing() -> list[str]:
-        ready = {member for members in job.figures.ready.values() for member in members} - killed
+        ready = {member for members in job.stats.ready.values() for member in members} - killed
         return sorted(names - {member.partition(end)[0] for member in ready for end in "#/"})
 
     while not job.wait(lambda: not missing(), PROGRESS_SECONDS):
@@ -82,10 +82,8 @@ def heal(run_dir: Path, target: Mapping[str, int]) -> ExitCode:
             )
             return ExitCode.UNANSWERED
         typer.echo(f"Waited {waited:.0f} s so far. Workers are starting on {devices}.", err=True)
-    for device in sorted(names & job.figures.quarantined.keys()):
-        typer.echo(
-            f"The job keeps {device} in quarantine: {job.figures.quarantined[device].reason}"
-        )
+    for device in sorted(names & job.stats.quarantined.keys()):
+        typer.echo(f"The job keeps {device} in quarantine: {job.stats.quarantined[device].reason}")
     typer.echo(
         f"Healed {', '.join(sorted(names))}. Follow the job with `everstep status {run_dir}`."
     )
@@ -102,7 +100,7 @@ def _held(job: RunningJob) -> dict[int, _FiredFault]:
                 places |= {member: place for place, member in slots.items() if member}
             case FaultHealedEntry(fault=number):
                 active.pop(number, None)
-            case FaultInjectedEntry(fault=number) if entry.at >= job.figures.started_at:
+            case FaultInjectedEntry(fault=number) if entry.at >= job.stats.started_at:
                 if number not in active:
                     active[number] = _FiredFault(_fault(job.run_dir, number))
                 if member := entry.member:

@@ -34,7 +34,7 @@ KILLED_SECONDS = 5.0
 STORE_SECONDS = 30.0
 DIAGNOSTICS = "NVIDIA diagnostics (dcgmi)"
 KEPT_SPEEDS = 5
-EXIT_CODES = {Outcome.WRONG: 2, Outcome.SLOW: 1, Outcome.WELL: 0}
+EXIT_CODES = {Outcome.WRONG: 2, Outcome.SLOW: 1, Outcome.HEALTHY: 0}
 """The exit code for the worst outcome. The code is 3 if nothing could be tested."""
 
 
@@ -71,7 +71,7 @@ def compare_speeds(findings: Sequence[Finding]) -> list[Finding]:
         known = json.loads(history.read_text())
     found = compared(findings, known)
     for finding in found:
-        if finding.outcome is Outcome.WELL and finding.speed is not None:
+        if finding.outcome is Outcome.HEALTHY and finding.speed is not None:
             earlier = known.get(speed_key(finding), [])
             known[speed_key(finding)] = [*earlier, finding.speed][-KEPT_SPEEDS:]
     with suppress(OSError):
@@ -97,7 +97,7 @@ def check_store(config: StoreConfig) -> Finding:
         return _finding("store", Outcome.WRONG, f"no answer within {STORE_SECONDS:g} s")
     except (ValueError, StoreUnavailable, StoreRefused) as error:
         return _finding("store", Outcome.WRONG, str(error))
-    return _finding("store", Outcome.WELL, f"answered in {1000 * seconds:.1f} ms")
+    return _finding("store", Outcome.HEALTHY, f"answered in {1000 * seconds:.1f} ms")
 
 
 def exit_code(findings: Sequence[Finding]) -> int:
@@ -149,7 +149,7 @@ def diagnose(level: int) -> Finding:
         return _finding(
             DIAGNOSTICS, Outcome.NOT_TESTED, f"dcgmi exited with code {ran.returncode}: {said[-1]}"
         )
-    return _finding(DIAGNOSTICS, Outcome.WELL, f"level {level}")
+    return _finding(DIAGNOSTICS, Outcome.HEALTHY, f"level {level}")
 
 
 def _failed_tests(output: str) -> Iterator[str]:

@@ -30,23 +30,23 @@ PROGRESS_SECONDS = 5.0
 
 def profile_request(job: RunningJob, words: list[str], steps: int) -> ProfileRequested:
     """Return the request to profile the ranks that the `words` of --rank name."""
-    figures, ranks = job.figures, set[int]()
+    stats, ranks = job.stats, set[int]()
     for word in ",".join(words).split(","):
-        spelled = f"0-{figures.active - 1}" if word == "all" else word.strip()
+        spelled = f"0-{stats.active - 1}" if word == "all" else word.strip()
         if not (found := re.fullmatch(r"(\d{1,9})(?:-(\d{1,9}))?", spelled)):
             raise ValueError(f"--rank {word}: Write ranks as 4, as 0,4, as 0-7, or as all.")
         first, last = sorted((int(found[1]), int(found[2] or found[1])))
-        if last >= figures.active:
+        if last >= stats.active:
             raise ValueError(
-                f"--rank {word}: The job currently has only the ranks 0 to {figures.active - 1}."
+                f"--rank {word}: The job currently has only the ranks 0 to {stats.active - 1}."
             )
         ranks.update(range(first, last + 1))
-    assert figures.plan is not None and figures.line is not None
-    seconds = max(figures.time_breakdown.usual_seconds or figures.line["seconds"], 1e-3)
+    assert stats.plan is not None and stats.line is not None
+    seconds = max(stats.time_breakdown.usual_seconds or stats.line["seconds"], 1e-3)
     # On Megatron's loop the ranks are ahead of the newest committed step.
-    ahead = LEAD_SECONDS / seconds + figures.time_breakdown.late_steps
+    ahead = LEAD_SECONDS / seconds + stats.time_breakdown.late_steps
     lead = LEAD_STEPS + math.ceil(ahead) if len(ranks) > 1 else 0
-    generation, ordered = figures.plan.generation, tuple(sorted(ranks))
+    generation, ordered = stats.plan.generation, tuple(sorted(ranks))
     return ProfileRequested(uuid4().int % 10**6, generation, ordered, job.step + lead, steps)
 
 
@@ -85,7 +85,7 @@ class ProfileProgress:
 
         job, until = self._job, self._began + self._seconds
         while not job.wait(happened, min(PROGRESS_SECONDS, until - time.monotonic())):
-            status = status_now(job.figures, job.run_dir)
+            status = status_now(job.stats, job.run_dir)
             states = Counter(trace.state for trace in self._ranks.values())
             how = f"The job is {status.condition} in step {job.step}."
             how += "".join(f" Ranks {state}: {count}." for state, count in states.items())
@@ -116,10 +116,10 @@ class ProfileProgress:
 
     def _is_done(self) -> bool:
 
-        job, plan = self._job, self._job.figures.plan
+        job, plan = self._job, self._job.stats.plan
         if plan is not None and plan.generation != self._request.generation:
             # Only on everstep's loop does a process outlive its generation, and finish its file.
-            ready = () if job.config.on_megatron_loop else job.figures.ready.values()
+            ready = () if job.config.on_megatron_loop else job.stats.ready.values()
             alive = {member for members in ready for member in members}
             problem = (
                 f"The job changed its layout during the profile ({plan.reason}). Run the command "

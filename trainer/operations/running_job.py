@@ -43,30 +43,30 @@ class RunningJob:
         # The store's password is not stored, and is not needed here.
         store = {**settings.get("store", {}), "user": None, "password_env": None}
         self.config = RunConfig.model_validate({**settings, "store": store})
-        self.figures = JobStats()
+        self.stats = JobStats()
         self.listener: Listener = lambda _entry: None
         self.wait(lambda: True, 0.0)
         if self.is_over:
             raise ValueError(
-                f"The job in {run_dir} is over ({self.figures.condition}). Start it again first."
+                f"The job in {run_dir} is over ({self.stats.condition}). Start it again first."
             )
 
     @property
     def is_over(self) -> bool:
         """Whether the job has ended."""
-        return self.figures.condition in ENDED
+        return self.stats.condition in ENDED
 
     @property
     def step(self) -> int:
         """The number of the step that the job is computing."""
-        return int(self.figures.line["step"]) + 1 if self.figures.line else 0
+        return int(self.stats.line["step"]) + 1 if self.stats.line else 0
 
     def wait(self, happened: Callable[[], object], seconds: float) -> bool:
         """Follow the job until `happened` is true. Return False on a timeout or if the job ends."""
         until = time.monotonic() + seconds
         while True:
             for batch in self._reader.batches():
-                self.figures.add_batch(batch, float("inf"))
+                self.stats.add_batch(batch, float("inf"))
                 self.listener(batch[-1] if isinstance(batch, list) else batch)
             if (has := bool(happened())) or self.is_over or time.monotonic() > until:
                 return has
@@ -76,7 +76,7 @@ class RunningJob:
         """Return the prerequisites of faults that this job has
         (`elastic.faults.campaign.LACKS`)."""
         config = self.config
-        replicas = self.figures.replicas or config.parallel.replicas
+        replicas = self.stats.replicas or config.parallel.replicas
         copies = min(replicas, config.train.optimizer_copies or 3)
         if (parallel := config.parallel).shares_experts:
             ep_groups = replicas // parallel.ep_group
@@ -109,12 +109,12 @@ class RunningJob:
         """
         parallel, touched = self.config.parallel, defaultdict(set)
         size = parallel.ep_group if parallel.shares_experts else 1
-        for place, member in self.figures.members.items():
+        for place, member in self.stats.members.items():
             if member is not None:
                 touched[int(member[4:].partition("/")[0])].add(int(place.split()[1]) // size)
         if self.config.on_megatron_loop:
             return sorted(touched) if len(touched) > 1 else []
-        replicas = self.figures.replicas or parallel.replicas
+        replicas = self.stats.replicas or parallel.replicas
         return sorted(n for n, own in touched.items() if len(own) < replicas // size)
 
     def inject(self, entry: Mapping[str, Any]) -> int:

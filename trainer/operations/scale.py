@@ -144,25 +144,21 @@ def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterat
 def scale_through_directory(run_dir: Path, progress: ScaleProgress) -> None:
     """Send the request through a job's run directory, and follow its progress."""
     job = RunningJob(run_dir)
-    figures, progress.config, job.listener = job.figures, job.config, progress.listen
+    stats, progress.config, job.listener = job.stats, job.config, progress.listen
     is_launched = (run_dir / LOCK).exists()
     progress.adds_agents = not is_launched and not (run_dir / "allocations").exists()
     job.request(progress.request)
     while not job.wait(lambda: progress.code is not None, progress.patience):
         if job.is_over:
-            progress.give_up(
-                f"The job ended first. {outcome_line(figures.condition, figures.reason)}"
-            )
+            progress.give_up(f"The job ended first. {outcome_line(stats.condition, stats.reason)}")
         else:
-            nodes = counted(sum(map(bool, figures.ready.values())), "node")
-            progress.still_waiting(
-                f"The job is {figures.condition}, with ready workers on {nodes}."
-            )
-    if progress.code is ExitCode.COMPLETED and figures.condition == "degraded":
+            nodes = counted(sum(map(bool, stats.ready.values())), "node")
+            progress.still_waiting(f"The job is {stats.condition}, with ready workers on {nodes}.")
+    if progress.code is ExitCode.COMPLETED and stats.condition == "degraded":
         typer.echo(f"WARNING: The job lacks GPUs. See `everstep status {run_dir}`.")
     if progress.free and is_launched:
         seconds = job.config.health.drain_timeout_seconds
-        has_left = job.wait(lambda: not any(map(figures.ready.get, progress.free)), seconds)
+        has_left = job.wait(lambda: not any(map(stats.ready.get, progress.free)), seconds)
         typer.echo(f"The launcher {'has stopped' if has_left else 'is stopping'} the free nodes.")
     elif progress.free and progress.adds_agents:
         _say_how_to_free()

@@ -18,11 +18,11 @@ from torch import Tensor
 
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.global_state import register, using_groups
-from everstep.ntp.model.measure import Pretended
+from everstep.ntp.model.measure import FakeGroup
 from everstep.trainer.script.token_ids import IGNORED_LABEL, Checked, checked
 
 
-class _Lone(Pretended):
+class _Lone(FakeGroup):
     """A process group with one rank, registered so that torch accepts it as its own."""
 
     def __init__(self) -> None:

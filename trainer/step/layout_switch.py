@@ -213,8 +213,8 @@ class LayoutSwitch:
             return self.loss_scale
         fields = torch.tensor(known or NO_SCALE, dtype=torch.float64)
         fields = fields.to(self._device)
-        dist.all_reduce(fields, dist.ReduceOp.MAX, group=self._groups.meeting)
-        agreed = self._groups.meeting.read_together(fields).tolist()
+        dist.all_reduce(fields, dist.ReduceOp.MAX, group=self._groups.reshard_group)
+        agreed = self._groups.reshard_group.read_together(fields).tolist()
         return LossScale.of(agreed) if agreed[0] else initial_scale(self._config.train)
 
     def promote(self) -> None:

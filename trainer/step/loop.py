@@ -17,7 +17,7 @@ from everstep.elastic.protocol.messages import Anomaly
 from everstep.elastic.worker.runtime import Worker
 from everstep.health.heartbeat import Activity
 from everstep.trainer.checkpoint.saver import Saver
-from everstep.trainer.config.ramp import lag_of, samples_before
+from everstep.trainer.config.ramp import deferred_samples, samples_before
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.read_ahead import DataThread
 from everstep.trainer.data.replica_batch import ReplicaBatch
@@ -36,7 +36,7 @@ from everstep.trainer.step.training import Training
 from everstep.trainer.step.user_code import UserCode, UserCodeFailed
 from everstep.trainer.step.validation import Validation
 from everstep.trainer.step.vote import Vote
-from everstep.trainer.step.voting import Voting, share_results
+from everstep.trainer.step.voting import Voting, local_batch_results
 
 
 class StepLoop:
@@ -70,7 +70,7 @@ class StepLoop:
             config,
             worker.groups,
             device,
-            in_optimizer=partial(self._faults.strike, FaultPhase.OPTIMIZER),
+            in_optimizer=partial(self._faults.fire, FaultPhase.OPTIMIZER),
             saver=saver,
             token=spec.token,
             data_seconds=thread.take_seconds,
@@ -78,11 +78,11 @@ class StepLoop:
             on_step=lambda *done: callbacks.after(self.training.current, *done),
         )
         self._validation = Validation(config.train, worker, training, self.data, user_code)
-        in_vote = partial(self._faults.strike, FaultPhase.VOTE)
+        in_vote = partial(self._faults.fire, FaultPhase.VOTE)
         self._voting = Voting(
             worker, training, self._validation, user_code, callbacks, device, in_vote
         )
-        worker.attach(training, at=self._faults.strike)
+        worker.attach(training, at=self._faults.fire)
 
     def run(self, collect_garbage: Callable[[int], None], profiler: Profiler | None = None) -> None:
         """Run steps until the last one, or until a vote shows that a pause was requested."""
@@ -104,7 +104,7 @@ class StepLoop:
             worker.forget_step_times()
         worker.begin_step()
         self.data.enter(current, training.stage)
-        lag = lag_of(current.train, current.plan, step)
+        lag = deferred_samples(current.train, current.plan, step)
         current.passes.position = step, samples_before(current.train, step) - lag
         self._reports.count = 0
         self._faults.begin_step()
@@ -163,15 +163,15 @@ class StepLoop:
         """
         worker, current = self._worker, self.training.current
         step = worker.machine.session.step
-        batches = current.plan.ep_group_shares(step, current.ep_group)
-        batch = self._compute([local.anew for local in batches] if again else batches, again)
+        batches = current.plan.ep_group_batches(step, current.ep_group)
+        batch = self._compute([local.all_fresh for local in batches] if again else batches, again)
         # Take the local result before the gradients of other replicas are added.
         numbers = self._voting.numbers() if again else None
         # The boundary is the one point at which all ranks of a healthy replica can stop (see
         # elastic.worker.machine).
         worker.reach_boundary(current.sync.unmixed and not self._user_code.has_failed)
         with worker.groups.launching():
-            current.sync.finish(between=partial(self._faults.strike, FaultPhase.GRAD_SYNC))
+            current.sync.finish(between=partial(self._faults.fire, FaultPhase.GRAD_SYNC))
         self._faults.after_gradient_sync()
         vote, results = self._voting.hold(batch, numbers)
         if vote.user_errors or vote.batch_balance:
@@ -229,16 +229,18 @@ class StepLoop:
         plan, ep_groups = current.plan, list(current.plan.by_ep_group)
         before = ep_groups[ep_groups.index(current.ep_group) - 1]
         batches = [
-            local.anew for local in plan.ep_group_shares(worker.machine.session.step, before)
+            local.all_fresh for local in plan.ep_group_batches(worker.machine.session.step, before)
         ]
         if len(batches) != (groups := len(plan.context_groups(current.ep_group))):
             batches = dealt(LocalBatch.of_all(batches).fresh, groups)
         numbers = self._compute_unsynced(batches)
-        self._faults.strike(FaultPhase.VOTE)
+        self._faults.fire(FaultPhase.VOTE)
         if self._user_code.compare(current).failed:
             raise UserCodeFailed
         dist.all_reduce(numbers, group=worker.groups.world)
-        return current.reruns.compare(share_results(worker.groups.world.read_together(numbers)))
+        return current.reruns.compare(
+            local_batch_results(worker.groups.world.read_together(numbers))
+        )
 
     def _compute_unsynced(self, batches: Sequence[LocalBatch]) -> Tensor:
         """Compute local batches without a gradient all-reduce, and return `Voting.numbers`."""
@@ -262,7 +264,7 @@ class StepLoop:
         self._start_over()
         suspect = first.first_group(current.plan)
         self._begin_attempt(suspect)
-        local_batch = current.plan.ep_group_shares(step, suspect.ep_group)[suspect.number]
+        local_batch = current.plan.ep_group_batches(step, suspect.ep_group)[suspect.number]
         self._compute_unsynced(current.for_all_groups(local_batch))
         self._note_loss_errors(thorough=True)
         second = self._user_code.compare(current)

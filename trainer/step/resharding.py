@@ -54,7 +54,7 @@ class Resharding:
 
         Raises RuntimeError if a peer is lost, and the received state is then undefined.
         """
-        reshard_group, changes = self.groups.meeting, list[LayoutChange]()
+        reshard_group, changes = self.groups.reshard_group, list[LayoutChange]()
         me = reshard_group.rank()
         # All workers take the stages in one order, so that they cannot deadlock.
         for stage in sorted({side.stage for side in (had, wanted) if side}):
@@ -96,7 +96,7 @@ def _moves(plan: Plan, stage: int, me: int, states: Sequence[ShardState]) -> Ite
     """Yield a stage's moves from and to the rank `me`, which has or will have `states` there."""
     dense = states[0]
     if planned := plan.moves_of(stage).moves:
-        ranks = plan.meeting_ranks(stage)
+        ranks = plan.reshard_ranks(stage)
         for move in planned:
             if me in (ranks[move.source], ranks[move.target]):
                 boxes = atom_boxes(dense.specs, {move.axis: [move.atoms] if move.atoms else []})

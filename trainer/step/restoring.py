@@ -118,7 +118,7 @@ class Restoring:
             raise ValueError(str(error)) from None
         finally:
             reading.abandoned = True
-        if int(total, 16) != reading.digest * self.groups.meeting.size():
+        if int(total, 16) != reading.digest * self.groups.reshard_group.size():
             raise ValueError(
                 "checkpoint.initial: The nodes found different weights. Set it to the directory of "
                 "one checkpoint."
@@ -130,8 +130,8 @@ class Restoring:
             unfinished = reading is not None and not self._wait(reading)
             digest = reading.digest if reading is not None else 0
             tally = torch.tensor([unfinished, digest], dtype=torch.int64, device=self.device)
-            dist.all_reduce(tally, group=self.groups.meeting)
-            left, total = self.groups.meeting.read_together(tally).tolist()
+            dist.all_reduce(tally, group=self.groups.reshard_group)
+            left, total = self.groups.reshard_group.read_together(tally).tolist()
             if not left:
                 return f"{total % 2**64:016x}"
 

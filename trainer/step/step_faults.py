@@ -35,7 +35,7 @@ class StepFaults:
         """Arm the faults for the first run of a step, and fire those of the gather phase."""
         self._arm()
         self.run = 1
-        self.strike(FaultPhase.GATHER)
+        self.fire(FaultPhase.GATHER)
         self._worker.groups.collective_log.clock.slowed = self.hook.slowness(
             self._worker.machine.session.step
         )
@@ -45,7 +45,7 @@ class StepFaults:
         if not self.hook.is_empty:
             self.numerical_faults.flip(self._current().held[0])
 
-    def strike(self, phase: FaultPhase) -> None:
+    def fire(self, phase: FaultPhase) -> None:
         """Fire the injected fault that is due in this phase, if there is one."""
         if self.hook.is_empty:
             return
@@ -58,9 +58,9 @@ class StepFaults:
             plan, step = self._current().plan, worker.session.step
         if self._had_predecessor(plan, step):
             return
-        self.hook.forget(worker.struck)
+        self.hook.forget(worker.fired)
         run = 1 if phase in RECOVERY_PHASES else self.run
-        fault = self.hook.strike(worker.coordinate, step, phase, self._clock.now(), run=run)
+        fault = self.hook.fire(worker.coordinate, step, phase, self._clock.now(), run=run)
         if fault is not None and fault.kind is FaultInjection.SKIP_COLLECTIVE:
             self._worker.groups.collective_log.skips = True
 
@@ -69,13 +69,13 @@ class StepFaults:
         step = machine.session.step
         if self._had_predecessor(plan, step):
             return None
-        self.hook.forget(machine.struck)
+        self.hook.forget(machine.fired)
         return self.hook.take(kinds, machine.coordinate, step, self._clock.now())
 
     def _had_predecessor(self, plan: Plan, step: int) -> bool:
         """Return whether another worker held this position in `step`, and so got its faults."""
         redone = plan.redone and step == plan.resume_step
-        return redone and plan.came_anew(self._worker.machine.member)
+        return redone and plan.has_new_position(self._worker.machine.member)
 
     def _arm(self) -> None:
         """Install hooks that fire forward and backward faults in the middle of the model."""
@@ -84,7 +84,7 @@ class StepFaults:
         slot = cast(Slot, model.slot)
         for link, phase in ((slot.dispatch, FaultPhase.DISPATCH), (slot.context, FaultPhase.KEYS)):
             if link is not None and not has_no_faults:
-                link.partners.midway = partial(self.strike, phase)
+                link.all_to_all.midway = partial(self.fire, phase)
         if has_no_faults or getattr(model, "faults_armed", False):
             return
         layers = model.decoder.layers  # type: ignore[union-attr]
@@ -95,13 +95,13 @@ class StepFaults:
         ) -> tuple[Tensor, object]:
             if not module.training:
                 return outputs
-            self.strike(FaultPhase.FORWARD)
+            self.fire(FaultPhase.FORWARD)
             hidden = self.numerical_faults.spoil(outputs[0])
             if hidden.requires_grad:
-                hidden.register_hook(lambda _gradient: self.strike(FaultPhase.BACKWARD))
+                hidden.register_hook(lambda _gradient: self.fire(FaultPhase.BACKWARD))
             else:
                 # All layers up to here are frozen, so backward does not come this far.
-                self.strike(FaultPhase.BACKWARD)
+                self.fire(FaultPhase.BACKWARD)
             return hidden, outputs[1]
 
         middle.register_forward_hook(in_forward)

@@ -92,7 +92,7 @@ class TrainState:
 
     def share(self, step: int) -> LocalBatch:
         """Return this replica's local batch in `step`."""
-        return self.plan.ep_group_shares(step, self.ep_group)[self.group]
+        return self.plan.ep_group_batches(step, self.ep_group)[self.group]
 
     @cached_property
     def data_train(self) -> TrainConfig:
@@ -111,7 +111,7 @@ class TrainState:
 
     def for_all_groups(self, share: LocalBatch) -> list[LocalBatch]:
         """Repeat one local batch for every CP group of this rank's EP group."""
-        return [share.anew] * len(self.plan.context_groups(self.ep_group))
+        return [share.all_fresh] * len(self.plan.context_groups(self.ep_group))
 
     def clear_gradients(self) -> None:
         """Set the gradients and the loss sum to zero."""

@@ -21,7 +21,7 @@ from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.model_metadata import EMBEDDING
 from everstep.trainer.checkpoint.saved_job import SlotState
 from everstep.trainer.checkpoint.saver import Saver
-from everstep.trainer.config.ramp import batch_size, lag_of
+from everstep.trainer.config.ramp import batch_size, deferred_samples
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schedule import rates_of, schedule_at
 from everstep.trainer.config.stages import stage_at
@@ -94,7 +94,9 @@ class Training(LayoutSwitch):
         """Clip and apply the all-reduced gradients, unless they are not finite or are skipped."""
         fields = Vote.of(vote)
         train, plan = self.current.train, self.current.plan
-        self._rates = rates_of(train, step, lag_of(train, plan, step) + self.loss_scale.samples)
+        self._rates = rates_of(
+            train, step, deferred_samples(train, plan, step) + self.loss_scale.samples
+        )
         if fields.is_finite and not fields.skipped:
             self._update(step, fields)
         self.current.check.updated(step)

@@ -82,7 +82,7 @@ class Voting:
             errors = vote.user_errors + train[-1] + valid[-1]
             vote = vote._replace(tokens=train[0], valid_tokens=valid[0], user_errors=errors)
             self.metric_sums = train[1:-1] + valid[1:-1]
-        return vote, share_results(results.view(-1, 2))
+        return vote, local_batch_results(results.view(-1, 2))
 
     def numbers(self, with_norm: bool = True) -> Tensor:
         """Return this rank's contribution to the results of the EP groups, ``[ep_groups, 2]``.
@@ -160,6 +160,6 @@ class Voting:
         return torch.cat((given, numbers.flatten()))
 
 
-def share_results(numbers: Tensor) -> tuple[LocalBatchResult, ...]:
+def local_batch_results(numbers: Tensor) -> tuple[LocalBatchResult, ...]:
     """Convert `Voting.numbers`, summed over all ranks, to one result for each EP group."""
     return tuple(LocalBatchResult(loss, math.sqrt(square)) for loss, square in numbers.tolist())

@@ -104,11 +104,11 @@ from everstep.health.formatting import counted, duration, gist
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.views.progress_text import (
     delays_of,
-    figures_of,
     guest_of,
     line_of,
     no_guests,
     no_snapshots,
+    progress_rows,
     size_asked,
     size_reached,
     snapshots_of,
@@ -337,14 +337,14 @@ class _Panel:
         """Render the current state at the width of the terminal."""
         columns = options.max_width - MARGIN_COLUMNS
         progress = self._recent.progress(self._steps)
-        figures = (
-            *figures_of(progress, self._loop).items(),
+        labeled_values = (
+            *progress_rows(progress, self._loop).items(),
             ("generation", str(self._generation)),
             *([("checkpoint", self._saved)] if self._saved else []),
             ("elapsed", duration(round(time.monotonic() - self._began))),
         )
         rows: list[RenderableType] = [
-            *_wrap_metrics(figures, columns),
+            *_wrap_metrics(labeled_values, columns),
             ProgressBar(
                 self._steps,
                 progress.step + 1 if progress else 0,
@@ -420,10 +420,10 @@ class _Panel:
         return Group(grid, Text(full + more, style="dim"))
 
 
-def _wrap_metrics(figures: Iterable[tuple[str, str]], columns: int) -> list[Text]:
+def _wrap_metrics(labeled_values: Iterable[tuple[str, str]], columns: int) -> list[Text]:
     """Wrap metrics into lines, without separating a value from its name."""
     lines: list[Text] = []
-    for name, value in figures:
+    for name, value in labeled_values:
         figure = Text.assemble((f"{name}\N{NO-BREAK SPACE}", "dim"), (value, "bold"))
         fits = lines and len(lines[-1]) + len(figure) + 3 <= columns
         lines.append(Text.assemble(lines.pop(), "   ", figure) if fits else figure)

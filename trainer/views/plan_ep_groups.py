@@ -10,14 +10,14 @@ from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.forecast import Forecast, plans_after
 from everstep.elastic.planning.job_shape import JobShape, home_devices
 from everstep.elastic.planning.memory import adoption_problem
-from everstep.elastic.planning.mirror_ring import on_one_node, with_mirrors_apart
+from everstep.elastic.planning.mirror_ring import on_one_node, with_best_mirror_ring
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
 from everstep.trainer.views.plan_formatting import axis_name, numbers
 
 
-def ep_group_figures(
+def ep_group_rows(
     forecast: Forecast, devices: Sequence[DeviceId], length: int
 ) -> Iterator[tuple[str, str]]:
     """Yield labels and values for the EP groups, or nothing if the job has none.
@@ -62,7 +62,7 @@ def _placed(shape: JobShape, devices: Sequence[DeviceId]) -> str:
     """Describe how many nodes an EP group's all-to-all spans, and the effect of losing the first
     node.
     """
-    shape = with_mirrors_apart(shape, devices)
+    shape = with_best_mirror_ring(shape, devices)
     assert shape.ep_groups is not None
     homes, size = home_devices(shape, devices), shape.ep_groups.size
     nodes: defaultdict[tuple[int, int], set[int]] = defaultdict(set)

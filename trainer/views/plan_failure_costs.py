@@ -22,9 +22,9 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
 from everstep.trainer.model.metadata import sharded
 from everstep.trainer.views.plan_formatting import amount
-from everstep.trainer.views.plan_text import MODEL, figure_table
+from everstep.trainer.views.plan_text import MODEL, row_table
 
-Figure = tuple[str, str]
+Row = tuple[str, str]
 TOLERANCE = 0.01
 
 
@@ -45,13 +45,13 @@ def random_losses(config: RunConfig, lost: int, seeds: int) -> Group:
             plans = plans_after(variant, devices, random_places(shape, lost, seed))
             found[name] += [] if isinstance(plans, NoPlan) else [plans]
     own = found.pop("")
-    figures = [("ideal", f"{1 - lost / shape.workers:.1%} of full speed")]
+    rows = [("ideal", f"{1 - lost / shape.workers:.1%} of full speed")]
     if own:
         held = [max(slot_bytes(shape, plans.after, element).values()) for plans in own]
         full = amount(max(slot_bytes(shape, own[0].before, element).values()))
-        figures += [
+        rows += [
             ("throughput after recovery", _spread([plans.after.throughput for plans in own])),
-            ("  after consolidating failures", _spread([p.gathered.throughput for p in own])),
+            ("  after consolidating failures", _spread([p.consolidated.throughput for p in own])),
             *_settings(shape, own, found),
             (
                 "peak memory per GPU",
@@ -59,24 +59,24 @@ def random_losses(config: RunConfig, lost: int, seeds: int) -> Group:
             ),
         ]
     if over := [why for plans in own if (why := plan_warning(shape, plans.after))]:
-        figures.append(("WARNING", f"in {counted(len(over), 'trial')}, for example: {over[0]}"))
+        rows.append(("WARNING", f"in {counted(len(over), 'trial')}, for example: {over[0]}"))
     if len(own) < seeds:
-        figures.append(
+        rows.append(
             ("state is lost", f"in {counted(seeds - len(own), 'trial')}, not counted above")
         )
     title = f"{lost} of {counted(shape.workers, 'GPU')} lost at random, {counted(seeds, 'trial')}"
     return Group(
         Text(f"{config.job}: {title}", style="bold"),
-        figure_table(figures),
+        row_table(rows),
         Text(),
         Text(MODEL, style="dim"),
     )
 
 
-def what_would_help(config: RunConfig, failed: Sequence[Coordinate], own: Plans) -> list[Figure]:
+def what_would_help(config: RunConfig, failed: Sequence[Coordinate], own: Plans) -> list[Row]:
     """Return the throughput that other settings would keep after the GPUs at `failed` are lost."""
     shape, devices = job_shape(config), cluster_devices(config)
-    if own.gathered.throughput >= 1:
+    if own.consolidated.throughput >= 1:
         return []
     found = {n: plans_after(s, devices, failed) for n, s in _other_shapes(config, shape).items()}
     others = {name: [plans] for name, plans in found.items() if not isinstance(plans, NoPlan)}
@@ -99,11 +99,11 @@ def _other_shapes(config: RunConfig, shape: JobShape) -> dict[str, JobShape]:
 
 def _settings(
     shape: JobShape, own: Sequence[Plans], others: Mapping[str, Sequence[Plans]]
-) -> Iterator[Figure]:
+) -> Iterator[Row]:
     for name, found in others.items():
         if found:
-            yield f"  with {name}", _spread([plans.gathered.throughput for plans in found])
-    batch = min(absorbing_batch(shape, plans.gathered) for plans in own)
+            yield f"  with {name}", _spread([plans.consolidated.throughput for plans in found])
+    batch = min(absorbing_batch(shape, plans.consolidated) for plans in own)
     if shape.replicas <= batch < shape.global_batch_size and not shape.batch_tolerance:
         kept = f"{batch / shape.global_batch_size:.1%}"
         yield f"  with a batch of {batch:,}", f"{kept}, at no more than the original step time"

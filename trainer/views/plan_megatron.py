@@ -21,9 +21,9 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.views.plan_failure_costs import random_places
 from everstep.trainer.views.plan_formatting import amount, loss_outcome
-from everstep.trainer.views.plan_text import figure_table
+from everstep.trainer.views.plan_text import row_table
 
-Figure = tuple[str, str]
+Row = tuple[str, str]
 
 MODEL = (
     "After any failure, all ranks restart from the last snapshot in host memory. Throughput follows"
@@ -58,21 +58,21 @@ def forecast_losses(
         losses = {f"if {gpu} is lost": [[it]] for gpu, it in single_losses(shape, devices).items()}
         if config.cluster.nodes > 1:
             losses["if a node is lost"] = [[device for device in devices if device.node == 0]]
-    figures, waits = list[Figure](), False
+    rows, waits = list[Row](), False
     for name, draws in losses.items():
         results = _results(shape, devices, draws)
         waits |= any(isinstance(result, NoPlan) for result in results)
         for result, times in results.most_common():
             often = f" (in {times} of {len(draws)} trials)" if len(results) > 1 else ""
-            figures.append((name, loss_outcome(shape, result, saves) + often))
+            rows.append((name, loss_outcome(shape, result, saves) + often))
             if len(results) == 1 and isinstance(result, Outcome):
-                figures += _memory(shape, result)
+                rows += _memory(shape, result)
     grid = f"TP{shape.tensor} x PP{shape.stages} x {counted(shape.replicas, 'replica')}"
     grid = ", ".join(map(_grid_of, rules_of(shape).modules)) or grid
     spares = counted(len(devices) - shape.workers, "spare GPU")
     forecast = Group(
         Text(f"{config.job}: Megatron's loop, {grid}, {spares}", style="bold"),
-        figure_table((*figures, *_state(config, shape, waits))),
+        row_table((*rows, *_state(config, shape, waits))),
         Text(),
         Text(OF_MODULES if rules_of(shape).modules else MODEL, style="dim"),
     )
@@ -90,7 +90,7 @@ def _results(
     return Counter(outcome_of_loss(shape, devices, lost) for lost in draws)
 
 
-def _memory(shape: JobShape, outcome: Outcome) -> Iterator[Figure]:
+def _memory(shape: JobShape, outcome: Outcome) -> Iterator[Row]:
     """Yield a row with a GPU's weights, gradients and optimizer state after a loss, if sizes are
     known.
     """
@@ -104,7 +104,7 @@ def _memory(shape: JobShape, outcome: Outcome) -> Iterator[Figure]:
         yield "", text
 
 
-def _state(config: RunConfig, shape: JobShape, waits: bool) -> Iterator[Figure]:
+def _state(config: RunConfig, shape: JobShape, waits: bool) -> Iterator[Row]:
     """Yield rows that say how long the job waits for GPUs, and which loss its snapshots do not
     survive.
     """

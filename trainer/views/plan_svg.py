@@ -95,11 +95,11 @@ def draw(job: str, forecast: Forecast, element: ElementBytes) -> str:
         gap=64.0 if traced else 22.0,
         scale=BARS / max(_tallest(alike) for alike in shown),
     )
-    figures = _figures(forecast, element)
+    rows = _rows(forecast, element)
     body = [
         text(MARGIN, 42, job, "ink title"),
         text(MARGIN, 66, failure_title(forecast), "ink heading"),
-        *(text(MARGIN, 89 + 19 * line, words, "dim") for line, words in enumerate(figures)),
+        *(text(MARGIN, 89 + 19 * line, words, "dim") for line, words in enumerate(rows)),
     ]
     if traced:
         body += _curves(sheet, arrows)
@@ -119,7 +119,7 @@ def draw(job: str, forecast: Forecast, element: ElementBytes) -> str:
     return document(title, sheet.width, y + 22, body)
 
 
-def _figures(forecast: Forecast, element: ElementBytes) -> tuple[str, str]:
+def _rows(forecast: Forecast, element: ElementBytes) -> tuple[str, str]:
     (before, after), throughput = forecast.memory(element), forecast.throughput
     least = f" ({forecast.moved / forecast.least:.2f} x the lower bound)" if forecast.least else ""
     return (

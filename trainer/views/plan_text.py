@@ -63,7 +63,7 @@ def render(
         Text(),
         *_moves(forecast, element),
         Text(),
-        figure_table((*_figures(forecast, element), *more)),
+        row_table((*_rows(forecast, element), *more)),
         Text(),
         Text(MODEL, style="dim"),
     )
@@ -179,15 +179,15 @@ def _moves(forecast: Forecast, element: ElementBytes) -> Iterator[RenderableType
         yield Text(f"and {counted(len(hidden), 'more pair')} of at most {most}, {total} in total")
 
 
-def figure_table(figures: Iterable[tuple[str, str]]) -> Table:
+def row_table(rows: Iterable[tuple[str, str]]) -> Table:
     """Return a two-column table of labels and values."""
     table = Table.grid(padding=(0, 2))
-    for name, value in figures:
+    for name, value in rows:
         table.add_row(Text(name, style="dim"), value)
     return table
 
 
-def _figures(forecast: Forecast, element: ElementBytes) -> Iterator[tuple[str, str]]:
+def _rows(forecast: Forecast, element: ElementBytes) -> Iterator[tuple[str, str]]:
     moved = amount(forecast.moved * element.moved)
     if forecast.least:
         ratio = forecast.moved / forecast.least
@@ -215,8 +215,8 @@ def _figures(forecast: Forecast, element: ElementBytes) -> Iterator[tuple[str, s
     yield "batch split", " + ".join(map(str, split)) if few else f"{min(split)} to {max(split)}"
     throughput = forecast.throughput
     yield "throughput", f"{throughput.planned:.1%} of full speed"
-    if forecast.gathered is not forecast.after:
-        yield "  after consolidating failures", f"{forecast.gathered.throughput:.1%}"
+    if forecast.consolidated is not forecast.after:
+        yield "  after consolidating failures", f"{forecast.consolidated.throughput:.1%}"
     yield "  with an equal batch split", f"{throughput.equal_split:.1%}"
     left = "" if throughput.without_reduced else " (no full replica is left)"
     yield "  with only the full replicas", f"{throughput.without_reduced:.1%}{left}"

@@ -22,14 +22,14 @@ def with_period(text: str) -> str:
     return text if "\n" in text or text.endswith((".", "?", "!")) else f"{text}."
 
 
-def figures_of(found: Progress | None, loop: str = "everstep") -> dict[str, str]:
+def progress_rows(found: Progress | None, loop: str = "everstep") -> dict[str, str]:
     """Return the known training metrics as text, by label.
 
     On Megatron's loop they include the iteration, which counts from 1 as in Megatron's log.
     """
     if found is None:
         return {}
-    figures = {
+    rows = {
         "step": f"{found.step}/{found.steps - 1}" if found.steps else str(found.step),
         "iteration": str(found.step + 1) if loop == "megatron" else "",
         "loss": _loss(found.loss),
@@ -44,12 +44,12 @@ def figures_of(found: Progress | None, loop: str = "everstep") -> dict[str, str]
             else f"{_loss(found.valid_loss)} (step {found.valid_step})"
         ),
     }
-    return {name: value for name, value in figures.items() if value}
+    return {name: value for name, value in rows.items() if value}
 
 
 def line_of(found: Progress | None) -> str:
     """Return the training metrics as one log line."""
-    return "  ".join(f"{name} {value}" for name, value in figures_of(found).items())
+    return "  ".join(f"{name} {value}" for name, value in progress_rows(found).items())
 
 
 def snapshots_of(copies: int | None, interval: float | None, why_none: str | None) -> str:

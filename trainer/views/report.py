@@ -36,9 +36,9 @@ from everstep.trainer.views.charts import Series, loss_chart, slot_chart, throug
 from everstep.trainer.views.plan_svg import draw
 from everstep.trainer.views.progress_text import (
     delays_of,
-    figures_of,
     guest_of,
     no_guests,
+    progress_rows,
     rates_of,
     replicas_of,
     snapshots_of,
@@ -131,7 +131,7 @@ KEPT = Told | StartEntry | CheckpointEntry
 class _Run:
     """The data of a run that the report needs."""
 
-    figures: JobStats = field(default_factory=JobStats)
+    stats: JobStats = field(default_factory=JobStats)
     losses: Series = field(default_factory=Series)
     rates: Series = field(default_factory=Series)
     """The tokens per second of each step."""
@@ -171,8 +171,8 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     """
     run = _read(run_dir)
     beneath = _read(other) if other is not None else None
-    figures = run.figures
-    status = status_now(figures, run_dir)
+    stats = run.stats
+    status = status_now(stats, run_dir)
     plans = [entry for entry in run.told if isinstance(entry, PlanEntry)]
     failures = summarize_failures(run.told)
     failed_in = [failure["at_step"] for failure in failures]
@@ -181,7 +181,7 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     )
     hangs = [(e.step, e.cause, e.reason) for e in run.told if isinstance(e, HangEntry)]
     slowest = [
-        (device, ratio, figures.slow[device].reason if device in figures.slow else "")
+        (device, ratio, stats.slow[device].reason if device in stats.slow else "")
         for device, ratio in status.slowest_devices.items()
     ]
     is_megatrons = status.loop == "megatron"
@@ -190,7 +190,7 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     losses = loss_chart(run.losses, failed_in, beneath.losses if beneath else None)
     rates = throughput_chart(run.rates, failed_in, beneath.rates if beneath else None)
     spent = {State(state): seconds for state, seconds in status.time_breakdown.items()}
-    cost = restart_cost(spent, figures.time_breakdown, run.told, run.stalls)
+    cost = restart_cost(spent, stats.time_breakdown, run.told, run.stalls)
     parts = [
         _head(status, plans, failures),
         _notes(run),
@@ -198,12 +198,12 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         _section("Throughput", _wide(rates), _mean_speed(run, bool(failures)) + compared),
         _section("Time breakdown", _time(status)),
         _section("Compared with checkpoint and restart", _restarting(cost) if cost else ""),
-        _section("Ranks" if is_megatrons else "Slots", _wide(slot_chart(plans, figures.last_at))),
+        _section("Ranks" if is_megatrons else "Slots", _wide(slot_chart(plans, stats.last_at))),
         _section("Failures", _kinds(failures, status) + _failures(failures)),
         _section("Script errors", _table(("step", "worker", "error"), (0,), errors)),
         _section("Hangs", _table(("step", "cause", "details"), (0,), hangs)),
         _section("Slowest GPUs", _table(("GPU", "relative compute time", ""), (1,), slowest)),
-        _section("Recoveries", _recoveries(figures.time_breakdown.recoveries), NO_WORK),
+        _section("Recoveries", _recoveries(stats.time_breakdown.recoveries), NO_WORK),
         _section("Plans", _plans(plans, is_megatrons) + drawings),
         _configuration(run_dir),
     ]
@@ -223,7 +223,7 @@ def _read(run_dir: Path) -> _Run:
     run, reader = _Run(), open_run(run_dir)
     for batch in reader.batches():
         # The report has no statistics of the last hour, so none are kept.
-        run.figures.add_batch(batch, now=float("inf"))
+        run.stats.add_batch(batch, now=float("inf"))
         if isinstance(batch, list):
             for line in batch:
                 run.add_step(line)
@@ -240,18 +240,18 @@ def _read(run_dir: Path) -> _Run:
 def _notes(run: _Run) -> str:
     """Return notes about incomplete lines, unknown journal entries and changes of the clock."""
     notes = [f"The last line of {name} is incomplete and is ignored." for name in run.torn]
-    if unknown := run.figures.unknown:
+    if unknown := run.stats.unknown:
         names = ", ".join(f"{name} ({number})" for name, number in unknown.most_common(10))
         notes.append(f"Journal entries that this version does not know are ignored: {names}.")
-    if run.figures.clock_skew > 1.0:
-        skew = duration(run.figures.clock_skew)
+    if run.stats.clock_skew > 1.0:
+        skew = duration(run.stats.clock_skew)
         notes.append(f"A system clock was changed by {skew}. All times follow the job's own clock.")
     return "".join(f'<p class="dim">{escape(note)}</p>' for note in notes)
 
 
 def _head(status: JobStatus, plans: Sequence[PlanEntry], failures: Sequence[dict[str, Any]]) -> str:
-    figures = {
-        **figures_of(status.progress, status.loop),
+    stats = {
+        **progress_rows(status.progress, status.loop),
         "steps lost": f"{sum(plan.lost_steps for plan in plans):,}",
         "steps redone": f"{sum(bool(plan.redone) for plan in plans):,}",
         "goodput": "?" if status.goodput is None else f"{status.goodput:.1%}",
@@ -260,7 +260,7 @@ def _head(status: JobStatus, plans: Sequence[PlanEntry], failures: Sequence[dict
         **delays_of(status.progress, status.slowest_nodes),
     }
     shown = "".join(
-        f"<div><dt>{name}</dt><dd>{escape(value)}</dd></div>" for name, value in figures.items()
+        f"<div><dt>{name}</dt><dd>{escape(value)}</dd></div>" for name, value in stats.items()
     )
     snapshots = snapshots_of(
         status.snapshot_copies, status.snapshot_interval, status.why_no_snapshots

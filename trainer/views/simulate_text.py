@@ -19,7 +19,7 @@ from everstep.elastic.simulation.layouts import Layout
 from everstep.elastic.simulation.scenario import Batch, Policy, Scenario
 from everstep.elastic.simulation.verify import Check, agree
 from everstep.health.formatting import duration
-from everstep.trainer.views.plan_text import figure_table
+from everstep.trainer.views.plan_text import row_table
 
 NAMES = {
     Policy.EVERSTEP: "everstep's loop",
@@ -67,7 +67,7 @@ def render(
             )
             yield Text(f"{gain} {where}.")
     yield Text("\nAssumptions", style="bold")
-    yield figure_table(assumed.items())
+    yield row_table(assumed.items())
 
 
 def _table(corner: str, policies: Collection[Policy]) -> Table:

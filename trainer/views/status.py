@@ -25,10 +25,10 @@ from everstep.health.formatting import duration
 from everstep.trainer.views.console import console
 from everstep.trainer.views.progress_text import (
     delays_of,
-    figures_of,
     guest_of,
     line_of,
     no_guests,
+    progress_rows,
     replicas_of,
     size_of,
     snapshots_of,
@@ -61,17 +61,17 @@ class StatusReader:
 
     def __init__(self, run_dir: Path) -> None:
         open_run(run_dir)
-        self._run_dir, self.figures = run_dir, CachedStats(run_dir)
+        self._run_dir, self.stats = run_dir, CachedStats(run_dir)
 
     def read(self) -> JobStatus:
         """Read the new lines of the run's files and return the current status.
 
         Raises NewerJournal if a newer version of everstep wrote the journal.
         """
-        figures = self.figures.read(HostClocks("").wall())
-        if not figures.last_at:
+        stats = self.stats.read(HostClocks("").wall())
+        if not stats.last_at:
             raise ValueError(f"The journal in {self._run_dir} has no entry that can be read.")
-        return status_now(figures, self._run_dir)
+        return status_now(stats, self._run_dir)
 
 
 def read_store(config: RunConfig) -> JobStatus:
@@ -107,13 +107,13 @@ def open_run(run_dir: Path) -> RunReader:
     return RunReader(run_dir)
 
 
-def status_now(figures: JobStats, run_dir: Path) -> JobStatus:
+def status_now(stats: JobStats, run_dir: Path) -> JobStatus:
     """Return the status at the current time, or at the time of the latest entry if that is later.
 
     The job's clock is the clock of its host, which may be ahead of this one.
     """
     steps = read_config(run_dir).get("train", {}).get("steps")
-    return job_status(figures, max(HostClocks("").wall(), figures.last_at), steps)
+    return job_status(stats, max(HostClocks("").wall(), stats.last_at), steps)
 
 
 def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobStatus]:
@@ -124,11 +124,9 @@ def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobSta
     output, shown = console(), ""
     with Live(console=output, auto_refresh=False) as live:
         while True:
-            figures = line_of(status.progress) or (
-                f"step {status.step}" if status.step >= 0 else ""
-            )
+            stats = line_of(status.progress) or (f"step {status.step}" if status.step >= 0 else "")
             why = "" if status.condition is Condition.STEPPING else status.reason
-            line = "  ".join(filter(None, (f"[{status.job}] {status.condition}", figures, why)))
+            line = "  ".join(filter(None, (f"[{status.job}] {status.condition}", stats, why)))
             if output.is_interactive:
                 live.update(render(status), refresh=True)
             elif line != shown:
@@ -161,9 +159,9 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "leader", f"{status.leader or 'none'}{others}"
     if status.last_commit_at is not None:
         ago = duration(max(0.0, now - status.last_commit_at))
-        figures = {"step": str(status.step)} | figures_of(status.progress, status.loop)
-        figures["step"] += f" (from 0), committed {ago} ago, generation {status.generation}"
-        yield from (figures | delays_of(status.progress, status.slowest_nodes)).items()
+        stats = {"step": str(status.step)} | progress_rows(status.progress, status.loop)
+        stats["step"] += f" (from 0), committed {ago} ago, generation {status.generation}"
+        yield from (stats | delays_of(status.progress, status.slowest_nodes)).items()
     if status.replicas or status.wanted_replicas:
         size = status.replicas or len(status.degrees)
         yield "size", size_of(size, status.wanted_replicas, status.wanted_reason)

@@ -127,7 +127,7 @@ def verify(stored: Stored) -> Verdict:
     if stored.format == SNAPSHOT:
         damages = [
             problem
-            for path in files.share_files(str(folder))
+            for path in files.shard_files(str(folder))
             for problem in _of_snapshot_shard(path)
         ]
         return Verdict(damages, "every byte, by its checksums")
@@ -151,7 +151,7 @@ def verify(stored: Stored) -> Verdict:
 
 def _snapshots(save: Path) -> list[Stored]:
     return [
-        Stored(folder, int(found[1]) + 1, SNAPSHOT, bool(files.share_files(str(folder))))
+        Stored(folder, int(found[1]) + 1, SNAPSHOT, bool(files.shard_files(str(folder))))
         for folder in save.glob("everstep/snapshot-*")
         if (found := _SNAPSHOT.fullmatch(folder.name))
     ]

@@ -110,7 +110,7 @@ class Finalize(msgspec.Struct, frozen=True, tag="Seal", array_like=True):
     tier: Tier = Tier.SHARED
     left_out: tuple[Range, ...] = ()
     """The skipped data steps."""
-    unsettled: PendingRerunRecord | None = None
+    pending_rerun: PendingRerunRecord | None = None
     """The pending rerun because of which the job ends with this checkpoint, if there is one."""
     next_sample: int | None = None
     """The first sample of the next step, as in `Plan.first_sample`."""

@@ -125,7 +125,7 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     member: Member
     replica: int
     step: int
-    figures: StepMetrics
+    step_metrics: StepMetrics
     sharded_digest: int | None
     """The rank's term of its replica's weights digest, modulo 2**64, or None in a step without
     digests. With the distributed optimizer it covers the rank's own shard, and is 0 for a guest."""

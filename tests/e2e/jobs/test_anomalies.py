@@ -87,8 +87,8 @@ def test_a_wrong_device_is_found_in_the_same_step(layout: str, tmp_path: Path, c
     if layout == "full":
         # Up to the failure nothing at all is different.
         pairs = zip(run.steps[:8], calm.steps[:8], strict=True)
-        figures = ("loss", "grad_norm", "weights_digest")
-        assert all(mine[name] == theirs[name] for mine, theirs in pairs for name in figures)
+        step_metrics = ("loss", "grad_norm", "weights_digest")
+        assert all(mine[name] == theirs[name] for mine, theirs in pairs for name in step_metrics)
 
 
 @pytest.mark.chaos

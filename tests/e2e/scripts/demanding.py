@@ -114,8 +114,8 @@ def loss(model, batch):
     return losses.sum(), (labels != -100).sum()
 
 
-def on_step(figures):
-    step = figures["step"]
+def on_step(step_metrics):
+    step = step_metrics["step"]
     print(f"printed in step {step}")
     logging.warning("step %d", step)
     if has("slow-callback", step == 4):

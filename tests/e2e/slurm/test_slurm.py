@@ -166,10 +166,12 @@ def test_a_broken_device_is_reported_and_its_node_is_not_left(slurm, monkeypatch
     monkeypatch.setenv("SLURM_CONF", slurm.environment["SLURM_CONF"])
     device = DeviceId(1, 5)
     injected, real = (
-        AgentStats(1, None, {device: DeviceState.FAILED}, {(device, kind): 1}, 0.0, 0, was_struck)
-        for kind, was_struck in (("process_exit", True), ("xid", False))
+        AgentStats(
+            1, None, {device: DeviceState.FAILED}, {(device, kind): 1}, 0.0, 0, fault_has_fired
+        )
+        for kind, fault_has_fired in (("process_exit", True), ("xid", False))
     )
-    asyncio.run(report_broken(SimpleNamespace(figures=iter((injected, real)).__next__), "n1", 0))
+    asyncio.run(report_broken(SimpleNamespace(stats=iter((injected, real)).__next__), "n1", 0))
     assert slurm("sinfo", "-h", "-n", "n1", "-o", "%T %E") == "drained everstep: device 5 xid"
     assert node_states()["n1"].reason == ""
 
@@ -195,7 +197,7 @@ def test_the_loss_of_the_batch_host_a_second_allocation_and_scancel(slurm, tmp_p
 
     slurm("scancel", number)
     assert ends(slurm, job, number) == ("CANCELLED", "18:0", "1"), job.logs()
-    assert [card["name"] for card in job.roll(2)["cards"]] == ["n1", "n2"]
+    assert [node_info["name"] for node_info in job.membership(2)["cards"]] == ["n1", "n2"]
     job.check_like_calm()
 
 

@@ -65,7 +65,7 @@ class Job:
     def steps(self):
         return [line for _, line in read_lines(self.run_dir / "steps.jsonl", dict)]
 
-    def roll(self, start):
+    def membership(self, start):
         return json.loads((self.run_dir / f"allocations/{start}/roll.json").read_text())
 
     def logs(self):

@@ -5,7 +5,7 @@ from dense import optimizer_for
 
 from everstep.ntp.layout.geometry import full_layout, with_active
 from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.measure import Pretended
+from everstep.ntp.model.measure import FakeGroup
 from everstep.ntp.model.slot import Slot
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.metadata import model_metadata
@@ -33,7 +33,7 @@ def first_rank(config, description, tensor=1, active=(0,)):
     numerics = model_numerics(config)
     state = ShardState(description.tensors, layout, 0, numerics.dtype, torch.device("cuda"))
     initialize(state, 0, 0.02, description.layers)
-    slot = Slot.of(layout.shards, 0, Pretended(len(active)))
+    slot = Slot.of(layout.shards, 0, FakeGroup(len(active)))
     model = build_chunk(definition_of(request_of(config)), numerics, slot)
     optimizer_for(state, [model], numerics.dtype)
     return model

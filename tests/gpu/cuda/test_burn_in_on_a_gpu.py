@@ -20,5 +20,5 @@ def burn_in(multiply):
 
 
 def test_it_passes_a_healthy_gpu_and_finds_a_wrong_matmul():
-    assert call(burn_in, torch.matmul, gpus=2) == [Outcome.WELL] * 3
-    assert call(burn_in, _wrong_matmul, gpus=2) == [Outcome.WRONG, Outcome.WRONG, Outcome.WELL]
+    assert call(burn_in, torch.matmul, gpus=2) == [Outcome.HEALTHY] * 3
+    assert call(burn_in, _wrong_matmul, gpus=2) == [Outcome.WRONG, Outcome.WRONG, Outcome.HEALTHY]

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from everstep.ntp.model.measure import Pretended
+from everstep.ntp.model.measure import FakeGroup
 from everstep.ntp.model.pipeline import MicroBatch
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
@@ -38,7 +38,7 @@ def one_pass(job, loss, token=3, label=3):
     tokens[9], labels[9] = token, label
     device = torch.device("cuda", 0)
     whole = definition_of(request_of(job[0])).config
-    passes = ScriptPasses(loss, whole, LENGTH, (), [model], Pretended(), None, device)
+    passes = ScriptPasses(loss, whole, LENGTH, (), [model], FakeGroup(), None, device)
     batch = MicroBatch([Sample((tokens, labels), b"", 21, 5)], None)
     gradients = []
     for each in model.parameters():

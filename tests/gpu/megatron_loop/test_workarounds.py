@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.inspection.copies import in_copies
+from everstep.trainer.inspection.copies import in_forked_children
 from everstep.trainer.megatron_loop.adapter import workarounds
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, run_stock
@@ -57,4 +57,4 @@ def test_helpers_of_data_sets_are_compiled_only_if_the_wheel_lacks_them(tmp_path
         utils.compile_helpers()
         return calls
 
-    assert in_copies(1, calls_of_make) == [["make"] * compiles]
+    assert in_forked_children(1, calls_of_make) == [["make"] * compiles]

@@ -66,7 +66,7 @@ class Rank:
     size: int
     address: str
     generation: int
-    meeting: Path
+    reshard_group: Path
     device: torch.device = CPU
 
     def groups(
@@ -83,7 +83,7 @@ class Rank:
 
     def store(self) -> dist.Store:
         """A new connection to the run's store."""
-        store = dist.FileStore(str(self.meeting), -1)
+        store = dist.FileStore(str(self.reshard_group), -1)
         store.set_timeout(timedelta(seconds=TIMEOUT_SECONDS))
         return store
 
@@ -160,9 +160,9 @@ class Cluster:
         """
         self._runs += 1
         log = self._logs / f"run-{self._runs}.log"
-        meeting = self._logs / f"run-{self._runs}.store"
+        reshard_group = self._logs / f"run-{self._runs}.store"
         ranks = [
-            Rank(rank, size, self._address, self._runs * 1000, meeting, self._device(rank))
+            Rank(rank, size, self._address, self._runs * 1000, reshard_group, self._device(rank))
             for rank in range(size)
         ]
         children: list[Child] = []

@@ -56,7 +56,7 @@ JOBS = {
         {"pipeline": 2, "replicas": 2},
         DENSE | {"num_layers": 2, "untie_embeddings_and_output_weights": False},
         {},
-        {GroupAxis.PIPELINE, GroupAxis.STAGE, GroupAxis.MEETING},
+        {GroupAxis.PIPELINE, GroupAxis.STAGE, GroupAxis.RESHARD},
     ),
     "expert data parallelism and the distributed optimizer": Job(
         {"replicas": 4, "expert": 2, "expert_atoms": 1},

@@ -183,7 +183,7 @@ def reference(cluster: Cluster, model: str) -> Told:
     kept = json.loads(model) | {"recompute_granularity": None}
     config = configuration(Case(1, 1, {}, kept))
     told: Told = cluster.run(story_rank, 1, config, story(config, {}), None, (0, 1, STEPS - 1))[0]
-    first, last = told.steps[0].figures.loss, told.steps[-1].figures.loss
+    first, last = told.steps[0].step_metrics.loss, told.steps[-1].step_metrics.loss
     assert first - last > 0.05, "nothing is learned: the check would be blind"
     return told
 
@@ -199,7 +199,7 @@ def check_case(cluster: Cluster, case: Case, trap: str | None = None) -> None:
     size = len(members_of(chapters))
     told: list[Told] = cluster.run(story_rank, size, config, chapters, trap, tuple(watched))
     for done in (done for rank in told for done in rank.steps):
-        ours, theirs = done.figures, wanted.steps[done.step].figures
+        ours, theirs = done.step_metrics, wanted.steps[done.step].step_metrics
         if (ours.sample_digest, ours.tokens) != (theirs.sample_digest, theirs.tokens):
             raise Mismatch(f"step {done.step} consumed other samples")
         for what in ("loss", "grad_norm"):

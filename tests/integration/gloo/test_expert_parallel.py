@@ -60,7 +60,7 @@ def check(cluster, model, lost, train=(), split=None, trap=None, **parallel):
     reports = [done for rank in told for done in rank.steps]
     steps = [next(each for each in reports if each.step == step) for step in range(5)]
     check_like(steps, wanted.steps, TOLERANCE)
-    valid = [[each.figures.valid_loss for each in run] for run in (steps, wanted.steps)]
+    valid = [[each.step_metrics.valid_loss for each in run] for run in (steps, wanted.steps)]
     assert valid[0] == pytest.approx(valid[1], abs=TOLERANCE)
     specs = {spec.name: spec for spec in sharded(config).tensors}
     for whole in wanted.snapshots:

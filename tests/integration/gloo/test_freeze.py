@@ -14,7 +14,7 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_metadata import ModelRefused, is_named
 from everstep.ntp.sync.bucket_sync import BucketSync
 from everstep.ntp.sync.ddp import DdpBucket
-from everstep.trainer.model.fit import fitting
+from everstep.trainer.model.fit import validated_metadata
 from everstep.trainer.model.job_shape import element_bytes, job_shape
 from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.step.training import Training
@@ -82,9 +82,9 @@ def test_a_job_that_loses_a_worker_is_one_process_and_frozen_weights_cost_nothin
     ranks = cluster.run(counting_rank, len(members_of(chapters)), config, chapters)
     wanted = run_story(cluster, whole, story(whole, {}))
     for ours in (done for reports, _ in ranks for done in reports):
-        theirs = wanted[ours.step].figures
-        assert ours.figures.loss == pytest.approx(theirs.loss, abs=1e-9)
-        assert ours.figures.grad_norm == pytest.approx(theirs.grad_norm, rel=1e-9)
+        theirs = wanted[ours.step].step_metrics
+        assert ours.step_metrics.loss == pytest.approx(theirs.loss, abs=1e-9)
+        assert ours.step_metrics.grad_norm == pytest.approx(theirs.grad_norm, rel=1e-9)
 
     tensors = model_metadata(config).tensors
     frozen = {each.name for each in tensors if each.is_frozen}
@@ -124,4 +124,4 @@ def test_a_job_that_loses_a_worker_is_one_process_and_frozen_weights_cost_nothin
 )
 def test_patterns_that_name_nothing_or_everything_are_refused(freeze, words):
     with pytest.raises(ModelRefused, match=f"train.freeze: .*{words}"):
-        fitting(job(DENSE, train={"freeze": freeze}))
+        validated_metadata(job(DENSE, train={"freeze": freeze}))

@@ -115,7 +115,7 @@ def check(cluster, data, sizes, lost=(), recompute=(), patch=in_small_blocks, **
     reports = [done for rank in told for done in rank.steps]
     steps = [next(each for each in reports if each.step == step) for step in range(5)]
     check_like(steps, wanted.steps, TOLERANCE)
-    valid = [[each.figures.valid_loss for each in run] for run in (steps, wanted.steps)]
+    valid = [[each.step_metrics.valid_loss for each in run] for run in (steps, wanted.steps)]
     assert valid[0][0] and valid[0] == pytest.approx(valid[1], abs=TOLERANCE)
     specs = {spec.name: spec for spec in sharded(config).tensors}
     for whole in wanted.snapshots:
@@ -177,7 +177,7 @@ def test_a_planted_bug_is_found(cluster, data, patch, words):
 
 def test_dropout_changes_training_and_not_validation(cluster, data):
     still, dropped = (
-        reference(cluster, data, json.dumps(each)).steps[0].figures
+        reference(cluster, data, json.dumps(each)).steps[0].step_metrics
         for each in (DENSE, DENSE | DROPOUT)
     )
     assert dropped.valid_loss == pytest.approx(still.valid_loss, abs=TOLERANCE)

@@ -163,7 +163,7 @@ def test_a_mistake_is_named(tmp_path, provider, code, words):
         ("own_module", "parallel.tensor=6", "is 6, but the model has 5 gates (mixer_gates"),
         ("own_module", "model.num_layers=3", "would be ignored, because model.provider"),
         ("hybrid", "model.megatron.add_qkv_bais=true", "Did you mean add_qkv_bias?"),
-        ("hybrid", "model.megatron.bf16=true", "use train.dtype"),
+        ("hybrid", "model.megatron.bf16=true", "Use train.dtype"),
         ("hybrid", "model.megatron.moe_input_jitter_eps=0.1", "Set it to None"),
         ("hybrid", "model.megatron.columns_per_atom=4", "ffn_hidden_size is 26, which is no"),
         ("own_module", "model.megatron.num_attention_heads=10", "Other fields are derived from"),

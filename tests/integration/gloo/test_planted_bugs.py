@@ -54,7 +54,7 @@ def tied(cluster: Cluster, trap: str | None) -> None:
     check_case(cluster, CASES["pp2_tied_sequence_parallel_recompute"], trap)
 
 
-def salvaged(cluster: Cluster, trap: str | None) -> None:
+def keeps_gradients(cluster: Cluster, trap: str | None) -> None:
     check_kept_gradients(cluster, "second_failure", trap)
 
 
@@ -81,7 +81,7 @@ PLANTED: list[tuple[str, Check]] = [
     ("pipeline_directions_mixed", staged("pp2_interleaved", (0, 1))),
     ("tied_gradients_apart", tied),
     ("sequence_padding_counted", staged("sequence_parallel", (0, 2, 3))),
-    ("salvaged_gradients_cleared", salvaged),
+    ("salvaged_gradients_cleared", keeps_gradients),
     ("salvaged_tied_gradient_counted_twice", salvaged_tied),
 ]
 

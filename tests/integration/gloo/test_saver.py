@@ -20,7 +20,7 @@ from saved import numbered, slots
 from benchmarks.lib.layouts import vacate
 from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.elastic.checkpoint.folder import list_checkpoints
-from everstep.elastic.checkpoint.manifest import CheckpointId, StateKind, Tier, share_file
+from everstep.elastic.checkpoint.manifest import CheckpointId, StateKind, Tier, shard_file
 from everstep.elastic.checkpoint.verify import verify
 from everstep.elastic.protocol.messages import (
     Finalize,
@@ -151,7 +151,7 @@ def check_next_save(slot: Slot, shape: ModelShape, location: Path) -> None:
     slot.save(SECOND)
     report = slot.reports.get()
     assert isinstance(report, ShardWritten) and report.checkpoint == SECOND, report
-    assert (location / SECOND.folder / share_file(0, slot.ref)).exists()
+    assert (location / SECOND.folder / shard_file(0, slot.ref)).exists()
 
 
 def test_a_killed_writer_fails_one_save_and_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
@@ -237,7 +237,7 @@ def test_a_share_is_written_to_the_disk_and_copied_from_there_where_that_is_due(
     assert [each.manifest.id for each in list_checkpoints(str(location))] == [SECOND]
     assert verify(str(disk), FIRST) == verify(str(disk), SECOND) == ()
     assert verify(str(location), SECOND) == ()
-    share = f"{SECOND.folder}/{share_file(0, SlotRef(0, 0))}"
+    share = f"{SECOND.folder}/{shard_file(0, SlotRef(0, 0))}"
     assert (disk / share).read_bytes() == (location / share).read_bytes()
 
 
@@ -272,7 +272,7 @@ def test_what_is_on_the_disk_is_finalized_while_the_location_hangs(
 
 def finalize_beside_a_location_that_hangs(rank: Rank, directory: Path) -> None:
     slot, _, _ = lone_slot(directory / "location", disk=directory / "disk")
-    share = directory / "location" / FIRST.folder / share_file(0, slot.ref)
+    share = directory / "location" / FIRST.folder / shard_file(0, slot.ref)
     share.parent.mkdir(parents=True)
     # Whoever opens it to write waits for a reader.
     os.mkfifo(f"{share}.partial")

@@ -72,9 +72,9 @@ def run_story(
     steps = []
     for step in range(config.train.steps):
         said = [done for rank in reports for done in rank if done.step == step]
-        figures = {done.figures for done in said}
-        if len(figures) != 1:
-            raise Mismatch(f"step {step}: ranks report {figures}")
+        step_metrics = {done.step_metrics for done in said}
+        if len(step_metrics) != 1:
+            raise Mismatch(f"step {step}: ranks report {step_metrics}")
         assert all(done.sharded_digest is not None for done in said), "the check would be blind"
         # Each optimizer instance has one copy of the state, and so has a guest without shards.
         plan = next(chapter.plan for chapter in chapters if step < chapter.until)
@@ -108,10 +108,10 @@ def check_training(
 
 def check_like(got: list[StepDone], wanted: list[StepDone], tolerance: float = TOLERANCE) -> None:
     """Raise Mismatch unless steps consumed the samples of those wanted, and came to the same."""
-    first, last = wanted[0].figures, wanted[-1].figures
+    first, last = wanted[0].step_metrics, wanted[-1].step_metrics
     assert first.loss - last.loss > 0.05, "nothing is learned: the check would be blind"
     for ours, theirs in zip(got, wanted, strict=True):
-        our, their = ours.figures, theirs.figures
+        our, their = ours.step_metrics, theirs.step_metrics
         if our.sample_digest != their.sample_digest or our.tokens != their.tokens:
             raise Mismatch(f"step {ours.step} consumed other samples")
         for what in ("loss", "grad_norm"):
@@ -158,7 +158,7 @@ def test_workers_that_change_their_place_change_nothing(
     wanted = run_story(cluster, whole, story(whole, {}))
     got = run_story(cluster, config, moving_story(config, {2: absent, 4: ()}))
     for ours, theirs in zip(
-        (each.figures for each in got), (each.figures for each in wanted), strict=True
+        (each.step_metrics for each in got), (each.step_metrics for each in wanted), strict=True
     ):
         assert ours.sample_digest == theirs.sample_digest
         assert ours.loss == pytest.approx(theirs.loss, rel=TOLERANCE)

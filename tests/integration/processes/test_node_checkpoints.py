@@ -27,12 +27,12 @@ from everstep.elastic.checkpoint.manifest import (
     index_file,
 )
 from everstep.elastic.checkpoint.node_directory import (
-    finalize_part,
-    list_parts,
+    finalize_local_checkpoint,
+    list_local_checkpoints,
     node_folder,
-    remove_parts,
+    remove_local_checkpoints,
 )
-from everstep.elastic.checkpoint.node_local import LocalCheckpoint, sources, whole_checkpoints
+from everstep.elastic.checkpoint.node_local import LocalCheckpoint, complete_checkpoints, sources
 from everstep.elastic.checkpoint.served_files import FileServer, open_served, served_checkpoint
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import full_layout
@@ -60,21 +60,25 @@ def write_parts(root: Path, step: int = ID.step) -> list[Path]:
             if f"-r{node}-" in share:
                 shutil.copy(whole / share, folder)
                 shutil.copy(whole / index_file(share), folder)
-        finalize_part(str(folder), replace(saved.manifest, files=()))
+        finalize_local_checkpoint(str(folder), replace(saved.manifest, files=()))
     shutil.rmtree(root / "whole")
     return disks
 
 
 def test_nodes_have_a_checkpoint_if_they_have_all_of_its_shares(tmp_path: Path) -> None:
     disks = write_parts(tmp_path)
-    first, second = (list_parts(str(disk)).parts for disk in disks)
+    first, second = (list_local_checkpoints(str(disk)).parts for disk in disks)
     assert [part.checkpoint for part in (*first, *second)] == [ID, ID]
-    assert whole_checkpoints((*first, *second)) == {ID}
-    assert whole_checkpoints(first) == whole_checkpoints((*second, *second)) == frozenset()
+    assert complete_checkpoints((*first, *second)) == {ID}
+    assert complete_checkpoints(first) == complete_checkpoints((*second, *second)) == frozenset()
     # A part is sound by itself, and a node without a manifest has none.
     assert verify(str(disks[0] / "node0"), ID) == ()
     (disks[0] / "node0" / ID.folder / MANIFEST).unlink()
-    assert list_parts(str(disks[0])) == ((), ()) == list_parts(str(tmp_path / "nothing"))
+    assert (
+        list_local_checkpoints(str(disks[0]))
+        == ((), ())
+        == list_local_checkpoints(str(tmp_path / "nothing"))
+    )
 
 
 def test_a_share_is_read_from_one_node_only() -> None:
@@ -97,8 +101,8 @@ def test_what_is_old_is_removed_from_a_node_and_what_is_kept_stays(tmp_path: Pat
     for step in (3, 5, 7, 9):
         disks = write_parts(tmp_path, step)
     (disks[0] / "node0" / CheckpointId(3, 2).folder / MANIFEST).unlink()
-    remove_parts(str(disks[0]), {CheckpointId(5, 2)}, before=ID)
-    assert [part.checkpoint.step for part in list_parts(str(disks[0])).parts] == [9, 5]
+    remove_local_checkpoints(str(disks[0]), {CheckpointId(5, 2)}, before=ID)
+    assert [part.checkpoint.step for part in list_local_checkpoints(str(disks[0])).parts] == [9, 5]
     assert len(list((disks[0] / "node0").iterdir())) == 2
 
 
@@ -109,7 +113,7 @@ def test_a_folder_that_cannot_be_read_hides_no_other(tmp_path: Path) -> None:
     manifest.unlink()
     manifest.mkdir()
     (disks[0] / "node1").touch()
-    listing = list_parts(str(disks[0]))
+    listing = list_local_checkpoints(str(disks[0]))
     assert [part.checkpoint.step for part in listing.parts] == [7]
     assert len(listing.problems) == 1 and str(manifest) in listing.problems[0]
 
@@ -127,7 +131,7 @@ def test_a_disk_that_fails_keeps_its_checkpoints_and_is_reported_once(
     assert not caplog.records[1:] and str(directory) in caplog.text
     # A disk that hangs.
     monkeypatch.setattr(node_disk, "LIST_SECONDS", 0.01)
-    monkeypatch.setattr(node_disk, "list_parts", lambda _: threading.Event().wait())
+    monkeypatch.setattr(node_disk, "list_local_checkpoints", lambda _: threading.Event().wait())
     assert asyncio.run(disk.list()) == known == asyncio.run(disk.list())
     assert len(caplog.records) == 2
     assert f"{directory} does not answer within 0.01 s" in caplog.text
@@ -165,7 +169,9 @@ def test_state_is_read_from_the_nodes_that_have_it(tmp_path: Path) -> None:
     assert targets
 
     def read(addresses: list[str]) -> None:
-        parts = {a: list_parts(str(d)).parts for a, d in zip(addresses, disks, strict=True)}
+        parts = {
+            a: list_local_checkpoints(str(d)).parts for a, d in zip(addresses, disks, strict=True)
+        }
         found = sources(parts, ID)
         checkpoint = served_checkpoint(ID, found, SILENCE_SECONDS, TOKEN)
         read_chunks(checkpoint, targets)

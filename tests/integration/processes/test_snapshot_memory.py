@@ -29,11 +29,11 @@ from everstep.elastic.snapshots import files, host_memory
 from everstep.elastic.snapshots.channel import (
     Channel,
     CopySlot,
-    Described,
     Done,
     FinalizeSlot,
     OpenSlot,
     ReadBlocks,
+    ShardInfo,
 )
 from everstep.elastic.snapshots.checksums import BLOCK_BYTES, checksums_of
 from everstep.elastic.snapshots.client import SnapshotLost, SnapshotReader, SnapshotWriter
@@ -330,7 +330,7 @@ def test_a_buddy_refuses_a_copy_that_arrives_damaged(nodes: Nodes) -> None:
     agent.send(CopySlot(SlotId(1, 0, 0), 0, 1, SIZE, 0))
     agent.answer(Done)
     agent.send_bytes(state(0)[:-1] + bytes([state(0)[-1] ^ 1]))
-    agent.send(Described(checksums_of(memoryview(state(0)), b"")))
+    agent.send(ShardInfo(checksums_of(memoryview(state(0)), b"")))
     with pytest.raises(ConnectionError, match="arrived corrupted on node 1"):
         agent.answer(Done)
     assert nodes.notice() == SnapshotDamaged(1, FIRST, 0)
@@ -369,7 +369,7 @@ def test_a_copy_that_is_under_way_when_the_buddy_reports_is_not_confirmed(nodes:
     agent.send_bytes(b"data")
     assert nodes.servers[1].fence(2) == ()
     with suppress(ConnectionError):
-        agent.send(Described(checksums_of(memoryview(b"data"), b"")))
+        agent.send(ShardInfo(checksums_of(memoryview(b"data"), b"")))
     with pytest.raises(ConnectionError):
         agent.answer(Done)
     with pytest.raises(ConnectionError, match="generation 1 is over"):
@@ -535,7 +535,7 @@ def test_the_newest_on_disk_has_the_highest_step_and_goes_with_a_checkpoint(tmp_
         folder = Path(snapshot.folder_in(save))
         folder.mkdir(parents=True)
         for rank, token in enumerate(tokens):
-            (folder / files.share_name(rank, 2, token)).touch()
+            (folder / files.shard_name(rank, 2, token)).touch()
     (tmp_path / "everstep/other").mkdir()
     files.remove_up_to(save, 9)
     assert files.newest_on_disk(save) == SnapshotId(2, 20)

@@ -146,7 +146,7 @@ class MegatronOracle(Oracle):
     def _check_plan(self, plan: Plan) -> None:
         shape, check, rules = self._shape, self._clock.check, self._shape.megatron
         check(sum(plan.batch_split) == shape.global_batch_size, "the batch is %s", plan.batch_split)
-        whole = plan.whole_replicas
+        whole = plan.full_tp_replicas
         groups = {replica // rules.replicas_together for replica in whole}
         check(
             rules.fewest_replicas <= len(whole) == len(groups) * rules.replicas_together

@@ -598,11 +598,11 @@ class Oracle:
                 abs(spent - length) < 0.01 or self._disk.has_failed,
                 f"the ledger has {spent} of {length} s",
             )
-        figures = JobStats()
+        step_metrics = JobStats()
         for entry in RunReader(run_dir).read():
-            figures.add(entry)
-        check(not figures.unknown, f"a reader would not know {figures.unknown}")
-        condition = figures.condition
+            step_metrics.add(entry)
+        check(not step_metrics.unknown, f"a reader would not know {step_metrics.unknown}")
+        condition = step_metrics.condition
         check(condition == finished.outcome, f"a reader would take the job for {condition}")
         for failure in summary["failures"]:
             for figure in ("detect_seconds", "recover_seconds"):

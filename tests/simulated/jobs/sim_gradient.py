@@ -24,7 +24,7 @@ class Gradient:
         """A run of a step begins, with what the plan keeps of it or, if it runs `again`, with
         nothing."""
         share = next(each for number, each in plan.shares(step) if number == replica)
-        share = share.anew if again else share
+        share = share.all_fresh if again else share
         self.goes_on = bool(share.kept)
         if share.kept:
             whole = self._under_way is None and not self.mixed

@@ -30,9 +30,9 @@ class Groups:
         return self.comms[GroupAxis.WORLD, ()]
 
     @property
-    def meeting(self) -> Comm:
+    def reshard_group(self) -> Comm:
         """Everybody who takes part in the change."""
-        return self.comms.get((GroupAxis.MEETING, ())) or self.world
+        return self.comms.get((GroupAxis.RESHARD, ())) or self.world
 
     def stage(self, stage: int) -> Comm:
         """Everybody in the stage."""

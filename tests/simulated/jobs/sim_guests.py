@@ -52,7 +52,7 @@ def samples_of(plan: Plan, replica: int, context: int, batch: int) -> range:
     stream = replica - replica % context
     if plan.guest_of(replica) is None:
         split = dict(zip(plan.rows, plan.batch_split, strict=True))
-        first = sum(split[each] for each in plan.whole_replicas if each < stream)
+        first = sum(split[each] for each in plan.full_tp_replicas if each < stream)
         return range(first, first + sum(split[stream + each] for each in range(context)))
     counts = {each: g.microbatches for g in plan.guests for each in g.replicas[::context]}
     stop = batch - sum(count for each, count in counts.items() if each > stream)

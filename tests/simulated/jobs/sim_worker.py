@@ -202,7 +202,7 @@ class SimWorker:
                 yield from self._exchange(effect)
                 return Progress.SHARDS_EXCHANGED
             case Order.PASS_BARRIER:
-                yield self.groups.meeting.join(self.member)
+                yield self.groups.reshard_group.join(self.member)
                 return Progress.BARRIER_PASSED
             case events.Apply(step, vote):
                 return self._apply(step, vote)
@@ -223,7 +223,7 @@ class SimWorker:
         yield from self.groups.adopt(effect, wanted, self.world.communicator)
         if self.machine.stop_requested:
             raise StepAborted("a new generation was announced")
-        digests = yield self.groups.meeting.join(self.member, self.world.digest(plan))
+        digests = yield self.groups.reshard_group.join(self.member, self.world.digest(plan))
         self.clock.check(len(set(digests)) == 1, "the ranks hold different plans")
 
     def _read(
@@ -261,7 +261,7 @@ class SimWorker:
             raise self.clock.violation(f"{self.member} is to send {piece}, lacks it") from piece
         sources = frozenset(pieces.senders(plan, self.member, place))
         sources |= pieces.expert_senders(plan, self.member, old, place)
-        posted = yield self.groups.meeting.exchange(self.member, sent, sources)
+        posted = yield self.groups.reshard_group.exchange(self.member, sent, sources)
         if effect.donates:
             return
         after = pieces.begun(self.world.shape, plan, self.member, place, held)
@@ -288,9 +288,9 @@ class SimWorker:
         self.clock.check(vote[0] == size, "step %d had %s samples", step, vote[0])
         for piece, value in self.values.items():
             self.values[piece] = mix(value, step, self.world.shape.global_batch_size)
-        figures = StepMetrics(0.0, 0.0, int(vote[0]), "")
+        step_metrics = StepMetrics(0.0, 0.0, int(vote[0]), "")
         return events.StepApplied(
-            StepOutcome(figures, None, None), 0.0, self.world.own_seconds(self, step)
+            StepOutcome(step_metrics, None, None), 0.0, self.world.own_seconds(self, step)
         )
 
     # A step of the trainer, in time instead of tensors.

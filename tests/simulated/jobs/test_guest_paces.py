@@ -25,8 +25,10 @@ class TimedRank(WholeRank):
         # A job that commits steps is not stuck.
         world.injector.struck_at = max(world.injector.struck_at, world.clock.now)
         seconds = world.seconds(self.plan, step) * world.clock.rng.lognormvariate(0, 0.01)
-        figures = structs.replace(done.figures, samples=world.shape.global_batch_size)
-        self._unreported.append(structs.replace(done, compute_seconds=seconds, figures=figures))
+        step_metrics = structs.replace(done.step_metrics, samples=world.shape.global_batch_size)
+        self._unreported.append(
+            structs.replace(done, compute_seconds=seconds, step_metrics=step_metrics)
+        )
 
 
 class PacedWorld(GuestWorld):
@@ -84,7 +86,7 @@ def test_a_job_settles_on_a_plan_that_is_no_slower_than_without_guests(monkeypat
         if not world.is_calm:
             continue
         first, *_, last = 2 * [plan for plan in world.oracle.plans.values() if plan.generation > 1]
-        dropped = world.whole * plan_step(world.shape, len(last.whole_replicas)).whole_time
+        dropped = world.whole * plan_step(world.shape, len(last.full_tp_replicas)).whole_time
         assert first.guests, seed
         assert world.seconds(last) <= min(world.seconds(first), dropped * 1.05), seed
         assert world.guests > 1 or last.guests == first.guests, seed

@@ -22,8 +22,10 @@ def test_pressure_and_kills_are_read(tmp_path: Path) -> None:
     (tmp_path / "proc/pressure").mkdir(parents=True)
     (tmp_path / "proc/pressure/memory").write_text("some avg10=12.50 avg60=1.00\nfull avg10=0\n")
     (tmp_path / "proc/vmstat").write_text("pgfault 10\noom_kill 3\n")
-    figures = {each.name: each.value for each in host(tmp_path).read(0.0) if hasattr(each, "value")}
-    assert (figures["memory_pressure"], figures["oom_kills"]) == (12.5, 3)
+    step_metrics = {
+        each.name: each.value for each in host(tmp_path).read(0.0) if hasattr(each, "value")
+    }
+    assert (step_metrics["memory_pressure"], step_metrics["oom_kills"]) == (12.5, 3)
 
 
 def test_a_system_without_these_files_says_the_rest(tmp_path: Path) -> None:

@@ -89,7 +89,7 @@ def test_a_probe_that_fails_is_a_state_and_stops_no_other(error: Exception, stat
     watch.monitor.start()
     assert sorted(watch.changes(2)) == [
         ("broken", state, "no such card"),
-        ("good", ProbeState.WELL, ""),
+        ("good", ProbeState.HEALTHY, ""),
     ]
     watch.monitor.close()
     assert watch.monitor.join(WAIT_SECONDS)
@@ -118,7 +118,7 @@ def test_others_go_on_without_a_probe_that_hangs() -> None:
     watch.monitor.check()
     watch.clock.now = 1.5
     watch.monitor.check()
-    assert watch.changes(1) == [("good", ProbeState.WELL, "")]
+    assert watch.changes(1) == [("good", ProbeState.HEALTHY, "")]
     # It may only be slow.
     watch.clock.now = 2.5
     watch.monitor.check()
@@ -128,7 +128,7 @@ def test_others_go_on_without_a_probe_that_hangs() -> None:
     ]
     # Its call returns at last.
     over.set()
-    assert watch.changes(1) == [("hangs", ProbeState.WELL, "")]
+    assert watch.changes(1) == [("hangs", ProbeState.HEALTHY, "")]
     watch.monitor.close()
     assert watch.monitor.join(WAIT_SECONDS)
     assert good.is_closed

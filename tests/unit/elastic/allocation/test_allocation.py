@@ -72,7 +72,7 @@ def test_options_of_torchrun_and_variables_of_pods():
         of_variables({}, 8)
 
 
-def cards(**last):
+def node_infos(**last):
     usual = {"version": "1", "host": "10.0.0.1"}
     return [NodeInfo(n, f"n{n}", **usual | (last if n == 2 else {})) for n in range(3)]
 
@@ -88,23 +88,25 @@ def cards(**last):
     ],
 )
 def test_a_node_that_differs_is_named(last, words):
-    end = verdict(cards(**last), [], 3, "")
+    end = verdict(node_infos(**last), [], 3, "")
     assert (end.exit_code, end.again) == (2, False) and words in end.says
 
 
 def test_nodes_that_do_not_come():
     silent, lost = NodeState("n3"), NodeState("n3", is_unreachable=True)
-    assert verdict(cards(), [lost], 3, "") is verdict(cards(), [silent], None, "") is None
-    assert verdict(cards(), [lost], 4, "").again
-    assert verdict(cards(), [silent], 3, "").exit_code == 2
-    assert verdict(cards(), [silent] * 3, None, "").exit_code == 2, "the others might begin too"
+    assert verdict(node_infos(), [lost], 3, "") is verdict(node_infos(), [silent], None, "") is None
+    assert verdict(node_infos(), [lost], 4, "").again
+    assert verdict(node_infos(), [silent], 3, "").exit_code == 2
+    assert verdict(node_infos(), [silent] * 3, None, "").exit_code == 2, (
+        "the others might begin too"
+    )
 
 
 def test_a_job_that_has_run_goes_on_without_a_bad_spare():
     bad = NodeInfo(3, "n3", "1", problem="no GPU")
-    assert bad in without_unfit([*cards(), bad], 4, 3)
-    assert bad in without_unfit([*cards(saved=7), bad], 4, 4)
-    fit = without_unfit([*cards(saved=7), bad], 4, 3)
+    assert bad in without_unfit([*node_infos(), bad], 4, 3)
+    assert bad in without_unfit([*node_infos(saved=7), bad], 4, 4)
+    fit = without_unfit([*node_infos(saved=7), bad], 4, 3)
     assert verdict(fit, [NodeState("n3")], 3, "") is None
 
 
@@ -117,7 +119,7 @@ def test_a_batch_script_is_held_against_its_options():
 
 def test_addresses():
     own = ("127.0.0.1/8", "192.168.0.3/24", "10.0.7.3/16")
-    assert reachable(cards(host="127.0.0.1", addresses=own))[2].host == "10.0.7.3"
+    assert reachable(node_infos(host="127.0.0.1", addresses=own))[2].host == "10.0.7.3"
     assert {own_address(each, "127.0.0.1") for each in ("lo", "127.0.0.0/8", None)} == {"127.0.0.1"}
     assert interface_of("127.0.0.1") == "lo"
     with pytest.raises(ValueError, match=r"no address in ib9\. Choose one of .*lo \(127"):
@@ -129,14 +131,14 @@ def test_all_nodes_get_one_roll_and_a_dead_start_is_not_joined(tmp_path, monkeyp
     folder = node_rendezvous.current_start(tmp_path)
 
     def attend(node):
-        card = NodeInfo(node, "n", "1")
+        node_info = NodeInfo(node, "n", "1")
         return folder.attend(
-            GIVEN, card, 100.0, lambda cards: NodeMembership("a", node, tuple(cards))
+            GIVEN, node_info, 100.0, lambda node_infos: NodeMembership("a", node, tuple(node_infos))
         )
 
     with ThreadPoolExecutor(34) as threads:
-        (roll,) = set(threads.map(attend, range(34)))
-        assert [card.node for card in roll.cards] == list(range(34))
+        (membership,) = set(threads.map(attend, range(34)))
+        assert [node_info.node for node_info in membership.node_infos] == list(range(34))
         late = threads.submit(node_rendezvous.current_start, tmp_path)
         while not late.done():
             folder.show_life()

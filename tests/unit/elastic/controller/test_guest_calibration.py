@@ -36,8 +36,8 @@ class Timed(MegatronStage):
     def train(self, seconds, steps=ENOUGH, samples=BATCH, waits=MEASURED_SECONDS, **fields):
         """So many steps pass; returns whether the controller then asks for a restart."""
         generation, first = self.plan.generation, self.ranks[0]
-        figures = structs.replace(FIGURES, samples=samples)
-        fields |= {"figures": figures, "compute_seconds": seconds, "awaited": True}
+        step_metrics = structs.replace(FIGURES, samples=samples)
+        fields |= {"step_metrics": step_metrics, "compute_seconds": seconds, "awaited": True}
         for _ in range(steps):
             self.step += 1
             done = step_done(generation, first, self.step, self.now, **fields)
@@ -92,8 +92,10 @@ def test_a_slow_guest_gets_fewer_microbatches_and_the_reasons_have_the_figures()
         "a step with guests took 36 s instead of the expected 24 s, so guests take 1.50 times "
         "their estimated time"
     )
-    figures = {"step_seconds": 36.0, "expected_seconds": 24.0, "reason": finding}
-    assert stage.entries("calibrated") == [{"generation": 2, "paces": {"guests": 1.5}} | figures]
+    step_metrics = {"step_seconds": 36.0, "expected_seconds": 24.0, "reason": finding}
+    assert stage.entries("calibrated") == [
+        {"generation": 2, "paces": {"guests": 1.5}} | step_metrics
+    ]
     pause = stage.sent(Quiesce)[-1]
     assert not pause.urgent
     assert pause.reason.startswith(f"{finding}; another plan gains 33.3%")

@@ -127,11 +127,13 @@ def test_lines_of_steps_come_from_whole_ranks_alone():
     for place, member in plan.placement:
         done = step_done(2, member, 5, 9.0, replica=place.replica)
         if member in plan.guest_members:
-            done = structs.replace(done, figures=structs.replace(done.figures, loss=-1.0), at=99.0)
+            done = structs.replace(
+                done, step_metrics=structs.replace(done.step_metrics, loss=-1.0), at=99.0
+            )
         lines += [each.line for each in steps.add_report(done)]
     (line,) = lines
     assert (line.degrees, line.at, line.samples_per_second) == (((2,), (3,), (3,)), 9.0, 24.0)
-    assert line.figures.loss != -1.0
+    assert line.step_metrics.loss != -1.0
 
 
 # Guests that cannot run.

@@ -69,7 +69,7 @@ def test_updates_skipped_before_do_not_count_after() -> None:
     stage = saved(NEW)
     for step in range(8, 12):
         done = step_done(1, stage.placed[0], step, 0.0)
-        skipped = replace(done, figures=replace(done.figures, grad_norm=float("nan")))
+        skipped = replace(done, step_metrics=replace(done.step_metrics, grad_norm=float("nan")))
         stage.handle(NodeProgress(0, (skipped,)))
     assert len(stage.controller._job.skipped.in_a_row) == 4
     forget(stage)

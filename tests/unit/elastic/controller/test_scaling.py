@@ -99,15 +99,15 @@ def test_a_job_that_cannot_train_at_the_new_size_returns_to_the_one_before(start
 
 
 def test_only_the_slots_of_the_present_size_can_be_vacant(start):
-    stage, figures = start(3, 3), JobStats()
+    stage, step_metrics = start(3, 3), JobStats()
     ask(stage, 2)
     follow(stage)
     stage.lose_node(2)
     stage.kill(DeviceId(1, 0))
     follow(stage)
     for plan in stage.entries("plan"):
-        figures.add(entry_of("plan", plan))
-    assert (figures.replicas, figures.active, len(figures.members)) == (2, 2, 4)
+        step_metrics.add(entry_of("plan", plan))
+    assert (step_metrics.replicas, step_metrics.active, len(step_metrics.members)) == (2, 2, 4)
 
 
 SHARDED = job_shape(replicas=4, optimizer_copies=1, scaling=ReplicaRange(4, 1, 4))

@@ -18,10 +18,11 @@ NOT_FINITE = msgspec.structs.replace(FIGURES, grad_norm=float("nan"))
 
 
 def commit(stage: Stage, step: int, *, skipped: bool) -> None:
-    figures = NOT_FINITE if skipped else FIGURES
+    step_metrics = NOT_FINITE if skipped else FIGURES
     generation = stage.controller.generation
     notes = tuple(
-        step_done(generation, member, step, stage.now, figures=figures) for member in stage.placed
+        step_done(generation, member, step, stage.now, step_metrics=step_metrics)
+        for member in stage.placed
     )
     if skipped:
         stage.journaled.add(NonFiniteEntry(step=step))
@@ -54,8 +55,8 @@ def test_a_job_that_is_over_with_its_last_step_is_complete() -> None:
 def test_ranks_report_in_any_order() -> None:
     skipped = SkippedUpdates()
     member = running().placed[0]
-    for step, figures in ((5, NOT_FINITE), (4, FIGURES), (6, NOT_FINITE), (3, NOT_FINITE)):
-        skipped.record(step_done(1, member, step, 1.0, figures=figures))
+    for step, step_metrics in ((5, NOT_FINITE), (4, FIGURES), (6, NOT_FINITE), (3, NOT_FINITE)):
+        skipped.record(step_done(1, member, step, 1.0, step_metrics=step_metrics))
     assert skipped.in_a_row == (5, 6)
 
 

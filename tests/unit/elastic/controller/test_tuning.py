@@ -28,14 +28,16 @@ def after_losing(shape, *devices):
     return stage
 
 
-@pytest.mark.parametrize(("steps", "gathers"), [(20, False), (200, True)])
-def test_damage_is_gathered_if_enough_steps_are_left_to_pay_for_it(monkeypatch, steps, gathers):
+@pytest.mark.parametrize(("steps", "consolidates"), [(20, False), (200, True)])
+def test_damage_is_gathered_if_enough_steps_are_left_to_pay_for_it(
+    monkeypatch, steps, consolidates
+):
     monkeypatch.setattr(stages, "devices_of", lambda shape, spares: devices_of(shape, 2))
     shape = job_shape(2, 3, steps, 2, rules=PlacementRules(tensor_across_nodes=False), **SIZES)
     stage = after_losing(shape, (0, 0), (3, 0))
     stage.wait(1)
-    assert (stage.controller.phase is Phase.QUIESCING) is gathers
-    if gathers:
+    assert (stage.controller.phase is Phase.QUIESCING) is consolidates
+    if consolidates:
         stage.answers(dict.fromkeys(stage.placed, committed(1)))
         assert stage.plan.degrees() == ((2, 2), (1, 1), (2, 2))
         stage.phases()

@@ -159,7 +159,7 @@ def _session(text: str) -> Session | None:
         case ["kept", step, "of", generation]:
             return keeping(int(step), int(generation))
         case ["salvaged", step, "of", generation]:
-            return keeping(int(step), int(generation)).drop(salvaged=True)
+            return keeping(int(step), int(generation)).drop(keeps_gradients=True)
     raise ValueError(
         f"{text!r} is none of: nothing, committed STEP, prepared STEP, "
         "kept STEP of GENERATION, salvaged STEP of GENERATION"

@@ -87,8 +87,8 @@ def test_step_phase_and_place_must_all_fit(
 def test_a_fault_without_a_phase_strikes_in_any_of_a_step(
     record: Record, phase: FaultPhase
 ) -> None:
-    struck = hook(record, fault(phase=None)).due(HERE, 3, phase, 100.0)
-    assert struck == (None if phase in WAITING_PHASES else fault(phase=None))
+    fired = hook(record, fault(phase=None)).due(HERE, 3, phase, 100.0)
+    assert fired == (None if phase in WAITING_PHASES else fault(phase=None))
 
 
 @pytest.mark.parametrize("phase", WAITING_PHASES)
@@ -124,9 +124,9 @@ def test_workers_leave_a_partition_to_the_launcher(record: Record) -> None:
 def test_a_raised_fault_is_announced_and_strikes_once(record: Record) -> None:
     one = hook(record, fault())
     with pytest.raises(InjectedFault, match="fault 1"):
-        one.strike(HERE, 3, FaultPhase.VOTE, 100.0)
+        one.fire(HERE, 3, FaultPhase.VOTE, 100.0)
     assert record.seen == [(1, 3, FaultPhase.VOTE)] and one.is_empty
-    one.strike(HERE, 3, FaultPhase.VOTE, 100.0)
+    one.fire(HERE, 3, FaultPhase.VOTE, 100.0)
     assert len(record.seen) == 1
 
 
@@ -135,13 +135,13 @@ def test_a_fault_that_struck_elsewhere_does_not_strike_again(record: Record) -> 
     one.forget({1, 3})
     for number in (2, 3):
         with pytest.raises(InjectedFault, match=f"fault {number}"):
-            one.strike(HERE, 3, FaultPhase.VOTE, 100.0)
+            one.fire(HERE, 3, FaultPhase.VOTE, 100.0)
     assert one.is_empty
 
 
 def test_nothing_due_is_nothing_done(record: Record) -> None:
     one = hook(record, fault())
-    one.strike(HERE, 2, FaultPhase.VOTE, 100.0)
+    one.fire(HERE, 2, FaultPhase.VOTE, 100.0)
     assert record.seen == [] and not one.is_empty
 
 
@@ -157,7 +157,7 @@ def test_a_process_announces_its_end_before_it_ends(
     record: Record, changes: dict[str, Any], done: object
 ) -> None:
     with pytest.raises(Exited):
-        hook(record, fault(**changes)).strike(HERE, 3, FaultPhase.VOTE, 100.0)
+        hook(record, fault(**changes)).fire(HERE, 3, FaultPhase.VOTE, 100.0)
     assert record.seen == [(1, 3, FaultPhase.VOTE), done]
 
 
@@ -166,7 +166,7 @@ def test_a_slow_worker_is_held_up_for_its_seconds(
 ) -> None:
     monkeypatch.setattr(in_worker.time, "sleep", record.seen.append)
     slow = fault(kind=FaultInjection.SLOW, args=(("seconds", 0.25),))
-    hook(record, slow).strike(HERE, 3, FaultPhase.VOTE, 100.0)
+    hook(record, slow).fire(HERE, 3, FaultPhase.VOTE, 100.0)
     assert record.seen == [(1, 3, FaultPhase.VOTE), 0.25]
 
 
@@ -174,7 +174,7 @@ def test_the_first_of_several_faults_strikes_first(record: Record) -> None:
     one = hook(record, fault(id=1), fault(id=2))
     for number in (1, 2):
         with pytest.raises(InjectedFault, match=f"fault {number}"):
-            one.strike(HERE, 3, FaultPhase.VOTE, 100.0)
+            one.fire(HERE, 3, FaultPhase.VOTE, 100.0)
     assert one.is_empty
 
 
@@ -182,8 +182,8 @@ def test_the_first_of_several_faults_strikes_first(record: Record) -> None:
 def test_a_fault_in_a_save_strikes_at_its_moment(record: Record, moment: SaveMoment) -> None:
     for args, wanted in ((), SaveMoment.STAGING), ((("during", "writing"),), SaveMoment.WRITING):
         one = hook(record, fault(phase=FaultPhase.CHECKPOINT, args=args))
-        struck = one.due(HERE, 5, FaultPhase.CHECKPOINT, 100.0, moment)
-        assert (struck is not None) is (moment is wanted)
+        fired = one.due(HERE, 5, FaultPhase.CHECKPOINT, 100.0, moment)
+        assert (fired is not None) is (moment is wanted)
 
 
 def test_a_fault_of_a_writer_is_announced_and_handed_out_once(record: Record) -> None:
@@ -191,7 +191,7 @@ def test_a_fault_of_a_writer_is_announced_and_handed_out_once(record: Record) ->
     full = fault(phase=phase, target=writer, kind=FaultInjection.DISK_FULL)
     torn = fault(id=2, phase=phase, target=writer, kind=FaultInjection.TORN_FILE)
     one = hook(record, full, torn)
-    one.strike(HERE, 3, phase, 100.0, SaveMoment.WRITING)
+    one.fire(HERE, 3, phase, 100.0, SaveMoment.WRITING)
     assert one.take_for_writer(2, SaveMoment.WRITING, 100.0) is None
     assert one.take_for_writer(7, SaveMoment.WRITING, 100.0) == full
     assert one.take_for_writer(7, SaveMoment.WRITING, 100.0) is None

@@ -37,35 +37,37 @@ def groups_by_node(plan):
 def test_two_nodes_trade_places_and_one_replica_is_whole_again():
     recovered = damaged((0, 0, 1), (1, 1, 1)).advance()
     assert recovered.plan.degrees() == ((3, 3), (3, 3), (4, 4)) and not recovered.plan.movers
-    gathered = recovered.with_settings(gathers=True).advance()
-    plan = gathered.plan
+    consolidated = recovered.with_settings(consolidates=True).advance()
+    plan = consolidated.plan
     assert plan.action is Action.GROW_TP and "failed GPUs are consolidated" in plan.reason
     assert plan.degrees() == ((4, 4), (3, 3), (4, 4)) and plan.kept_replicas == (2,)
     assert plan.throughput == recovered.plan.throughput * (1 + gain(recovered))
     assert groups_by_node(plan) == {**groups_by_node(recovered.plan), 0: (1, 0), 2: (0, 0)}
-    ranks, movers = plan.meeting_ranks(0), {member for _, member in plan.movers}
+    ranks, movers = plan.reshard_ranks(0), {member for _, member in plan.movers}
     travelling = [m for m in plan.moves_of(0).moves if ranks[m.source] != ranks[m.target]]
     assert len(movers) == 6 and movers.isdisjoint(
         plan.placement[ranks[m.target]][1] for m in travelling
     )
-    assert gain(gathered) == 0
+    assert gain(consolidated) == 0
 
 
 def test_a_device_returns_to_where_its_node_is_now():
     recovered = damaged((0, 0, 1), (1, 1, 1)).advance()
-    gathered = recovered.with_settings(gathers=True).advance()
-    one = gathered.back(DeviceId(0, 1))
+    consolidated = recovered.with_settings(consolidates=True).advance()
+    one = consolidated.back(DeviceId(0, 1))
     assert newcomers(one.shape, one.situation(), one.plan) == ()
     # A place on its own node is vacant, and so is its home on another one.
     hurt = one.without_places((0, 0, 1)).advance()
-    assert groups_by_node(hurt.plan) == groups_by_node(gathered.plan)
-    both = gathered.back(DeviceId(0, 1), DeviceId(3, 1)).advance()
-    assert both.plan.throughput == 1 and groups_by_node(both.plan) == groups_by_node(gathered.plan)
+    assert groups_by_node(hurt.plan) == groups_by_node(consolidated.plan)
+    both = consolidated.back(DeviceId(0, 1), DeviceId(3, 1)).advance()
+    assert both.plan.throughput == 1 and groups_by_node(both.plan) == groups_by_node(
+        consolidated.plan
+    )
 
 
 def test_a_failure_comes_first():
     recovered = damaged((0, 0, 1), (1, 1, 1)).advance()
-    plan = recovered.without_places((2, 0, 0)).with_settings(gathers=True).next_plan()
+    plan = recovered.without_places((2, 0, 0)).with_settings(consolidates=True).next_plan()
     assert plan.degrees() == ((3, 3),) * 3 and not plan.movers
 
 
@@ -84,9 +86,9 @@ def test_no_way_to_trade_nodes_gives_more_slots(places):
     lost = damaged(*places, stages=3, replicas=4)
     assume(isinstance(plan := lost.next_plan(), Plan) and len(plan.rows) == 4)
     assume(all(member.device.node == 3 * r + stage for (r, stage, _), member in plan.placement))
-    gathered = lost.advance().with_settings(gathers=True).advance()
+    consolidated = lost.advance().with_settings(consolidates=True).advance()
     left = [[4 - sum(p[:2] == (r, stage) for p in places) for r in range(3)] for stage in range(3)]
     most = max(sum(map(min, *stages)) for stages in product(*map(permutations, left)))
-    assert sum(replica.degree for replica in gathered.plan.layout.replicas) == most + 4
-    assert groups_by_node(gathered.plan).keys() == groups_by_node(plan).keys()
-    assert gain(gathered) == 0
+    assert sum(replica.degree for replica in consolidated.plan.layout.replicas) == most + 4
+    assert groups_by_node(consolidated.plan).keys() == groups_by_node(plan).keys()
+    assert gain(consolidated) == 0

@@ -16,7 +16,7 @@ from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 from everstep.elastic.planning.forecast import plans_after, stopped
 from everstep.elastic.planning.job_shape import PlacementRules, cluster_devices, home_devices
 from everstep.elastic.planning.memory import adoption_problem
-from everstep.elastic.planning.mirror_ring import with_mirrors_apart
+from everstep.elastic.planning.mirror_ring import with_best_mirror_ring
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.protocol.expert_moves import moved_atoms
 from everstep.elastic.protocol.plan import NoPlan
@@ -111,7 +111,7 @@ def test_a_node_takes_no_owner_with_its_mirror_where_replicas_straddle_nodes(
         ep_groups=EpGroups(replicas, replicas, 1, EXPERT, 72, 1, (0, 1, 2)),
     )
     devices = cluster_devices(6, 8)[: shape.workers]
-    shape, homes = with_mirrors_apart(shape, devices), home_devices(shape, devices)
+    shape, homes = with_best_mirror_ring(shape, devices), home_devices(shape, devices)
     for node in {device.node for device in devices}:
         lost = [place for place, device in homes.items() if device.node == node]
         assert not isinstance(plans_after(shape, devices, lost), NoPlan)

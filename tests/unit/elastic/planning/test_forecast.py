@@ -133,7 +133,7 @@ def test_figures_agree_with_the_plan(
     found = forecast(shape, devices, failed_places(names, shape, devices))
     if isinstance(found, NoPlan):
         return
-    ranks = found.after.meeting_ranks(0)
+    ranks = found.after.reshard_ranks(0)
     moves = [m for m in found.after.moves_of(0).moves if ranks[m.source] != ranks[m.target]]
     assert found.moved == sum(
         shape.sizes[0].of(m.axis) * (len(m.atoms) if m.atoms else 1) for m in moves

@@ -49,7 +49,7 @@ def shapes(draw):
 
 def check_guests(shape, plan):
     rules = shape.megatron
-    together, whole = rules.replicas_together, plan.whole_replicas
+    together, whole = rules.replicas_together, plan.full_tp_replicas
     assert len(whole) >= rules.fewest_replicas
     assert len(whole) == together * len({replica // together for replica in whole})
     assert all(plan.layout.replica(replica).degree == shape.tensor for replica in whole)
@@ -72,8 +72,8 @@ def check_batch(shape, plan):
         taken = sum(samples[replica] for replica in guest.replicas)
         assert taken == len(guest.replicas) // context * guest.microbatches * shape.micro_batch_size
     # So each whole replica has a microbatch of its own also in the smaller steps of a ramp-up.
-    of_whole = sum(samples[replica] for replica in plan.whole_replicas)
-    assert of_whole * shape.replicas >= shape.global_batch_size * len(plan.whole_replicas)
+    of_whole = sum(samples[replica] for replica in plan.full_tp_replicas)
+    assert of_whole * shape.replicas >= shape.global_batch_size * len(plan.full_tp_replicas)
 
 
 @settings(max_examples=80, deadline=None)
@@ -96,7 +96,7 @@ def test_every_plan_is_sound_and_stays_as_it_is(shape, groups_per_node, spares, 
             (dropping,) = (e for e in plan.alternatives if e.action is Action.DROP_REPLICA)
             assert dropping.throughput < plan.throughput <= 1
         assert newcomers(shape, cluster.situation(*lost), plan) == ()
-    assert len(cluster.plan().whole_replicas) == shape.replicas
+    assert len(cluster.plan().full_tp_replicas) == shape.replicas
 
 
 @settings(max_examples=60, deadline=None)

@@ -17,7 +17,7 @@ from everstep.elastic.planning.guest_costs import (
 )
 from everstep.elastic.planning.job_shape import GuestRules
 from everstep.elastic.planning.planner import newcomers
-from everstep.elastic.planning.straggler_mitigation import best_left_out
+from everstep.elastic.planning.straggler_mitigation import best_to_exclude
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.trainer.model.job_shape import job_shape
@@ -84,7 +84,7 @@ def test_a_job_that_keeps_every_guest_puts_all_gpus_to_work_that_it_can(more, lo
 def test_damage_is_gathered_in_one_replica_where_groups_stay_on_their_nodes():
     cluster = Cluster(with_guests(stages=2, batch=96, across_nodes=False), per_node=4)
     plan = cluster.plan(0, 5)
-    assert (sizes(plan), len(plan.whole_replicas)) == ([(1, 3)], 2)
+    assert (sizes(plan), len(plan.full_tp_replicas)) == ([(1, 3)], 2)
 
 
 def test_there_is_no_plan_without_a_whole_replica():
@@ -141,7 +141,7 @@ def test_idle_survivors_are_wanted_only_while_guests_are_allowed():
 def test_a_slow_gpu_of_a_guest_matters_once_the_whole_replicas_wait_for_it(slowness, gain):
     cluster = Cluster(with_guests())
     plan, slow = cluster.plan(1), cluster.devices[0]
-    found = best_left_out(cluster.shape, cluster.situation(1), plan, {slow: slowness}, [slow])
+    found = best_to_exclude(cluster.shape, cluster.situation(1), plan, {slow: slowness}, [slow])
     assert found[1] == pytest.approx(gain)
 
 

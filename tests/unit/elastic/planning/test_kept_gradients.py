@@ -167,7 +167,7 @@ class Chain:
                 process.layout = process.pending
             kept = plan.kept_from(place.replica)
             assert kept in (0, process.session.kept)
-            process.session = process.session.drop(salvaged=kept > 0)
+            process.session = process.session.drop(keeps_gradients=kept > 0)
             process.pending = generation
             if adopt:
                 process.layout, process.pending = generation, 0

@@ -13,7 +13,7 @@ from everstep.elastic.planning.megatron_planner import (
     fallback_for,
     states_in_memory,
 )
-from everstep.elastic.planning.straggler_mitigation import best_left_out
+from everstep.elastic.planning.straggler_mitigation import best_to_exclude
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.protocol.plan_delta import changed, difference
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
@@ -88,7 +88,7 @@ def test_a_context_parallel_group_counts_its_samples_once():
 def test_a_slow_device_is_left_out_only_if_fewer_replicas_are_faster(slowness, gain):
     cluster, slow = Cluster(shape_of()), DeviceId(1, 0)
     situation = cluster.situation()
-    found = best_left_out(cluster.shape, situation, cluster.plans[1], {slow: slowness}, [slow])
+    found = best_to_exclude(cluster.shape, situation, cluster.plans[1], {slow: slowness}, [slow])
     assert found[1] == pytest.approx(gain)
 
 

@@ -68,11 +68,11 @@ def test_a_large_job_keeps_what_is_forecast(settings, kept):
     config = Job("70B's layers", 8, 8192, 28672, 8, 16, 32).config(*settings)
     shape, devices = shape_of(config), cluster_devices(config)
     for lost, least in zip((1, 4), kept, strict=True):
-        before, after, gathered = plans_after(shape, devices, random_places(shape, lost, 1))
-        for plan in (after, gathered):
+        before, after, consolidated = plans_after(shape, devices, random_places(shape, lost, 1))
+        for plan in (after, consolidated):
             true = played_rate(config, plan) / played_rate(config, before)
             assert plan.throughput == pytest.approx(true, rel=0.01)
-        assert gathered.throughput >= least - 1e-4
-        smaller = replace(shape, global_batch_size=absorbing_batch(shape, gathered))
+        assert consolidated.throughput >= least - 1e-4
+        smaller = replace(shape, global_batch_size=absorbing_batch(shape, consolidated))
         if lost == 1 and not shape.batch_tolerance:
             assert after.batch_split.count(22) == 1 and smaller.global_batch_size == 15 * 32 + 21

@@ -142,7 +142,7 @@ def test_the_idle_stages_of_a_slot_heal_another_replica() -> None:
     ((old, member),) = plan.movers
     assert old == Coordinate(1, 0, 1) and device_at(plan, 0, 0, 1) == member.device
     # It has held this slot and stage, so it needs no shards from others.
-    ranks = plan.meeting_ranks(0)
+    ranks = plan.reshard_ranks(0)
     healed = SlotRef(0, 1)
     moves = [m for m in plan.moves_of(0).moves if m.target == healed and m.axis is not None]
     assert moves and all(ranks[move.source] == ranks[healed] for move in moves)
@@ -154,7 +154,7 @@ def test_a_worker_can_move_to_another_stage() -> None:
     ((old, member),) = plan.movers
     assert plan.degrees() == ((2, 2), (1, 1)) and old == Coordinate(1, 1, 0)
     assert device_at(plan, 0, 0, 1) == member.device
-    ranks = plan.meeting_ranks(0), plan.meeting_ranks(1)
+    ranks = plan.reshard_ranks(0), plan.reshard_ranks(1)
     assert ranks[1][old.slot_ref] == ranks[0][Coordinate(0, 0, 1).slot_ref]
 
 

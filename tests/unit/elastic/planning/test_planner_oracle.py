@@ -73,7 +73,7 @@ def holders(case: Case) -> dict[Coordinate, Member]:
     return {place: member for place, member in case.before.plan.placement if member in alive}
 
 
-def whole_replicas(case: Case) -> set[int]:
+def full_tp_replicas(case: Case) -> set[int]:
     """Replicas that lost nothing: they stay as they are."""
     shape, held = case.after.shape, holders(case)
     sizes = [sum(place.replica == replica for place in held) for replica in range(shape.replicas)]
@@ -88,7 +88,7 @@ def complete_slots_of(case: Case) -> list[SlotRef]:
 
 def choices_of_slots(case: Case) -> Iterator[dict[int, tuple[int, ...]]]:
     """All ways to choose the active slots of every replica, those first that lack fewest."""
-    shape, whole, workers = case.after.shape, whole_replicas(case), case.after.workers
+    shape, whole, workers = case.after.shape, full_tp_replicas(case), case.after.workers
     everything = tuple(range(shape.tensor))
     subsets = [c for size in range(shape.tensor + 1) for c in combinations(everything, size)]
     held = holders(case)
@@ -322,7 +322,7 @@ def check_moves(case: Case, plan: Plan) -> None:
     held = {m: pieces(case, case.before.plan.layout, p) for p, m in holders(case).items()}
     by_rank = [member for _, member in plan.participants]
     for stage in range(plan.stages):
-        ranks = plan.meeting_ranks(stage)
+        ranks = plan.reshard_ranks(stage)
         got: dict[SlotRef, set[tuple[object, int]]] = {}
         for move in plan.moves_of(stage).moves:
             atoms = range(move.atoms.start, move.atoms.stop) if move.atoms else range(1)

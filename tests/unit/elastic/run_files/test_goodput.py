@@ -70,10 +70,10 @@ def goodput(tmp_path):
     """That of summary.json, which status must show too. Status reads steps in batches."""
 
     def of(run):
-        figures = JobStats()
+        step_metrics = JobStats()
         for batch in RunReader(run.write(tmp_path)).batches():
-            figures.add_batch(batch, now=float("inf"))
-        summary, status = run.summary(), job_status(figures, run.at)
+            step_metrics.add_batch(batch, now=float("inf"))
+        summary, status = run.summary(), job_status(step_metrics, run.at)
         assert sum(summary["ledger"].values()) == pytest.approx(run.at - 1000.0, abs=0.01)
         assert status.goodput == pytest.approx(summary["ledger_goodput"], abs=1e-4)
         return pytest.approx(status.goodput, rel=0.006)

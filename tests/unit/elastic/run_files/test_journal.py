@@ -139,11 +139,13 @@ class LongerFigures(StepMetrics, frozen=True, array_like=True, kw_only=True):
 def test_a_new_figure_is_a_field_of_the_line_by_itself(
     tmp_path: Path, recorder: Recorder, stage: Stage
 ) -> None:
-    commit(recorder, stage, 0, figures=LongerFigures(*astuple(FIGURES), temperature=31.5))
+    commit(recorder, stage, 0, step_metrics=LongerFigures(*astuple(FIGURES), temperature=31.5))
     (line,) = written(recorder, "steps.jsonl")
-    figures = [each for each in StepMetrics.__struct_fields__ if each not in (*OPTIONAL, "metrics")]
-    end = STEP_FIELDS.index(figures[-1]) + 1
-    assert STEP_FIELDS[end - len(figures) : end] == figures
+    step_metrics = [
+        each for each in StepMetrics.__struct_fields__ if each not in (*OPTIONAL, "metrics")
+    ]
+    end = STEP_FIELDS.index(step_metrics[-1]) + 1
+    assert STEP_FIELDS[end - len(step_metrics) : end] == step_metrics
     assert list(line) == [*STEP_FIELDS[:end], "temperature", *STEP_FIELDS[end:]]
     assert line["temperature"] == 31.5
 
@@ -193,7 +195,7 @@ def test_replicas_that_differ_and_figures_that_are_no_numbers_are_noted(
             10.0,
             sharded_digest=digest,
             replicated_digest=0,
-            figures=NO_NUMBER,
+            step_metrics=NO_NUMBER,
         )
         recorder.record(10.0, NodeProgress(0, (report,)))
     _, differ, non_finite = written(recorder, "journal.jsonl")
@@ -255,11 +257,11 @@ def plan_fields(generation: int) -> dict[str, Any]:
 def test_a_leader_lost_before_the_line_of_a_step_loses_nothing_of_it(
     tmp_path: Path, recorder: Recorder, stage: Stage, heard: Heard
 ) -> None:
-    commit(recorder, stage, 0, figures=NO_NUMBER)
+    commit(recorder, stage, 0, step_metrics=NO_NUMBER)
     recorder.write()
     (tmp_path / "steps.jsonl").write_text("")
     successor = Recorder(tmp_path, "job", stage.controller.plans, heard)
-    commit(successor, stage, 0, figures=NO_NUMBER)
+    commit(successor, stage, 0, step_metrics=NO_NUMBER)
     commit(successor, stage, 1)
     events = [entry["event"] for entry in written(successor, "journal.jsonl")]
     assert events == ["resumed", "non_finite"]

@@ -46,8 +46,14 @@ def phases(generation: int, *times: float) -> list[Entry]:
 
 
 def step(number: int, at: float, generation: int = 1, **more: float) -> Entry:
-    figures = {"loss": 2.0, "grad_norm": 1.0, "tokens": 100, "seconds": 10.0, **more}
-    return {"event": "step", "step": FIRST + number, "at": at, "generation": generation, **figures}
+    step_metrics = {"loss": 2.0, "grad_norm": 1.0, "tokens": 100, "seconds": 10.0, **more}
+    return {
+        "event": "step",
+        "step": FIRST + number,
+        "at": at,
+        "generation": generation,
+        **step_metrics,
+    }
 
 
 FAILURE = {
@@ -78,32 +84,32 @@ RECOVERED = [
 ]
 
 
-def figures_of(*entries: Entry) -> JobStats:
-    figures = JobStats()
+def progress_rows(*entries: Entry) -> JobStats:
+    step_metrics = JobStats()
     for entry in entries:
-        figures.add(typed(entry))
-    return figures
+        step_metrics.add(typed(entry))
+    return step_metrics
 
 
 def shown(*entries: Entry) -> str:
     console = Console(file=(text := io.StringIO()), width=250)
-    console.print(render(job_status(figures_of(*entries), entries[-1]["at"], FIRST + 100)))
+    console.print(render(job_status(progress_rows(*entries), entries[-1]["at"], FIRST + 100)))
     return text.getvalue()
 
 
 def test_every_second_is_in_the_state_that_it_was_spent_on() -> None:
     finish = {"event": "finish", "at": 1143.0, "outcome": "completed", "reason": ""}
-    figures = figures_of(*RECOVERED, finish)
-    spent = {state: each for state, each in figures.time_breakdown.seconds().items() if each}
+    step_metrics = progress_rows(*RECOVERED, finish)
+    spent = {state: each for state, each in step_metrics.time_breakdown.seconds().items() if each}
     assert spent == pytest.approx({
         "startup": 30, "productive": 70, "degraded": 20, "checkpoint": 5 + 3, "redo": 4,
         "quiesce": 1, "rebuild": 7, "reshard": 2, "resume": 1,
     }, abs=0.2)  # fmt: skip
-    assert figures.clock_skew == 0 and not figures.unknown
+    assert step_metrics.clock_skew == 0 and not step_metrics.unknown
 
 
 def test_steps_that_are_not_reported_yet_do_not_count_as_slow() -> None:
-    status = job_status(figures_of(*BEGUN), 1085.0, FIRST + 100)
+    status = job_status(progress_rows(*BEGUN), 1085.0, FIRST + 100)
     assert status.time_breakdown["slow"] == 0
     assert status.progress is not None
     assert (status.progress.tokens_per_second, status.progress.seconds_left) == (10, 970)
@@ -114,7 +120,7 @@ def test_steps_that_a_snapshot_brings_from_an_earlier_start_do_not_end_the_start
     again = {"event": "restart", "at": 2000.0, "loop": "megatron"}
     later = (step(3, 1075.0), step(4, 1085.0), step(5, 2040.0, 2), step(6, 2050.0, 2))
     resumed = (plan(2010.0, 2, 2), *phases(2, 2020.0, 2025.0, 2030.0))
-    spent = figures_of(*BEGUN, ended, again, *resumed, *later).time_breakdown.seconds()
+    spent = progress_rows(*BEGUN, ended, again, *resumed, *later).time_breakdown.seconds()
     assert (spent["startup"], spent["rebuild"]) == (60, 0)
 
 
@@ -141,8 +147,8 @@ def test_status_says_where_snapshots_are_and_what_is_left_out() -> None:
 def test_rare_snapshots_are_in_status_and_metrics_until_the_next_plan() -> None:
     rare = {"event": "snapshot_interval", "at": 1070.0, "step": FIRST + 3, "steps": 4.0}
     assert "only every 4 steps (because the network cannot keep up)" in shown(*BEGUN, rare)
-    assert job_status(figures_of(*BEGUN), 1300.0).condition is Condition.SILENT
-    assert job_status(figures_of(*BEGUN, rare), 1300.0).condition is Condition.STEPPING
+    assert job_status(progress_rows(*BEGUN), 1300.0).condition is Condition.SILENT
+    assert job_status(progress_rows(*BEGUN, rare), 1300.0).condition is Condition.STEPPING
     metrics, intervals = JobMetrics("1"), []
     for entries in ([*BEGUN, rare], RECOVERED[len(BEGUN) :]):
         for entry in entries:
@@ -156,7 +162,7 @@ def test_rare_snapshots_are_in_status_and_metrics_until_the_next_plan() -> None:
 
 def test_a_job_that_waits_for_gpus_says_so_and_is_not_silent() -> None:
     waits = {"event": "waiting_for_devices", "at": 1090.0, "reason": "1 of 2", "seconds": 3600.0}
-    status = job_status(figures_of(*RECOVERED[: len(BEGUN) + 2], waits), 4000.0)
+    status = job_status(progress_rows(*RECOVERED[: len(BEGUN) + 2], waits), 4000.0)
     assert (status.condition, status.reason) == (
         Condition.RECOVERING,
         "The job is waiting for GPUs: 1 of 2",

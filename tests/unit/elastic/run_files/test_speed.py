@@ -21,7 +21,7 @@ from everstep.trainer.process.gpu_metrics import (
     peak_flops,
     peak_memory,
 )
-from everstep.trainer.views.progress_text import figures_of
+from everstep.trainer.views.progress_text import progress_rows
 
 ROOT = Path(__file__).parents[4]
 DEMO = ROOT / "configs/demo.yaml"
@@ -45,10 +45,10 @@ def test_what_a_line_does_not_tell_is_unknown_and_lowers_no_mean():
 def test_a_line_has_its_rates_and_the_memory_of_a_rank_that_reports_late():
     stage = running()
     log, (first, late, _, last) = StepAssembler(stage.controller.plans), stage.placed
-    figures = replace(FIGURES, tokens=4000, gpus=4, flops=2e12, peak_flops=1e12)
+    step_metrics = replace(FIGURES, tokens=4000, gpus=4, flops=2e12, peak_flops=1e12)
 
     def line_of(step):
-        fields = {"figures": figures, "awaited": True, "peak_memory_bytes": 10}
+        fields = {"step_metrics": step_metrics, "awaited": True, "peak_memory_bytes": 10}
         log.add_report(step_done(1, first, step, 10.0 + step, **fields))
         (done,) = log.add_report(step_done(1, last, step, 10.0 + step, **fields))
         return done.line.entry()
@@ -70,7 +70,7 @@ def test_a_line_has_its_rates_and_the_memory_of_a_rank_that_reports_late():
 def test_the_figures_in_words(line, expected):
     recent = RecentSteps()
     recent.add([line | {"step": step, "loss": 1.0} for step in range(3)])
-    shown = figures_of(recent.progress(10))
+    shown = progress_rows(recent.progress(10))
     names = "tokens/s/GPU", "TFLOP/s/GPU", "MFU", "peak memory"
     assert [shown.get(name) for name in names] == expected
 

@@ -41,11 +41,11 @@ def plan(at: float, generation: int, throughput: float = 1.0, **more: Any) -> di
 
 
 def status_of(journal: Entries, lines: Entries, now: float) -> JobStatus:
-    figures = JobStats()
+    stats = JobStats()
     entries = [*journal, *({"event": "step", **line} for line in lines)]
     for entry in sorted(entries, key=lambda each: each["at"]):
-        figures.add(typed(entry))
-    return job_status(figures, now)
+        stats.add(typed(entry))
+    return job_status(stats, now)
 
 
 def running(at: float, generation: int) -> dict[str, Any]:
@@ -129,14 +129,14 @@ def test_spare_workers_are_named() -> None:
 
 
 def test_a_newer_journal_is_refused_and_unknown_entries_are_counted() -> None:
-    figures = JobStats()
-    figures.add(entry_of("start", {**START, "format": 1}))
-    figures.add(entry_of("something_new", {"at": 100.0}))
-    assert figures.unknown == {"something_new": 1}
+    stats = JobStats()
+    stats.add(entry_of("start", {**START, "format": 1}))
+    stats.add(entry_of("something_new", {"at": 100.0}))
+    assert stats.unknown == {"something_new": 1}
     with pytest.raises(
         NewerJournal, match="has format 7, but this version reads only formats up to 1"
     ):
-        figures.add(entry_of("start", {**START, "format": 7}))
+        stats.add(entry_of("start", {**START, "format": 7}))
 
 
 def write(run_dir: Path, journal: Entries, lines: Entries) -> None:
@@ -183,9 +183,9 @@ def test_status_and_report_have_the_same_figures(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text("train: {steps: 80}")
     printed = CliRunner().invoke(app, ["status", str(tmp_path)], env={"COLUMNS": "80"}).output
     # 60 steps of a second are left, and 6 validations of 5.
-    figures = ("19/79", "4,096", "90 s", "3.00e-04", "2.2500 (step 10)", "replica 1 (node1)")
+    stats = ("19/79", "4,096", "90 s", "3.00e-04", "2.2500 (step 10)", "replica 1 (node1)")
     for text in (printed, report(tmp_path)):
-        assert [each for each in figures if each not in text] == []
+        assert [each for each in stats if each not in text] == []
 
 
 def test_steps_that_are_taken_again_take_their_figures_with_them() -> None:

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everstep.ntp.layout.atoms import KV_GROUP, AtomCounts, TensorSpec
-from everstep.ntp.layout.checkpoint_shards import share
+from everstep.ntp.layout.checkpoint_shards import checkpoint_shard
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 
 SOME = settings(derandomize=True, deadline=None, max_examples=25)
@@ -35,7 +35,7 @@ def atoms_written(
     specs: Sequence[TensorSpec], layout: ParallelLayout, ref: SlotRef
 ) -> Iterator[tuple[str, int]]:
     """The atoms in a slot's share that it holds. A replicated tensor counts as one atom."""
-    boxes, shards = share(specs, layout, ref), layout.replica(ref.replica).shards
+    boxes, shards = checkpoint_shard(specs, layout, ref), layout.replica(ref.replica).shards
     for spec in specs:
         for box in boxes[spec.name]:
             if spec.axis is None:
@@ -83,4 +83,4 @@ def test_replicas_write_equal_shares_of_a_deep_model(
 def test_a_slot_of_an_absent_replica_writes_nothing_and_says_so() -> None:
     layout = full_layout(AtomCounts(4, 0, 0), 2, 2)
     with pytest.raises(ValueError, match="no replica 2"):
-        share((), layout, SlotRef(2, 0))
+        checkpoint_shard((), layout, SlotRef(2, 0))

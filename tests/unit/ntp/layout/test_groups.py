@@ -43,12 +43,12 @@ def test_groups_partition_the_world(base: int, stages: int, data: st.DataObject)
     holders = tuple(tuple(alike[n : len(alike) // count * count : count]) for n in range(count))
     groups = all_groups(layout, stages, donors, holders)
     assert groups[0] == GroupSpec(GroupAxis.WORLD, (), tuple(range(len(grid))))
-    meetings = [group for group in groups if group.axis is GroupAxis.MEETING]
+    meetings = [group for group in groups if group.axis is GroupAxis.RESHARD]
     everyone = tuple(range(len(grid) + donors))
-    assert meetings == [GroupSpec(GroupAxis.MEETING, (), everyone)][: min(donors, 1)]
+    assert meetings == [GroupSpec(GroupAxis.RESHARD, (), everyone)][: min(donors, 1)]
     found: dict[GroupAxis, dict[tuple[int, ...], tuple[Coordinate, ...]]] = {}
     for group in groups:
-        if group.axis is GroupAxis.MEETING:
+        if group.axis is GroupAxis.RESHARD:
             continue
         ranks = tuple(grid[rank] for rank in group.ranks)
         assert group.index not in found.setdefault(group.axis, {})

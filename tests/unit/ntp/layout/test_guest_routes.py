@@ -7,7 +7,14 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.ntp.layout.guest_routes import Block, Box, boxes_of, in_messages, misfit, pieces
+from everstep.ntp.layout.guest_routes import (
+    Block,
+    Box,
+    boxes_of,
+    coverage_error,
+    in_messages,
+    pieces,
+)
 from everstep.ntp.layout.padding import Sizes, key_copies, padded
 
 SHAPES = st.lists(st.integers(1, 5), min_size=1, max_size=3).map(tuple)
@@ -47,19 +54,22 @@ def test_a_padded_tensor_gets_each_real_element_once_and_keeps_its_zeros(shape, 
                 arrived[each.box.slices_in(origin_of(wider))] += 1
     assert (arrived[origin_of(shape).slices_in(origin_of(wider))] == 1).all()
     assert arrived.sum() == prod(shape)
-    assert not any(misfit(takes, wholes, is_padded=True) for takes in guests)
-    assert not any(misfit(takes, guests, is_padded=False) for takes in wholes)
+    assert not any(coverage_error(takes, wholes, is_padded=True) for takes in guests)
+    assert not any(coverage_error(takes, guests, is_padded=False) for takes in wholes)
 
 
 def test_elements_that_come_twice_or_never_are_a_misfit():
     whole = Block("fc1", origin_of((4, 2)), (4, 2))
     half = whole._replace(box=origin_of((2, 2)))
     assert (
-        misfit([whole], [[half]], is_padded=True) == "4 values would arrive for 8 elements of fc1"
+        coverage_error([whole], [[half]], is_padded=True)
+        == "4 values would arrive for 8 elements of fc1"
     )
-    assert misfit([whole], [[whole], [half]], is_padded=False).startswith("12 values")
-    assert misfit([whole], [[whole._replace(name="fc2")]], is_padded=False).startswith("0 values")
-    assert not misfit([whole], [[whole], [half._replace(is_further=True)]], is_padded=False)
+    assert coverage_error([whole], [[whole], [half]], is_padded=False).startswith("12 values")
+    assert coverage_error([whole], [[whole._replace(name="fc2")]], is_padded=False).startswith(
+        "0 values"
+    )
+    assert not coverage_error([whole], [[whole], [half._replace(is_further=True)]], is_padded=False)
 
 
 def test_llama_70b_on_seven_of_eight_gpus_splits_its_query_groups():

@@ -32,7 +32,7 @@ from everstep.ntp.layout.atoms import (
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.model.experts import ExpertShard
-from everstep.ntp.model.measure import Pretended
+from everstep.ntp.model.measure import FakeGroup
 from everstep.ntp.model.rows import take_rows
 from everstep.ntp.model.slot import Slot
 from everstep.trainer.config.file import ConfigError, load
@@ -58,7 +58,7 @@ def route(hidden, weight, top_k):
 
 def shard(shape: ModelShape, owned: tuple[int, ...], dtype: torch.dtype) -> ExpertShard:
     """The layer of a slot with these experts; weights depend on the expert alone."""
-    slot = Slot({EXPERT: [Range(each, each + 1) for each in owned]}, Pretended())
+    slot = Slot({EXPERT: [Range(each, each + 1) for each in owned]}, FakeGroup())
     layer = ExpertShard(definition_of(shape.request).config, slot).to(dtype)
     router, first, second = drawn(shape)
     mine = list(owned)

@@ -13,7 +13,7 @@ from benchmarks.lib.shapes import ModelShape, tensor_specs
 from everstep.ntp.layout.atoms import KV_GROUP, MLP_COLUMN, USUAL_AXES, VOCAB_ROW
 from everstep.ntp.layout.stages import Chunk
 from everstep.ntp.model.definition import ModelNumerics, slot_config
-from everstep.ntp.model.measure import Pretended
+from everstep.ntp.model.measure import FakeGroup
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.ntp.model.slot import Slot
 from everstep.ntp.model.vocabulary import VocabularyCrossEntropy, local_numbers
@@ -100,7 +100,7 @@ def test_megatron_divides_the_sizes_back_to_the_slots_own(active: tuple[int, ...
         config = slot_config(
             definition_of(SHAPE.request),
             numerics,
-            Slot.of(layout.shards, slot, Pretended(len(active))),
+            Slot.of(layout.shards, slot, FakeGroup(len(active))),
         )
         degree = config.tensor_model_parallel_size
         for size, atoms in (

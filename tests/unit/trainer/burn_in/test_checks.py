@@ -11,7 +11,7 @@ from torch import Tensor
 
 from everstep.trainer.burn_in.checks import LONG, QUICK, check_device, check_exchange
 from everstep.trainer.burn_in.findings import Finding, Outcome, compared
-from everstep.trainer.burn_in.matmuls import known_products
+from everstep.trainer.burn_in.matmuls import known_matmuls
 from everstep.trainer.burn_in.memory import wrong_word
 
 CPU = torch.device("cpu")
@@ -20,7 +20,7 @@ FEW = replace(QUICK, products=8, memory=1 << 12)
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
 def test_a_device_that_is_right_passes(dtype: torch.dtype) -> None:
-    assert {each.outcome for each in check_device(CPU, (dtype,), FEW)} == {Outcome.WELL}
+    assert {each.outcome for each in check_device(CPU, (dtype,), FEW)} == {Outcome.HEALTHY}
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_what_is_no_number_is_wrong(value: float) -> None:
     def multiply(left: Tensor, right: Tensor) -> Tensor:
         return (left @ right).fill_(value)
 
-    for product in known_products(torch.float32, CPU):
+    for product in known_matmuls(torch.float32, CPU):
         assert product.wrong_element(multiply) is not None
 
 
@@ -74,7 +74,7 @@ def test_a_node_without_accelerators_exchanges_nothing() -> None:
 
 
 def products(device: str, speed: float) -> Finding:
-    return Finding("products", device, Outcome.WELL, "", speed)
+    return Finding("products", device, Outcome.HEALTHY, "", speed)
 
 
 def test_a_device_that_is_slower_than_its_peers_is_slow() -> None:
@@ -92,4 +92,4 @@ def test_a_device_that_was_faster_before_is_slow() -> None:
 
 def test_the_speed_of_a_cpu_says_nothing() -> None:
     (found,) = compared([products("cpu", 1)], {"cpu products": [100.0]})
-    assert found.outcome is Outcome.WELL
+    assert found.outcome is Outcome.HEALTHY

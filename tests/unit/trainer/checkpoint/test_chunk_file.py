@@ -30,7 +30,7 @@ from everstep.trainer.checkpoint.chunk_file import (
     held_chunks,
     read_chunks,
     read_index,
-    write_share,
+    write_shard,
 )
 
 Job = tuple[ParallelLayout, int, int]
@@ -175,5 +175,5 @@ def test_a_failed_write_leaves_no_share(tmp_path: Path) -> None:
         raise OSError(28, "No space left on device")
 
     with pytest.raises(OSError, match="No space left"):
-        write_share(str(tmp_path / "folder" / "s0-r0-t0.distcp"), failing())
+        write_shard(str(tmp_path / "folder" / "s0-r0-t0.distcp"), failing())
     assert list((tmp_path / "folder").iterdir()) == []

@@ -16,7 +16,7 @@ from saved import CPU, manifest
 
 from benchmarks.lib.layouts import vacate
 from everstep.elastic.checkpoint.folder import Checkpoint, join
-from everstep.elastic.checkpoint.manifest import StateKind, share_file
+from everstep.elastic.checkpoint.manifest import StateKind, shard_file
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.model_metadata import ModelMetadata
@@ -27,7 +27,7 @@ from everstep.trainer.checkpoint.chunk_file import (
     StateChunk,
     held_chunks,
     read_chunks,
-    write_share,
+    write_shard,
 )
 from everstep.trainer.checkpoint.saved_job import SlotState
 from everstep.trainer.checkpoint.torch_metadata import finalize
@@ -125,7 +125,7 @@ def save(location: Path, model: ModelMetadata, cut: Cut) -> Checkpoint:
     described = manifest(SHAPE, layout)
     folder = join(str(location), described.id.folder)
     for ref, state in filled(model, cut, torch.float32):
-        write_share(join(folder, share_file(0, ref)), written(cut, layout, ref, state))
+        write_shard(join(folder, shard_file(0, ref)), written(cut, layout, ref, state))
     # Sealing raises unless each element is in exactly one region.
     return Checkpoint(str(location), finalize(folder, described))
 

@@ -16,7 +16,7 @@ from typer.testing import CliRunner, Result
 from benchmarks.lib.layouts import vacate
 from benchmarks.lib.shapes import atom_counts
 from everstep.elastic.checkpoint.folder import Checkpoint
-from everstep.elastic.checkpoint.node_directory import finalize_part
+from everstep.elastic.checkpoint.node_directory import finalize_local_checkpoint
 from everstep.elastic.config.checkpoint import CheckpointConfig, LocalCheckpointConfig
 from everstep.ntp.layout.geometry import SlotRef, full_layout
 from everstep.trainer.cli.main import app
@@ -83,7 +83,7 @@ def test_what_other_nodes_have_of_a_checkpoint_is_said(
     for share in folder.glob("*-r0-*"):
         share.unlink()
     total = len(saved[0].manifest.shares())
-    left = len(finalize_part(str(folder), saved[0].manifest).present_shares)
+    left = len(finalize_local_checkpoint(str(folder), saved[0].manifest).present_shards)
     said = f"{total - left} of {total} shards are on other nodes"
     assert 0 < left < total
     assert said in invoke("ls", tmp_path).stdout

@@ -61,8 +61,8 @@ def save(tmp_path: Path) -> Path:
     (tmp_path / "latest_checkpointed_iteration.txt").write_text("20")
     for step, world_size in ((33, 1), (35, 2)):
         folder, buffer = SnapshotId(2, step).folder_in(str(tmp_path)), memoryview(b"weights")
-        path = Path(folder, files.share_name(0, world_size, "token"))
-        files.write_share(path, checksums_of(buffer, b"index"), b"index", buffer)
+        path = Path(folder, files.shard_name(0, world_size, "token"))
+        files.write_shard(path, checksums_of(buffer, b"index"), b"index", buffer)
     return tmp_path
 
 

@@ -19,7 +19,7 @@ from everstep.elastic.planning.job_shape import SplitBatchBy
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, schema_at
-from everstep.trainer.model.fit import fitting
+from everstep.trainer.model.fit import validated_metadata
 from everstep.trainer.model.job_shape import job_shape
 
 LEAST: dict[str, Any] = {
@@ -503,5 +503,5 @@ def test_the_cluster_fits_or_the_remedies_make_it_fit(
 
 def test_patterns_of_parameters_have_a_match() -> None:
     with pytest.raises(ValueError, match=r"decay: '\*embeding\*' matches no parameter"):
-        fitting(load(DEMO, ["train.no_weight_decay=['*norm*', '*embeding*']"]))
-    fitting(load(DEMO, ["train.no_weight_decay=['*norm*', '*embedding*']"]))
+        validated_metadata(load(DEMO, ["train.no_weight_decay=['*norm*', '*embeding*']"]))
+    validated_metadata(load(DEMO, ["train.no_weight_decay=['*norm*', '*embedding*']"]))

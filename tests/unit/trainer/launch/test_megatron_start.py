@@ -26,7 +26,7 @@ from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.run_files.summary import summarize
-from everstep.elastic.snapshots.files import share_name
+from everstep.elastic.snapshots.files import shard_name
 from everstep.elastic.store.job_clock import HostClocks, JobClock
 from everstep.trainer.config.file import ConfigError, load, overridden
 from everstep.trainer.config.script import Script
@@ -111,7 +111,7 @@ class Job:
 
     def has_snapshot(self, snapshot_id):
         (folder := Path(snapshot_id.folder_in(str(self.save)))).mkdir(parents=True)
-        (folder / share_name(0, 1, "token")).touch()
+        (folder / shard_name(0, 1, "token")).touch()
 
 
 def saved(folder, iteration):
@@ -153,7 +153,7 @@ def test_the_run_has_the_workers_of_megatrons_loop_and_the_users_code(job, monke
     assert run.worker_main.args[1].__module__ == "everstep.trainer.megatron_loop.entry"
     assert run.preload[0] == "everstep.trainer.megatron_loop.preload"
     assert list(run.code.digests) == ["pretrain.py"]
-    assert list(run.inputs) == ["config.yaml"] and not run.curves
+    assert list(run.inputs) == ["config.yaml"] and not run.scalar_logs
     assert os.environ["OMP_NUM_THREADS"] == "1", "as under torchrun"
 
 

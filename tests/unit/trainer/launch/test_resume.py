@@ -119,7 +119,7 @@ def test_it_goes_on_behind_the_newest_checkpoint_and_says_so(
     assert found in result.output
     (run,) = started
     assert run.restart is not None
-    assert run.restart.earlier.struck == {1}
+    assert run.restart.earlier.fired == {1}
     assert run.restart.earlier.lives == {1: 2}
     assert fields_of(run.restart.entry) == {
         "format": 1,

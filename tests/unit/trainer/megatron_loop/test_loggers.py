@@ -147,10 +147,10 @@ def test_speed_is_the_mean_over_megatrons_interval_without_its_saves(tmp_path: P
     loggers, writer = Loggers(tmp_path / "record"), SummaryWriter(str(tmp_path / "curves"))
     loggers.follow_tensorboard(writer)
     loggers.begin(0)
-    figures = StepMetrics(1.0, 1.0, 800, "", flops=4e12, gpus=2)
+    step_metrics = StepMetrics(1.0, 1.0, 800, "", flops=4e12, gpus=2)
     for step, (at, saving) in enumerate([(11.0, 0.0), (14.0, 0.0), (20.0, 5.0), (21.0, 0.0)]):
         more = {"save_seconds": saving, "peak_memory_bytes": 20}
-        done = StepDone(1, None, 0, step, figures, None, None, at - 1, 1.0, at, **more)
+        done = StepDone(1, None, 0, step, step_metrics, None, None, at - 1, 1.0, at, **more)
         loggers.add_speed(done, interval=2, peak_of_others=10 * step)
     writer.close()
     assert curve(tmp_path, "speed/tokens_per_second_per_gpu") == [(2, 200.0), (4, 400.0)]

@@ -50,7 +50,7 @@ def test_a_host_without_accelerators_is_well() -> None:
 
 def test_a_device_is_compared_with_its_last_passes(cache: Path) -> None:
     def passed(speed: float) -> Finding:
-        return Finding("memory", "cuda:0", Outcome.WELL, "", speed)
+        return Finding("memory", "cuda:0", Outcome.HEALTHY, "", speed)
 
     for speed in 100.0, 101.0, 99.0:
         assert node_checks.compare_speeds([passed(speed)]) == [passed(speed)]

@@ -9,10 +9,10 @@ from everstep.trainer.operations.profile import profile_request
 
 
 def test_ranks_begin_after_the_steps_that_megatrons_loop_has_not_committed_yet():
-    figures = JobStats(
+    stats = JobStats(
         active=4, plan=entry_of("plan", {"generation": 1}), line={"step": 99, "seconds": 5.0}
     )
-    figures.time_breakdown.add(entry_of("snapshot_interval", {"steps": 10}))
-    job = SimpleNamespace(figures=figures, step=100)
+    stats.time_breakdown.add(entry_of("snapshot_interval", {"steps": 10}))
+    job = SimpleNamespace(stats=stats, step=100)
     assert profile_request(job, ["all"], 3).first_step > 100 + 2 * 10
     assert profile_request(job, ["1"], 3).first_step == 100

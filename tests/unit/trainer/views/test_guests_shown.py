@@ -43,13 +43,13 @@ def journal_of(stage):
 
 def shown(entries):
     """The rows of status, what the panel showed, and the metrics without labels."""
-    figures, metrics, output = JobStats(), JobMetrics("1"), io.StringIO()
+    step_metrics, metrics, output = JobStats(), JobMetrics("1"), io.StringIO()
     terminal = Console(file=output, width=160, force_terminal=True, _environ={"TERM": "xterm"})
     with view(terminal, "gpt", ParallelConfig(tensor=3, replicas=3), 1000, "megatron") as listen:
         for entry in entries:
-            for add in (figures.add, metrics.add, listen):
+            for add in (step_metrics.add, metrics.add, listen):
                 add(typed(entry))
-    names, texts = render(job_status(figures, 2.0)).columns
+    names, texts = render(job_status(step_metrics, 2.0)).columns
     rows = dict(zip(names.cells, map(str, texts.cells), strict=True))
     values = {each.name: each.samples[0].value for each in metrics.collect(2.0) if each.samples}
     return rows, output.getvalue(), values

@@ -42,8 +42,8 @@ def test_the_panel_counts_the_workers_that_are_ready() -> None:
 def test_the_panel_shows_the_newest_checkpoint_and_only_failures_have_lines() -> None:
     panel = _Panel("job", PARALLEL, 60)
     assert "checkpoint" not in "\n".join(shown(panel, 100))
-    figures = {"bytes": 7, "seconds": 0.5, "stall_seconds": 0.1}
-    saved = {"step": 39, "generation": 1, "tier": "shared", **figures}
+    step_metrics = {"bytes": 7, "seconds": 0.5, "stall_seconds": 0.1}
+    saved = {"step": 39, "generation": 1, "tier": "shared", **step_metrics}
     panel.listen(entry_of("checkpoint", saved))
     assert "checkpoint\N{NO-BREAK SPACE}step 39" in "\n".join(shown(panel, 100))
     panel.listen(entry_of("checkpoint", {**saved, "step": 41, "tier": "local"}))
