@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
@@ -226,6 +227,7 @@ class _Life:
             self._failures,
             self._snapshots.start(spec.host) if spec.has_snapshots else "",
             spec.rack,
+            spec.kube_node or socket.gethostname(),
         )
         lease = await store.lease(spec.health.lease_seconds)
         try:

@@ -151,10 +151,10 @@ class _Answers:
 class AgentMachine:
     """The state machine for one life of a node's agent. Lives are counted from 1.
 
-    The arguments `rendezvous`, `files`, `kube_node`, `parts`, `snapshots` and `rack` go into the
-    `AgentRecord`. `faults` are the injected faults that may fire in any worker of the job. `rules`
-    classify hardware problems. `hardware` carries over what an earlier life of this process knew,
-    and `failures` counts the failures of all lives by device and kind.
+    The arguments `rendezvous`, `files`, `kube_node`, `parts`, `snapshots`, `rack` and `host` go
+    into the `AgentRecord`. `faults` are the injected faults that may fire in any worker of the job.
+    `rules` classify hardware problems. `hardware` carries over what an earlier life of this process
+    knew, and `failures` counts the failures of all lives by device and kind.
 
     The attribute `fault_has_fired` says whether an injected fault has fired on the node.
     """
@@ -175,6 +175,7 @@ class AgentMachine:
         failures: Counter[tuple[DeviceId, FaultKind]] | None = None,
         snapshots: str = "",
         rack: str = "",
+        host: str = "",
     ) -> None:
         self.state = State.CATCHING_UP
         self.hardware = hardware or HardwareHealth(node, life, devices, rules)
@@ -186,6 +187,7 @@ class AgentMachine:
         self._kube_node = kube_node
         self._snapshots = snapshots
         self._rack = rack
+        self._host = host
         self._parts = parts
         failures = Counter() if failures is None else failures
         self.devices = NodeDevices(
@@ -217,6 +219,7 @@ class AgentMachine:
             self._kube_node,
             self._snapshots,
             self._rack,
+            self._host,
         )
 
     def device_states(self) -> dict[DeviceId, DeviceState]:

@@ -25,6 +25,7 @@ from types import MappingProxyType
 from typing import TypeVar
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from everstep.elastic.controller.events import Finish
@@ -124,6 +125,7 @@ class Recorder:
         self.is_new = True
         self.has_plan = self._is_restarted = False
         self._damage: list[str] = []
+        self._hosts: dict[str, str] = {}
         for entry in self._read_journal():
             self._remember(entry)
         self._ready: dict[int, tuple[str, ...]] = {}
@@ -175,7 +177,8 @@ class Recorder:
                 ready = tuple(str(member) for member in seen.ready)
                 if self._ready.get(seen.node) != ready:
                     self._ready[seen.node] = ready
-                    self.add_entry(at, WorkersReadyEntry(node=seen.node, ready=ready))
+                    host = seen.host or UNSET
+                    self.add_entry(at, WorkersReadyEntry(node=seen.node, ready=ready, host=host))
             case NodeProgress():
                 for report in seen.reports:
                     if isinstance(report, StepDone):
@@ -196,6 +199,9 @@ class Recorder:
     def add_entry(self, at: float, entry: JournalEntry) -> None:
         """Add one entry to the journal, and pass it to the listener."""
         entry = replace(entry, at=at)
+        if isinstance(entry, FailureEntry) and entry.device:
+            # Another start of the job may give the node's number to another host.
+            entry = replace(entry, host=self._hosts.get(entry.device.partition("/")[0], UNSET))
         self._remember(entry)
         self._add_line(self._journal_file, encode_entry(entry), self._revision)
         self._listener(entry)
@@ -255,6 +261,8 @@ class Recorder:
         self.is_new, journaled = False, self.journaled
         journaled.add(entry)
         match entry:
+            case WorkersReadyEntry(host=str(host)):
+                self._hosts[f"node{entry.node}"] = host
             case FaultInjectedEntry():
                 self._injected.add(entry.fault)
             case ResumedEntry():

@@ -299,7 +299,7 @@ def _failure(
         "detect_seconds": _rounded(detected),
         "recover_seconds": _rounded(first.at - began if first is not None else None),
         "reason": answer.reason if answer is not None else failure.evidence,
-    }
+    } | ({"host": failure.host} if failure.host else {})
 
 
 def _steadiness(steps: Sequence[SummarizedStep]) -> float | None:

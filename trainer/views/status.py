@@ -214,6 +214,7 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         if failure["at_step"] is not None:
             what += f" in step {failure['at_step']}"
         # A status from the store has no line, because the store does not record the recovery.
-        yield "failure", failure.get("line", f"{what}: {failure['reason']}")
+        line = failure.get("line", f"{what}: {failure['reason']}")
+        yield "failure", line + (f" (host {failure['host']})" if "host" in failure else "")
     for failure in status.failures[-1:]:
         yield from (("", f"> {line}") for line in failure.get("log", ()))

@@ -56,6 +56,8 @@ class FailureEntry(JournalEntry, frozen=True, kw_only=True, tag="failure"):
     """The generation of the latest plan, or 0 before the first plan."""
     log: Sequence[str] | UnsetType = UNSET
     """The lines of the worker's log that show the error."""
+    host: str | UnsetType = UNSET
+    """The host name or Kubernetes node of the GPU or node that failed."""
 
 
 class WorkerStack(Struct, frozen=True, kw_only=True):

@@ -62,6 +62,8 @@ class WorkersReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="workers_re
     """The number of the node."""
     ready: Sequence[str]
     """All workers that are ready on the node."""
+    host: str | UnsetType = UNSET
+    """The node's host name, or the name of its Kubernetes node."""
 
 
 class LateStartEntry(JournalEntry, frozen=True, kw_only=True, tag="late_start"):

@@ -142,6 +142,8 @@ class AgentRecord(msgspec.Struct, frozen=True, tag="AgentRecord", array_like=Tru
     """The host:port of the agent's snapshot server, if the job takes snapshots."""
     rack: str = ""
     """The name of the group of nodes that may fail together with this node, if it is known."""
+    host: str = ""
+    """The node's name for its operators: its Kubernetes node, or else its host name."""
 
 
 class Failed(msgspec.Struct, frozen=True, tag="Failed", array_like=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,7 @@ def test_health_a_device_that_falls_off_the_bus_takes_its_slot_only(tmp_path: Pa
     check_goes_on(run)
     (failure,) = run.summary["failures"]
     assert (failure["kind"], failure["device"]) == ("xid", "node1/2")
-    assert failure["at_step"] == 5
+    assert (failure["at_step"], failure["host"]) == (5, socket.gethostname())
     assert failure["recover_seconds"] > 0
     (told,) = [entry for entry in run.journal if entry["event"] == "failure"]
     assert "XID 79, GPU fell off the bus" in told["evidence"]
