@@ -1,13 +1,13 @@
 """Checks that a model with uneven shards computes the same as the unsharded model.
 
-A scaled-down copy trains three steps in float64, once in one process and once on three of four
-slots, as after a GPU failure. The shards then have different sizes and are not contiguous. The
+A scaled-down copy trains three steps in float64, once in one process and once on three of four TP
+ranks, as after a GPU failure. The shards then have different sizes and are not contiguous. The
 sharded run is done with and without sequence parallelism, and with a different batch split. The
 losses and all gradients must agree.
 
-If they do not, the gradients of all layers before the faulty one are wrong too. A tensor that fuses
-several blocks without declaring them is detected separately: if nothing reads the outputs of an
-atom, none of its rows has a gradient, unless these rows really belong to other atoms.
+A faulty layer also makes the gradients of all earlier layers wrong. A separate test finds tensors
+that fuse several blocks without declaring them. It zeroes the weights that read one sharding unit
+(atom), such as an MLP column. If that unit's rows still get a gradient, they belong to other units.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def check(request: Request) -> Checked:
 
 
 class _Trial:
-    """One slot of the scaled-down model, with noise on its weights so that none is zero or one."""
+    """One TP rank of the scaled-down test model. Noise keeps its weights from being 0 or 1."""
 
     def __init__(
         self,
@@ -205,7 +205,7 @@ def _train_sharded(
 def _reasons(
     small: Definition, model: ModelMetadata, step: _Step, whole: _Step, errors: dict[str, float]
 ) -> Iterator[str]:
-    """Yield possible causes of a mismatch, the most specific first."""
+    """Yield possible reasons why the sharded and unsharded models differ, most specific first."""
     for name in _undeclared_fusions(small, model):
         yield (
             f"Some rows of {name} belong to a different shard than their positions imply. If it "
@@ -228,7 +228,10 @@ def _reasons(
 
 
 def _undeclared_fusions(small: Definition, model: ModelMetadata) -> Iterator[str]:
-    """Yield the parameters that get a gradient in an atom whose outputs nothing reads."""
+    """Yield the parameters that seem to fuse several blocks without declaring them.
+
+    Such a parameter gets a gradient in a sharding unit (atom) whose outputs nothing reads.
+    """
     for axis in sorted(set(model.counts.axes) - {VOCAB_ROW}):
         specs = [spec for spec in model.tensors if spec.axis == axis]
         readers = [s for s in specs if s.atom_dim and s.shape[0] == small.config.hidden_size]

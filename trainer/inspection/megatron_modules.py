@@ -1,4 +1,4 @@
-"""The settings of a MIMO job that follow from its grids, and not from Megatron's flags."""
+"""The settings of a MIMO job that follow from its modules' parallel layouts, not its flags."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _OF_ONE_GRID = "context", "adjacent_replicas", "virtual_stages", "microbatch_gro
 
 
 def of_language_model(args: Namespace, grids: Grids) -> Namespace:
-    """Return the flags with the world size of the language model's grid, which they describe."""
+    """Return a MIMO job's flags with the world size of the language model, which they describe."""
     sizes = (len(module.ranks) for module in grids.modules if module.name == LANGUAGE)
     return Namespace(**vars(args) | {"world_size": next(sizes, args.world_size)})
 
 
 def add_grids(settings: dict[str, Any], args: Namespace, grids: Grids) -> None:
-    """Adjust the `settings`, which came from the language model's flags, to the MIMO grids."""
+    """Adjust `settings`, derived from the language model's flags, to all MIMO modules' layouts."""
     if not grids.all:
         return
     megatron, modules = settings["megatron"], grids.modules

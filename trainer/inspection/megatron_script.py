@@ -1,4 +1,4 @@
-"""Reads a script for Megatron's loop, in a subprocess of `trainer.launch.megatron_job`."""
+"""Derives job settings from a Megatron script, in a subprocess of `launch.megatron_job`."""
 
 from __future__ import annotations
 
@@ -118,7 +118,10 @@ def _guests(args: Namespace) -> dict[str, Any]:
 
 
 def _state_bytes(args: Namespace) -> int:
-    """Return a low estimate of the bytes of weights and optimizer state, from large matrices."""
+    """Return a low estimate of the bytes of weights and optimizer state.
+
+    Only the model's large matrices are counted.
+    """
     flags = vars(args)
     if args.skip_train or flags.get("freeze_all_layers") or flags.get("peft"):
         return 0

@@ -45,12 +45,12 @@ def reply(function: str, question: bytes, _doing: str = "") -> bytes:
 
 
 def measured(question: bytes) -> Answer:
-    """Measure the model of a JSON-encoded Request."""
+    """Return the metadata, such as tensor shapes, of the model in a JSON-encoded Request."""
     return _measured(msgspec.json.decode(question, type=Request))
 
 
 def checked(question: bytes) -> Answer:
-    """Measure the model of a JSON-encoded Request, and check it with uneven shards."""
+    """Return the metadata of a JSON-encoded Request's model, and test it with uneven TP shards."""
     request, found = msgspec.json.decode(question, type=Request), Answer()
     if request.script:
         # Import this once, instead of in every child process.

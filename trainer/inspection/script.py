@@ -121,7 +121,7 @@ def _random_state() -> list[Any]:
 
 
 class _Blank:
-    """A stand-in for the model, which may need GPUs. Only the shapes of its results are right."""
+    """A dummy model for testing a loss function without GPUs. Only its output shapes are right."""
 
     def __init__(self, vocabulary: int) -> None:
         self.local_rows, self.training = torch.arange(vocabulary), True

@@ -1,4 +1,4 @@
-"""Validates an update of a job on everstep's loop, in a subprocess of a worker.
+"""Validates an `everstep update` of a job on everstep's loop, in a subprocess of a worker.
 
 The data is therefore opened with the job's own working directory, environment and file systems.
 """
@@ -24,7 +24,7 @@ from everstep.trainer.script import snapshot
 
 
 def main() -> None:
-    """Validate the update on standard input, and print the result as the last output line."""
+    """Validate the `everstep update` request on standard input, and print the result last."""
     snapshot.install()
     payload, order = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[str, CheckUpdate])
     checked = check_stages(Payload.model_validate_json(payload), order)
@@ -32,7 +32,7 @@ def main() -> None:
 
 
 def check_stages(payload: Payload, order: CheckUpdate) -> UpdateChecked:
-    """Turn a request into an update, if its training stages pass the checks that a new job gets."""
+    """Accept an `everstep update` request if its training stages pass a new job's checks."""
     checked = restaged(payload.config, order)
     if checked.update is None or not checked.changes:
         return checked
@@ -47,7 +47,7 @@ def check_stages(payload: Payload, order: CheckUpdate) -> UpdateChecked:
 
 
 def _sources(config: RunConfig, known: dict[str, str]) -> dict[str, str]:
-    """Open the data of all stages, and return its fingerprints. Raises ValueError or OSError."""
+    """Open all training stages' data, and return its fingerprints. Raises ValueError or OSError."""
     if config.script.path:
         # No stage can change the data of a script.
         return {}

@@ -1,4 +1,4 @@
-"""Validates an update of a job on Megatron's loop, in a process that a worker forks for this.
+"""Validates an `everstep update` of a job on Megatron's loop, in a fork of a worker process.
 
 The new command is therefore read with the job's own Python, environment, working directory and
 files.
@@ -43,7 +43,7 @@ _SHAPES_NO_WEIGHT: Final = ("experts_per_token", "sequence_parallel", "gradient_
 
 
 def check_update(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
-    """Turn a request into an update, or report why it is invalid.
+    """Validate an `everstep update` request, and return the change to apply or why it is invalid.
 
     This replaces the snapshot of the user's code in this process.
     """
@@ -82,9 +82,9 @@ def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
 
 
 def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
-    """Apply a request's arguments and settings, without updating the settings derived from them.
+    """Apply the script arguments and settings of an `everstep update` request to the job's config.
 
-    Raises ValueError.
+    The settings that are derived from them stay unchanged. Raises ValueError.
     """
     for override in request.overrides:
         if (name := name_in(override)) not in BY_USER:

@@ -18,7 +18,7 @@ from everstep.trainer.config.run import RunConfig
 
 @dataclass(frozen=True)
 class Assignment:
-    """A worker's position in a plan, with everything that its rank needs to start."""
+    """Everything that a worker needs to start its rank, such as its replica and pipeline stage."""
 
     spec: WorkerSpec
     config: RunConfig
@@ -35,17 +35,17 @@ class Assignment:
 
     @cached_property
     def rank(self) -> int:
-        """The global rank. The ranks of guests are numbered after those of Megatron's world."""
+        """The global rank. Ranks of reduced-TP guest replicas come after all ranks at full TP."""
         return self.plan.megatron_rank(self.place)
 
     @property
     def world_size(self) -> int:
-        """The number of ranks in Megatron's world, which consists of the full replicas."""
+        """Megatron's world size, which counts only the ranks of the replicas at full TP."""
         return len(self.plan.whole_placement)
 
     @property
     def guest(self) -> Guest | None:
-        """The guest that this rank belongs to, or None if the rank is in a full replica."""
+        """The reduced-TP guest replica that this rank belongs to, or None at full TP."""
         return self.plan.guest_of(self.place.replica)
 
     @property
@@ -55,7 +55,7 @@ class Assignment:
 
     @property
     def world(self) -> list[Member]:
-        """The workers in this rank's torch.distributed world, which is Megatron's or a guest's."""
+        """The workers in this rank's torch.distributed world. Reduced-TP guests have their own."""
         replicas = self.guest.replicas if self.guest else self.plan.full_tp_replicas
         return [member for replica in replicas for _, member in self.plan.rows[replica]]
 
@@ -77,7 +77,7 @@ class Assignment:
 
     @property
     def reports_for_all(self) -> bool:
-        """Whether this rank immediately reports the results that all ranks know.
+        """Whether this rank immediately sends the controller the results that all ranks share.
 
         The first and the last rank do, so that a single failure cannot lose a report.
         """

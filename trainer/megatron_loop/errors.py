@@ -16,18 +16,18 @@ _NCCL_SETUP_ERROR = re.compile("ncclInvalid(Usage|Argument)|no socket interface 
 
 
 class Paused(BaseException):
-    """Raised when all ranks have committed their step and stop for the next plan.
+    """Raised when all ranks have committed their step and stop so that the job can be reconfigured.
 
     It does not derive from Exception, so that a script's exception handlers do not catch it.
     """
 
 
 class Dismissed(BaseException):
-    """Raised in a guest when the full replicas have finished the script."""
+    """Raised in a reduced-TP guest replica when the full-TP replicas have finished the script."""
 
 
 class GuestUnfit(BaseException):
-    """Raised when the job cannot have guests. The message is a clause that gives the reason."""
+    """Raised when the job cannot have reduced-TP guest replicas. The message gives the reason."""
 
 
 def is_lost_peer(error: BaseException | None) -> bool:

@@ -1,8 +1,8 @@
 """Fault injection in a rank of Megatron's loop.
 
 `adapter.fault_points` maps each fault phase to a point in Megatron's loop. A fault fires once. If
-it makes a GPU slow or faulty, the effect lasts, because the worker passes the fault to its later
-ranks.
+it makes a GPU slow or faulty, the effect lasts, because the worker passes the fault to the rank
+processes that it starts later.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ DEFAULT_BIT: Final = 20
 
 
 class RankFaults:
-    """The `adapter.fault_points.FaultInjector` of a rank."""
+    """Fires the injected faults of one rank. It implements `adapter.fault_points.FaultInjector`."""
 
     def __init__(self, assignment: Assignment, link: AgentLink) -> None:
         self._assignment, self._link, spec = assignment, link, assignment.spec
@@ -43,7 +43,7 @@ class RankFaults:
         self._cycles = self._added_milliseconds = 0.0
 
     def receive(self, message: Received) -> None:
-        """Handle a message from the agent. This runs in the link's thread."""
+        """Handle a message from the node's agent. This runs in the connection's thread."""
         if isinstance(message, NewFault) and (fault := injected(message)) is not None:
             self._hook.add(fault)
         elif isinstance(message, FaultFiredNotice):
@@ -54,7 +54,7 @@ class RankFaults:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no fault is pending and no fault has a lasting effect."""
+        """Whether no injected fault is waiting to fire, and none still affects this GPU."""
         return self._hook.is_empty and not self._lasting
 
     def is_due(self, phase: FaultPhase, step: int, run: int = 1) -> bool:
@@ -67,7 +67,7 @@ class RankFaults:
     def fire(
         self, phase: FaultPhase, step: int, run: int = 1, moment: SaveMoment = SaveMoment.STAGING
     ) -> None:
-        """Fire the fault that is due, if there is one."""
+        """Fire the injected fault that is scheduled for this phase of the step, if there is one."""
         self._step = step
         if not self._hook.is_empty:
             self._hook.fire(self._assignment.place, step, phase, self._now(), moment, run)
@@ -93,7 +93,7 @@ class RankFaults:
         return result
 
     def output_factor(self, step: int) -> float:
-        """Return the factor by which a fault multiplies the next forward pass's output."""
+        """Return the factor by which an injected fault scales the next forward pass's output."""
         fault = self._lasts(step, *NUMERICAL_FAULTS) or self._take(step, *NUMERICAL_FAULTS)
         return 1.0 if fault is None else fault.argument("factor") or math.nan
 

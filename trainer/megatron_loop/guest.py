@@ -1,8 +1,8 @@
-"""A rank of a guest: a replica that lost GPUs, and computes gradients outside Megatron's world.
+"""A rank of a guest: a replica that lost GPUs, and computes gradients at a reduced TP degree.
 
 A guest runs the user's script in its own torch.distributed world. In each step it receives the
-weights, runs its microbatches, and sends the gradients to the ranks that own them. `guest_exchange`
-implements the side of those ranks. A guest has no state that a failure could lose.
+weights, runs its microbatches, and sends the gradients to the full-TP ranks that own them.
+`guest_exchange` implements the side of those ranks. A guest has no state that a failure could lose.
 """
 
 from __future__ import annotations
@@ -39,9 +39,10 @@ from everstep.trainer.process.gpu_metrics import peak_memory
 
 
 class GuestRank:
-    """The `adapter.guest_loop.Listener` of a guest's rank. Create it before the script runs.
+    """The training loop of a rank in a reduced-TP guest replica. Create it before the script runs.
 
-    `replicas` tells which microbatches the guest runs. `has_computed` is true after its first step.
+    It implements `adapter.guest_loop.Listener`. `replicas` tells which microbatches the guest runs.
+    `has_computed` is true after its first step.
     """
 
     def __init__(
@@ -69,7 +70,7 @@ class GuestRank:
         self.has_computed = False
 
     def model_built(self, model: list[Any]) -> Progress:
-        """Wait until the full replicas know their first step, and return their progress."""
+        """Wait for the full-TP replicas' starting step and sample counters, and return them."""
         self._model = model
         self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD))
         self._watch.time_model(model)
@@ -81,7 +82,7 @@ class GuestRank:
         return progress
 
     def train(self) -> NoReturn:
-        """Compute the steps that rank 0 orders."""
+        """Compute gradients for each step that rank 0 of the full-TP replicas announces."""
         self._connect()
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
         while True:

@@ -1,9 +1,9 @@
-"""The exchange of weights and gradients with guests, as a rank of a full replica performs it.
+"""Sends weights from a full-TP rank to reduced-TP guest replicas, and receives their gradients.
 
 Megatron's process groups and collectives are unchanged. The rank sends its optimizer shard of the
-weights when a step begins. After Megatron has reduced the gradients of the full replicas, the rank
-adds the guests' gradients to its shard. The optimizer therefore sees the gradient of the global
-batch, and computes its norm, clips it and checks it for overflow as usual.
+weights when a step begins. After Megatron has reduced the gradients of the full-TP replicas, the
+rank adds the guests' gradients to its shard. The optimizer therefore sees the gradient of the
+global batch, and computes its norm, clips it and checks it for overflow as usual.
 """
 
 from __future__ import annotations
@@ -35,20 +35,21 @@ from everstep.trainer.megatron_loop.guest_rendezvous import (
 
 
 class GuestCheck:
-    """The hooks of a full replica's rank that check whether the job could have guests."""
+    """The hooks with which a full-TP rank checks whether the job could have reduced-TP replicas."""
 
     def __init__(self, assignment: Assignment, link: AgentLink) -> None:
         self._assignment, self._link = assignment, link
         self._state: TrainingState
 
     def state_loaded(self, state: TrainingState) -> None:
-        """Keep the training state, once the model is built and has its weights."""
+        """Keep a reference to the training state, once the model is built and has its weights."""
         self._state = state
 
     def training_begins(self, callback: str) -> None:
-        """Tell the controller if the job cannot have guests, once the data loaders are built.
+        """Tell the controller if the job cannot have reduced-TP guest replicas.
 
-        `callback` names a training event for which the script has a callback, or is empty.
+        This runs once the data loaders are built. `callback` names a training event for which the
+        script has a callback, or is empty.
         """
         if why := self._why_no_guests(callback):
             assignment = self._assignment
@@ -61,10 +62,13 @@ class GuestCheck:
         """Handle the steps that this rank has just reported as committed."""
 
     def dismiss(self, *, pauses: bool) -> None:
-        """Handle the end of the generation's last step."""
+        """Handle the end of the last step before the ranks exit or restart."""
 
     def _why_no_guests(self, callback: str) -> str:
-        """Return an obstacle to guests that the flags do not show. One rank per stage checks."""
+        """Return a reason, not visible in the flags, why no replica can run at reduced TP.
+
+        One rank per pipeline stage checks.
+        """
         plan, place = self._assignment.plan, self._assignment.place
         is_first = (place.replica, place.slot) == (plan.full_tp_replicas[0], 0)
         if self._assignment.snapshots.why_no_guests or not is_first:
@@ -78,7 +82,7 @@ class GuestCheck:
 
 
 class GuestExchange(GuestCheck):
-    """The hooks of a full replica's rank in a generation that has guests.
+    """The hooks with which a full-TP rank exchanges weights and gradients with reduced-TP guests.
 
     This is the rank's `adapter.guest_steps.Listener`. Create it before the script runs.
     """
@@ -106,13 +110,13 @@ class GuestExchange(GuestCheck):
             guest_steps.tell_vocabulary(rendezvous.publish_vocabulary)
 
     def state_loaded(self, state: TrainingState) -> None:
-        """Let the guests build their data loaders while the full replicas build theirs."""
+        """Let the reduced-TP replicas build their data loaders while the others build theirs."""
         super().state_loaded(state)
         if self._has_indexes:
             self._order(state.iteration)
 
     def training_begins(self, callback: str) -> None:
-        """Connect to the guests, and send them the frozen parameters."""
+        """Connect to the reduced-TP guest replicas, and send them the frozen parameters."""
         if why := self._why_no_guests(callback):
             raise GuestUnfit(why)
         if not self._has_indexes:
@@ -132,14 +136,14 @@ class GuestExchange(GuestCheck):
         frozen.wait()
 
     def step_begins(self, step: int) -> None:
-        """Order the guests to run the step, and send the weights while this rank computes."""
+        """Tell reduced-TP replicas to run the step, and send them the weights asynchronously."""
         self._order(step)
         self._buffers.collect(self._state.loss_scale)
         self._weights.send()
         self._is_receiving = False
 
     def last_microbatch_begins(self) -> None:
-        """Start to receive the guests' gradients, overlapped with the last microbatch.
+        """Start to receive reduced-TP replicas' gradients, overlapped with the last microbatch.
 
         A rerun of the step reuses the gradients that have arrived.
         """
@@ -148,23 +152,26 @@ class GuestExchange(GuestCheck):
             self._is_receiving = True
 
     def before_counts_summed(self, tokens: Tensor | None) -> None:
-        """Add the guests' token counts to those of this rank."""
+        """Add the token counts of the reduced-TP guest replicas to those of this rank."""
         self._sums.clear()
         self._gradients.add(SUMS)
         self._sums.add_counts(tokens)
 
     def gradients_reduced(self, reports: Reports, full_count: int, factor: Tensor | None) -> None:
-        """Add the guests' gradients, times `factor`, and their losses."""
+        """Add reduced-TP replicas' gradients, times `factor`, and losses to this rank's."""
         self._gradients.add(GRADIENTS, factor)
         replicas = self._replicas()
         self._sums.add_losses(reports, len(replicas.share(full_count)), full_count * replicas.full)
 
     def steps_reported(self, steps: Sequence[StepDone]) -> None:
-        """Queue the committed steps for the next order, so that the guests report them too."""
+        """Queue the committed steps for the reduced-TP guest replicas, which report them too.
+
+        They are sent with rank 0's next instruction.
+        """
         self._committed += steps if self._gives_orders else ()
 
     def dismiss(self, *, pauses: bool) -> None:
-        """Tell the guests to stop, and wait for their acknowledgments."""
+        """Tell the reduced-TP guest replicas to stop, and wait for their acknowledgments."""
         if self._gives_orders:
             self._rendezvous.publish(Order(None, tuple(self._committed), pauses))
             self._rendezvous.await_acknowledgments()

@@ -1,7 +1,8 @@
-"""Coordination between full replicas and guests, through the TCPStore of Megatron's world.
+"""Coordinates full-TP replicas and reduced-TP guest replicas through Megatron's TCPStore.
 
-Rank 0 publishes an *order* for each step. Guests wait for the order on the CPU, however long an
-evaluation or a save takes. Once training has begun, no rank of a full replica waits for the store.
+Rank 0 publishes an instruction (an *order*) for each step. Guests wait for the order on the CPU,
+however long an evaluation or a save takes. Once training has begun, no full-TP rank waits for the
+store.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ Table = dict[str, list[Block]]
 
 
 class Order(msgspec.Struct, frozen=True):
-    """Rank 0's instruction to the guests to compute a step, or to stop."""
+    """Rank 0's instruction to the reduced-TP guest replicas to compute a step, or to stop."""
 
     progress: Progress | None
     """The counters at the start of the step to compute. None tells the guests to stop."""
@@ -42,7 +43,11 @@ class Order(msgspec.Struct, frozen=True):
 
 
 class Routes(NamedTuple):
-    """A rank's transfers: before the first step, at the start of each step, and at its end."""
+    """A rank's tensor transfers between full-TP and reduced-TP replicas, by when they occur.
+
+    They occur `once` before the first step, at the start of each step (`weights`), or at its end
+    (`gradients`).
+    """
 
     once: list[Route]
     weights: list[Route]
@@ -50,7 +55,7 @@ class Routes(NamedTuple):
 
 
 class GuestRendezvous:
-    """One rank's access to the guests' keys in the store.
+    """One rank's access to the TCPStore keys that coordinate reduced-TP guest replicas.
 
     `store` must be a separate connection, because a wait blocks the connection for all other users.
     """
@@ -68,31 +73,35 @@ class GuestRendezvous:
         return int(self._store.get("vocabulary"))
 
     def publish(self, order: Order) -> None:
-        """Publish an order from rank 0. The first order only says where the data loaders start."""
+        """Publish rank 0's next instruction to the reduced-TP guest replicas.
+
+        The first instruction only says where the data loaders start.
+        """
         self._store.set(f"order {self._orders}", msgspec.msgpack.encode(order))  # type: ignore[arg-type]
         if self._orders >= ORDERS_KEPT:
             self._store.delete_key(f"order {self._orders - ORDERS_KEPT}")
         self._orders += 1
 
     def next_order(self) -> Order:
-        """Wait for rank 0's next order, and return it."""
+        """Wait for rank 0's next instruction to compute a step or to stop, and return it."""
         self._orders += 1
         return msgspec.msgpack.decode(self._store.get(f"order {self._orders - 1}"), type=Order)
 
     def acknowledge_stop(self) -> None:
-        """Tell rank 0 that this guest's rank has finished using the store."""
+        """Tell rank 0 that this rank of a reduced-TP replica has finished using the TCPStore."""
         self._store.set(f"gone {self._assignment.rank}", "")
 
     def await_acknowledgments(self) -> None:
-        """Wait on rank 0, which hosts the store, until all guests have finished using it."""
+        """Wait on rank 0, the TCPStore's host, until reduced-TP ranks are done with the store."""
         ranks = range(self._assignment.world_size, len(self._assignment.plan.placement))
         self._store.wait([f"gone {rank}" for rank in ranks])
 
     def connect(self, flows: Mapping[str, Sequence[Held]]) -> tuple[Link, Routes]:
-        """Connect to the other ranks of this pipeline stage, and plan the transfers of each flow.
+        """Connect this pipeline stage's full-TP and reduced-TP ranks, and plan their transfers.
 
-        `flows` has this rank's blocks of each flow. Raises GuestUnfit unless every element that
-        this rank receives arrives exactly once.
+        `flows` has this rank's tensor slices for each kind of transfer, such as weights or
+        gradients. Raises GuestUnfit unless every element that this rank receives arrives exactly
+        once.
         """
         plan, own = self._assignment.plan, self._assignment.place
         places = [place for place, _ in plan.placement if place.stage == own.stage]

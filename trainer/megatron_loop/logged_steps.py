@@ -23,7 +23,7 @@ HEADER_LINES = 3
 
 
 class Mark(NamedTuple):
-    """The state of the logs at the end of an iteration.
+    """How far the TensorBoard and W&B logs had been written at the end of an iteration.
 
     `event_bytes` is the size of the event file. `rows` were logged to W&B since the previous mark.
     """
@@ -34,7 +34,10 @@ class Mark(NamedTuple):
 
 
 class LoggedSteps:
-    """The record of logged steps in `folder`, shared by all nodes. Methods raise OSError."""
+    """The files in `folder` that record what each iteration logged to TensorBoard and W&B.
+
+    All nodes share these files. Methods raise OSError.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -53,11 +56,11 @@ class LoggedSteps:
         return chosen
 
     def note(self, **header: str | int) -> None:
-        """Write a header: the `event_file`, W&B's `offline_file`, or where logging `begins`."""
+        """Record TensorBoard's `event_file`, W&B's `offline_file`, or where logging `begins`."""
         self._append([header])
 
     def add(self, marks: Sequence[Mark]) -> None:
-        """Append the marks of finished iterations, and sync them to survive a node loss."""
+        """Record what finished iterations have logged, and sync the file to survive a node loss."""
         self._append(marks)
 
     def roll_back(self, iteration: int) -> list[Path]:
@@ -114,7 +117,7 @@ def _header(path: Path) -> dict[str, Any]:
 
 
 def _marks_backwards(path: Path) -> Iterator[tuple[int, Mark]]:
-    """Yield the marks of a file, newest first, each with the offset at which its line ends."""
+    """Yield a file's per-iteration log records, newest first, each with its end offset in bytes."""
     if not path.stat().st_size:
         return
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as content:

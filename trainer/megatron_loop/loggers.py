@@ -36,7 +36,7 @@ RECORD_FRAME_BYTES = 16
 
 
 class Loggers:
-    """This process's TensorBoard and W&B loggers, with their record in `folder`.
+    """This process's TensorBoard and W&B loggers. `folder` records what each iteration logged.
 
     The methods do nothing until `follow_tensorboard` or `follow_wandb` has found a logger.
     """
@@ -104,7 +104,7 @@ class Loggers:
         around(wandb, "init", init)
 
     def begin(self, iteration: int) -> None:
-        """Make the logs end exactly at `iteration`, after which training begins."""
+        """Make the TensorBoard and W&B logs end exactly at `iteration`, where training resumes."""
         if self._writer is None and self._run is None:
             return
         self._iteration = iteration
@@ -151,7 +151,7 @@ class Loggers:
         self._written = self._thread.submit(self._write)
 
     def once_written(self, call: Call) -> Any:
-        """Make `call` after the marked iterations are on disk, or after `PATIENCE_SECONDS`.
+        """Run `call` once the finished iterations' logs are on disk, or after `PATIENCE_SECONDS`.
 
         Any thread may call this method.
         """
@@ -201,7 +201,7 @@ class Loggers:
 
     @contextmanager
     def _recording(self) -> Iterator[LoggedSteps | None]:
-        """Yield the record, or None if it cannot be opened. File errors only cause a warning."""
+        """Yield the `LoggedSteps`, or None if they cannot be opened. File errors only warn."""
         try:
             self._record = self._record or LoggedSteps(self._folder)
         except OSError as error:

@@ -22,18 +22,18 @@ _Sample = tuple[torch.cuda.Event, torch.cuda.Event]
 
 
 class OwnTime:
-    """The timing samples of the current step."""
+    """Times a few collective-free calls in each step, to measure the speed of this GPU alone."""
 
     def __init__(self) -> None:
         self._samples: list[_Sample] | None = None
         self._calls, self._stride = 0, 1
 
     def step_begins(self) -> None:
-        """Start sampling a step, assuming that it makes as many calls as the previous one."""
+        """Start timing a step, assuming that it makes as many calls as the previous step."""
         self._samples, self._stride, self._calls = [], max(1, self._calls // SAMPLES), 0
 
     def timed(self, work: Callable[[], Any]) -> Any:
-        """Run `work`, and time it if this call is one of the step's samples."""
+        """Run `work`, and time it if it is one of the calls chosen for timing in this step."""
         if (samples := self._samples) is None:
             return work()
         self._calls += 1
@@ -48,9 +48,9 @@ class OwnTime:
         return result
 
     def step_ends(self) -> Callable[[], float]:
-        """Stop sampling, and return a function for a background thread to call.
+        """Stop timing the step, and return a function for a background thread to call.
 
-        The function returns the seconds of the shortest sample, or 0 if there are no samples.
+        The function returns the seconds of the shortest timed call, or 0 if no call was timed.
         """
         samples, self._samples = self._samples or [], None
         return partial(_shortest, samples)

@@ -1,4 +1,4 @@
-"""The process of one rank, which runs the user's script for one generation as torchrun would.
+"""The process of one rank, which runs the user's script as torchrun would, until the next restart.
 
 A rank never exits by itself. When it has finished or cannot continue, it reports that and waits for
 its worker to kill it. Its peers therefore see no broken connection, and any exit is a failure.

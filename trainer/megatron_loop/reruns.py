@@ -30,10 +30,10 @@ MOST_RANKS_NAMED: Final = 8
 
 
 class Verdict(NamedTuple):
-    """The diagnosis and remedy for a finding of Megatron's checks.
+    """The diagnosis and remedy for a NaN or spike that Megatron's rerun state machine detected.
 
-    `reason` is a clause. It follows a clause that names the ranks that rejected a result, if any
-    did.
+    `reason` is part of a sentence. That sentence first names the ranks that rejected a result, if
+    any did.
     """
 
     diagnosis: Diagnosis
@@ -48,11 +48,11 @@ def verdict(
     pending_rerun: PendingRerun | None,
     knows_history: bool,
 ) -> Verdict | None:
-    """Return the verdict on a step's `finding`, or None if nothing is wrong.
+    """Return the diagnosis and remedy for a step's NaN and spike checks, or None if all is well.
 
-    `rejecting` are the workers that rejected the step's result. `pending_rerun` is the plan's
-    pending rerun, if it concerns this step. `knows_history` says whether Megatron's checks for
-    large values still have the values of earlier steps.
+    `rejecting` are the workers that rejected the step's result. `pending_rerun` is set if the
+    controller had this step rerun to check an earlier result. `knows_history` says whether
+    Megatron's checks for large values still have the values of earlier steps.
     """
     undecided, halt = Diagnosis.UNDECIDED, Remedy.HALT
     if finding is Finding.TOLERATED:
@@ -85,7 +85,10 @@ def verdict(
 
 
 class Reruns:
-    """The `adapter.rerun.Judge` of a rank. Create it before the script runs."""
+    """Reports the anomalies that Megatron's rerun state machine detects to the controller.
+
+    It implements `adapter.rerun.Judge`. Create it before the script runs.
+    """
 
     def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch, steps: Steps) -> None:
         self._assignment, self._link, self._watch, self._steps = assignment, link, watch, steps
@@ -124,7 +127,10 @@ class Reruns:
             self._await_end()
 
     def weights_differ(self, step: int, sound_before: int) -> NoReturn:
-        """Request a rollback. The ranks that saw no difference wait in Megatron's barrier."""
+        """Request a rollback because the weights differ between replicas.
+
+        The ranks that saw no difference wait in Megatron's barrier.
+        """
         assignment = self._assignment
         if not self._has_snapshot:
             # Megatron also checked the state that it started from.
@@ -138,7 +144,7 @@ class Reruns:
         self._await_end()
 
     def _agree(self, checked: Checked) -> tuple[AnomalyKind, dict[int, Member]]:
-        """Vote, and return the most severe kind of anomaly and the ranks that rejected a result."""
+        """Poll all ranks, and return the worst kind of anomaly and the ranks that reported one."""
         assignment, plan = self._assignment, self._assignment.plan
         # Guests do not run Megatron's checks, and cast no votes.
         members = dict(

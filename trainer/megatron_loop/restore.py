@@ -30,7 +30,7 @@ class Reader(Protocol):
         """The number of ranks that wrote the snapshot."""
 
     def index(self, rank: int) -> bytes:
-        """Return the encoded index of a rank's snapshot shard."""
+        """Return the encoded table of contents of a rank's snapshot shard."""
 
     def read(self, rank: int, ranges: Sequence[tuple[int, memoryview]]) -> None:
         """Fill each view with the bytes of a rank's snapshot shard, from the view's offset."""
@@ -59,13 +59,17 @@ class Restore:
         self._entries: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
 
     def index_at(self, position: str) -> Index:
-        """Return the index of the nearest rank that had this position in its replica."""
+        """Return the snapshot index of the nearest rank with these model-parallel coordinates."""
         while not (found := [index for index in self._indexes if index.position == position]):
             self._open_next(f"a rank at {position}")
         return found[0]
 
     def values_at(self, position: str) -> Iterator[dict[str, Any]]:
-        """Yield the values of each rank whose position begins with `position`, nearest first."""
+        """Yield the saved host-side state, such as data loader positions, of matching ranks.
+
+        A rank matches if its model-parallel coordinates begin with `position`. The nearest comes
+        first.
+        """
         for number in range(self._reader.world_size):
             if number == len(self._indexes):
                 self._open_next(f"a rank at {position}")
@@ -74,18 +78,18 @@ class Restore:
 
     @staticmethod
     def values_of(index: Index) -> tuple[dict[str, Any], dict[str, Tensor]]:
-        """Return the values and the small tensors that an index contains."""
+        """Return the host-side state and the small tensors stored in a snapshot shard's index."""
         values, tensors = torch.load(io.BytesIO(index.values), weights_only=True)
         return values, tensors
 
     def forms(self, parameter: str) -> dict[str, Form]:
-        """Return the kinds of state that the snapshot has for a parameter, each with its form."""
+        """Return the dtype and layout of each of a parameter's tensors in the snapshot."""
         while not self._entries[parameter]:
             self._open_next(parameter)
         return {entry.kind: entry.form for _, entry in self._entries[parameter]}
 
     def read(self, regions: Sequence[Region]) -> None:
-        """Fill the regions with their values from the snapshot."""
+        """Fill these ranges of weights and optimizer state (regions) from the snapshot."""
         pieces: defaultdict[int, list[_Piece]] = defaultdict(list)
         for region in regions:
             for rank, piece in self._pieces_of(region):

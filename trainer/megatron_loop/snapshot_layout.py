@@ -41,7 +41,10 @@ class Form(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Region(NamedTuple):
-    """A flat range of one `kind` of a `parameter`'s state: the `values` from element `start` on."""
+    """A flat range of a `parameter`'s weight or of one of its optimizer state tensors (`kind`).
+
+    It holds the `values` from element `start` on.
+    """
 
     parameter: str
     kind: str
@@ -51,7 +54,7 @@ class Region(NamedTuple):
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """A region's location: `count` elements from byte `offset` of a snapshot shard."""
+    """Where a snapshot shard stores a range of a tensor: `count` elements from byte `offset`."""
 
     parameter: str
     kind: str
@@ -62,7 +65,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Index(msgspec.Struct, frozen=True):
-    """The table of contents of a snapshot shard, and the state that is too small for regions."""
+    """A snapshot shard's table of contents, plus small state such as counters and random states."""
 
     position: str
     """The rank's position within its replica. Ranks with equal positions have the same `values`."""
@@ -77,7 +80,7 @@ class Index(msgspec.Struct, frozen=True):
 
 
 def lay_out(regions: Sequence[Region]) -> tuple[list[Entry], int]:
-    """Return the location of each region in a snapshot shard, and the shard's size in bytes."""
+    """Return each tensor range's location in a snapshot shard, and the shard's size in bytes."""
     entries, offset = [], 0
     for parameter, kind, form, start, values in regions:
         entries.append(Entry(parameter, kind, form, start, values.numel(), offset))
@@ -86,7 +89,7 @@ def lay_out(regions: Sequence[Region]) -> tuple[list[Entry], int]:
 
 
 def view_of(entry: Entry, memory: Tensor) -> Tensor:
-    """Return a view of an entry's elements in the `memory` of its snapshot shard."""
+    """Return a view of one saved tensor range (`Entry`) in the `memory` of its snapshot shard."""
     dtype = entry.form.torch_dtype
     return memory[entry.offset : entry.offset + entry.count * dtype.itemsize].view(dtype)
 

@@ -57,10 +57,13 @@ class LargeState(Protocol):
     """The weights and optimizer state, provided by `adapter.optimizer_state.OptimizerState`."""
 
     def addresses(self) -> list[int]:
-        """Return the tensors' addresses, which change whenever `regions` changes."""
+        """Return the tensors' memory addresses, which change whenever `regions` changes."""
 
     def regions(self) -> list[Region]:
-        """Return the regions that this rank saves. Like `addresses`, it raises StateUnsupported."""
+        """Return the flat ranges of weights and optimizer state that this rank saves.
+
+        Like `addresses`, this raises StateUnsupported.
+        """
 
     def weights(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the weights that this rank updates, each with the name of its parameter."""
@@ -70,10 +73,10 @@ class Memory(Protocol):
     """The agent's shared memory, as `elastic.snapshots.client.SnapshotWriter` provides it."""
 
     def memory(self, slot: int, size: int) -> mmap.mmap:
-        """Return the mapped memory of a snapshot slot."""
+        """Return the mapped shared memory of one of this rank's snapshot buffers (slots)."""
 
     def finalize(self, slot: int, step: int, index: bytes) -> None:
-        """Finalize the snapshot shard in `slot`, and wait until it is on two nodes."""
+        """Mark the snapshot shard in buffer `slot` complete, and wait until it is on two nodes."""
 
     def release(self, committed: int) -> None:
         """Release the snapshots that are older than step `committed`."""
@@ -81,7 +84,10 @@ class Memory(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SmallState:
-    """The small state in a snapshot (see `snapshot_layout.Index`), with its live `tensors`."""
+    """The part of a snapshot other than weights and optimizer state, such as random states.
+
+    Its `tensors` are the live ones. See `snapshot_layout.Index`.
+    """
 
     position: str
     tensors: dict[str, Tensor]
@@ -92,7 +98,10 @@ class SmallState:
 
 @dataclass(frozen=True, slots=True)
 class _Slot:
-    """A buffer of pinned memory, with a view for each region, and the views grouped for copying."""
+    """A pinned snapshot buffer, with a view for each saved tensor range.
+
+    `pieces` groups the views for copying.
+    """
 
     whole: Tensor
     views: list[Tensor]
@@ -100,7 +109,7 @@ class _Slot:
 
 
 class Snapshots:
-    """The snapshots of this rank. Only the training thread calls the methods.
+    """The in-memory snapshots of this rank's state. Only the training thread calls the methods.
 
     If `is_complete` finds that a snapshot cannot hold this rank's state, it stores the reason in
     `problem`. All ranks then set `are_on` to False.
@@ -145,7 +154,7 @@ class Snapshots:
                 raise WeightsNotFinite(step, name)
 
     def before_update(self) -> None:
-        """Make the kernels that are launched from now on wait for the copy."""
+        """Make all kernels launched from now on wait for the snapshot's copy to the host."""
         if self._launched is not None:
             self._is_awaited.set()
             with suppress(StateUnsupported):
@@ -180,7 +189,7 @@ class Snapshots:
                 sent.result()
 
     def release(self, committed: int) -> None:
-        """Release the older snapshots, once the snapshot of step `committed` is committed."""
+        """Free the snapshots before step `committed`, once all ranks have that step's snapshot."""
         self._sent = {step: sent for step, sent in self._sent.items() if step > committed}
         if self.are_on:
             # If the agent or its buddy node is gone, the next snapshot detects that.
@@ -258,7 +267,10 @@ class Snapshots:
 
 
 def _encoded(values: dict[str, Any], tensors: dict[str, Tensor], *, read_back: bool) -> bytes:
-    """Serialize the small state. `read_back` checks that a recovery will be able to load it."""
+    """Serialize the part of a snapshot other than weights and optimizer state.
+
+    `read_back` checks that a recovery will be able to load it.
+    """
     file = io.BytesIO()
     torch.save((values, tensors), file)
     if read_back:

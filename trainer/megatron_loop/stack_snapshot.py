@@ -44,14 +44,17 @@ _RARE: Final = re.compile(
 
 
 def identity_of(assignment: Assignment) -> StackSnapshot:
-    """Return a stack snapshot that only identifies the rank."""
+    """Return a stack snapshot with no stack, which only says which rank this is."""
     guest = assignment.guest.replicas[0] if assignment.guest else None
     device = assignment.spec.member.device
     return StackSnapshot(device, rank=assignment.rank, is_waiting=True, guest=guest)
 
 
 class Locator:
-    """The inspector of this rank's training thread. Only the heartbeat thread takes snapshots."""
+    """Finds where this rank's training thread is, for hang diagnosis.
+
+    Only the heartbeat thread takes stack snapshots.
+    """
 
     def __init__(self, assignment: Assignment) -> None:
         self._assignment, self._identity = assignment, identity_of(assignment)

@@ -1,6 +1,6 @@
 """The standby process of a worker, which imports Megatron, waits for a plan, and becomes a rank.
 
-An update may change files that the process has already imported, for example in a Megatron
+`everstep update` may change files that the process has already imported, for example in a Megatron
 checkout. Python cannot import those files again, so the process then replaces itself with a new
 interpreter.
 """
@@ -27,10 +27,10 @@ from everstep.trainer.script import code_changes, snapshot
 
 @dataclass(frozen=True, slots=True)
 class Standby:
-    """The inputs of a standby process.
+    """The inputs of a standby process, which imports Megatron ahead of time and becomes a rank.
 
     The job's code is the code snapshot `first_code` with the changes in `files`. `assignment` is
-    set if the process received its assignment before it replaced itself.
+    set if the process was assigned its rank before it replaced itself with a new interpreter.
     """
 
     job: str
@@ -41,7 +41,7 @@ class Standby:
     assignment: Assignment | None = None
 
     def run(self, connection: Connection) -> NoReturn:
-        """Become the next rank. The worker is at the other end of `connection`."""
+        """Wait to be assigned a rank, and run it. `connection` leads to the worker process."""
         with recording_errors(self.spec):
             setproctitle(f"everstep {self.job} {self.spec.member} standby")
             if self.files:
@@ -83,7 +83,10 @@ class Standby:
 
 
 def resume(kept: int, worker: int) -> NoReturn:
-    """Continue in the new interpreter, given descriptors for the saved state and the worker."""
+    """Continue a standby process that has replaced itself with a new Python interpreter.
+
+    It gets file descriptors for its saved inputs and for the connection to its worker.
+    """
     os.set_inheritable(worker, False)
     with Connection(kept) as file:
         standby: Standby = file.recv()

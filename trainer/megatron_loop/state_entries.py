@@ -17,11 +17,14 @@ _NUMBER = " as a number"
 
 
 class StateUnsupported(TypeError):
-    """Raised when a snapshot cannot hold part of the state. The message is a clause."""
+    """Raised when a snapshot cannot hold part of the training state."""
 
 
 def as_tensors(key: str, value: Any) -> dict[str, Tensor]:
-    """Return one entry of the state as named tensors. Raises StateUnsupported for unknown types."""
+    """Return one value of an optimizer's state as named tensors.
+
+    Raises StateUnsupported for unknown types.
+    """
     if type(value) in (Tensor, nn.Parameter, DTensor):
         return {key: value}
     if value is None:

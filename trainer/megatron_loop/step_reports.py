@@ -1,7 +1,8 @@
 """Reports committed steps to the controller.
 
 Only the last rank is certain to have the loss, and only on its GPU. That rank copies a step's
-metrics to the host during the next step, and sends them to the other ranks with its ballot.
+metrics to the host during the next step, and sends them to the other ranks in their next vote
+(`votes`).
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class StepReports:
 
     @property
     def unreported(self) -> list[Future[StepDone]]:
-        """The pending reports. A snapshot stores them for the ranks that load it to send."""
+        """The unsent step reports. A snapshot stores them, so restarted ranks can send them."""
         return list(self._waiting.values())
 
     @cached_property
@@ -114,7 +115,7 @@ class StepReports:
         return done
 
     def news(self) -> Callable[[], bytes]:
-        """Return a function that encodes the new metrics, for the next ballot."""
+        """Return a function that encodes the new step metrics, to send in the ranks' next vote."""
         fresh = [done for step, done in self._waiting.items() if step > self._announced]
         self._announced = max(self._waiting, default=self._announced)
         return lambda: msgspec.msgpack.encode(
@@ -122,7 +123,7 @@ class StepReports:
         )
 
     def receive(self, news: bytes) -> None:
-        """Store the metrics that the last rank sent with its ballot."""
+        """Store the step metrics, such as the loss, that the last rank sent to all other ranks."""
         self._metrics |= msgspec.msgpack.decode(news, type=dict[int, StepMetrics])
 
     def wait_for_gpu(self) -> None:

@@ -60,7 +60,10 @@ class HostMemoryShort(RuntimeError):
 
 
 class Steps:
-    """The `adapter.loop.Listener` of a full replica's rank. Create it before the script runs."""
+    """The hooks that take snapshots, vote and save between the steps of a rank at full TP.
+
+    It implements `adapter.loop.Listener`. Create it before the script runs.
+    """
 
     def __init__(
         self,
@@ -109,7 +112,7 @@ class Steps:
             self._report_no_snapshots(self._why_no_snapshots)
 
     def receive(self, message: Received) -> None:
-        """Handle a message from the agent. This runs in the link's thread."""
+        """Handle a message from the node's agent. This runs in the connection's thread."""
         if isinstance(message, SaveRequested):
             self._save_request = message
         elif isinstance(message, Quiesce):
@@ -118,7 +121,7 @@ class Steps:
     # The start.
 
     def model_built(self, state: TrainingState) -> None:
-        """Load the snapshot, if the plan names one."""
+        """Load the in-memory snapshot, if the controller chose one to resume from."""
         assignment, self._state = self._assignment, state
         self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD))
         self._watch.time_model(state.model)
@@ -205,7 +208,7 @@ class Steps:
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        """Report the block as an evaluation, which has its own deadlines."""
+        """Report the `with` block as an evaluation, which has its own hang timeouts."""
         self._evaluation_began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.VALIDATION):
             yield
@@ -217,7 +220,7 @@ class Steps:
 
     @contextmanager
     def saving(self, step: int) -> Iterator[None]:
-        """Report the block as a checkpoint save, which has its own deadlines."""
+        """Report the `with` block as a checkpoint save, which has its own hang timeouts."""
         began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.SAVING):
             if self._snapshots is not None:
@@ -229,7 +232,7 @@ class Steps:
         self._unfinalized.append(step)
 
     def step_ends(self, step: int, is_last: bool) -> bool:
-        """Act on the last vote, cast the next ballot, and take a snapshot."""
+        """Act on the ranks' last vote to commit, save or stop, vote again, and take a snapshot."""
         assert self._snapshots is not None
         self._watch.show(Activity.VOTE)
         agreed = self._count_vote()
@@ -256,7 +259,7 @@ class Steps:
     # Snapshots and votes.
 
     def commit_now(self) -> None:
-        """Take a snapshot, and wait for its commit. All ranks must call this."""
+        """Take a snapshot, and wait until it is complete on all ranks. All ranks must call this."""
         self.commit_pending()
         self._take_snapshot()
         self.commit_pending()
@@ -345,7 +348,7 @@ class Steps:
     # Checkpoints, and the end.
 
     def _finalize(self) -> None:
-        """Report the started checkpoints as complete, which also commits their steps."""
+        """Report the checkpoints that were being saved as complete, which commits their steps."""
         self._exchange_metrics(f"checkpoint {self._unfinalized[-1]} after vote {self._votes_cast}")
         self._report(self._unfinalized[-1], is_saved=True)
         for step in self._unfinalized if self._assignment.rank == 0 else ():

@@ -64,7 +64,10 @@ from everstep.trainer.script import snapshot
 
 
 class Supervisor:
-    """One worker, whose agent is at the other end of `agent`."""
+    """A worker process, which starts and kills the ranks on one GPU.
+
+    `agent` is its connection to the node's agent.
+    """
 
     def __init__(self, agent: Connection, spec: WorkerSpec, config: RunConfig) -> None:
         self._agent, self._spec, self._config = agent, spec, config
@@ -86,7 +89,7 @@ class Supervisor:
         self._from_rank = msgspec.msgpack.Decoder(list[WorkerMessage])
 
     def run(self) -> None:
-        """Serve until the job is over, or the agent is gone."""
+        """Handle messages and process exits until the job is over, or the node's agent is gone."""
         spec = self._spec
         adopt_orphans()
         signal.signal(PRINT_STACKS, self._pass_signal_on)
@@ -228,7 +231,7 @@ class Supervisor:
             rank.connection.send(assignment)
 
     def _fork_standby(self) -> Child:
-        """Return the standby process, and fork one first if there is none."""
+        """Return the process that waits to become the next rank, and fork one if there is none."""
         if self._standby is None:
             plan = self._plans.newest()
             files = plan.snapshots.changed_files if plan and plan.snapshots else b""
@@ -255,7 +258,7 @@ class Supervisor:
         return [self._agent, *(child.connection for child in self._children)]
 
     def _show(self, activity: Activity, generation: int) -> None:
-        """Set the activity in the worker's own heartbeats, sent while no rank sends any."""
+        """Set the activity that the worker reports in heartbeats while no rank sends any."""
         self._log.begin(activity, 0, time.monotonic(), generation=generation, cold=True)
 
     def _check_gpu(self) -> tuple[int, str, str]:

@@ -1,4 +1,4 @@
-"""The child process in which a worker checks an update while its rank trains."""
+"""The child process in which a worker validates an `everstep update` while its rank trains."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CHECK: Final = "everstep.trainer.inspection.update:check_update"
 
 
 class UpdateChecker:
-    """The check of an update `order`, which runs in the process `child` for at most `seconds`.
+    """Validates an `everstep update` request (`order`) in the process `child`, within `seconds`.
 
     The child closes the connections `others`. Its connection becomes readable when `result` is
     ready.
@@ -37,7 +37,7 @@ class UpdateChecker:
         self.child = Child(main, others)
 
     def result(self) -> UpdateChecked:
-        """Return the result of the check, and end the child."""
+        """Return the result of validating the `everstep update`, and end the child process."""
         try:
             checked: UpdateChecked = self.child.connection.recv()
         except EOFError:
@@ -50,6 +50,6 @@ class UpdateChecker:
         return checked
 
     def end(self) -> None:
-        """End the child."""
+        """End the child process that validates the `everstep update`."""
         self.child.kill()
         self.child.join()

@@ -16,7 +16,11 @@ import torch.distributed as dist
 
 
 class Result(NamedTuple):
-    """A vote's result: all ranks' `words`, the last rank's `news`, and the top `peak_memory`."""
+    """The result of a vote among all ranks.
+
+    `words` is the union of the strings that the ranks voted for. `news` has the step metrics from
+    the last rank, and `peak_memory` is the highest peak GPU memory of any rank.
+    """
 
     words: frozenset[str]
     news: bytes
@@ -24,9 +28,10 @@ class Result(NamedTuple):
 
 
 class Votes:
-    """The votes of `rank` among `world_size` ranks, which must all cast them in the same order.
+    """One `rank`'s side of the votes by which `world_size` ranks agree, such as on when to save.
 
-    `peak_memory` is the highest value that any rank has given in the votes counted so far.
+    All ranks must vote in the same order. `peak_memory` is the highest value that any rank has
+    given in the votes counted so far.
     """
 
     def __init__(self, store: dist.Store, rank: int, world_size: int) -> None:
@@ -44,7 +49,7 @@ class Votes:
         news: Callable[[], bytes] = bytes,
         peak_memory: int = 0,
     ) -> Future[Result]:
-        """Cast a ballot with `words` in the vote `name`, and return the future result.
+        """Vote for the strings `words` in the vote `name`, and return a future of the result.
 
         `words` must be among `choices`, which must be the same on all ranks. The last rank, which
         has the loss, also sends the other ranks the bytes that `news` returns.

@@ -6,7 +6,8 @@ controller finds the rank at fault from their stack snapshots. Each microbatch t
 as progress. Only the wait for the data loader is charged to the rank itself, and is limited by
 health.data_timeout_seconds.
 
-The ranks of a guest are monitored in the same way, but have no deadline while they await a step.
+The ranks of a reduced-TP guest replica are monitored in the same way, but have no deadline while
+they await a step.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ ENVIRONMENT: Final = {
 
 
 class RankLog(ActivityLog):
-    """An activity log that counts all time as waiting, except the time spent in the data loader."""
+    """A rank's activity log for hang detection.
+
+    All time counts as waiting for other ranks, except the time spent in the data loader.
+    """
 
     def __init__(self, assignment: Assignment) -> None:
         member, now = assignment.spec.member, time.monotonic()
@@ -65,7 +69,7 @@ class RankLog(ActivityLog):
     def begin(
         self, activity: Activity, step: int, now: float, *, generation: int, cold: bool
     ) -> None:
-        """End the current activity, and begin another."""
+        """Record that the rank ends its current activity, such as computing, and begins another."""
         self.resume(now)
         super().begin(activity, step, now, generation=generation, cold=cold)
         self.wait(now)
@@ -73,7 +77,7 @@ class RankLog(ActivityLog):
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Report the block as the read of a microbatch."""
+        """Count the `with` block as time in the data loader, reading one microbatch."""
         if threading.get_ident() != self._training_thread:
             yield
             return
@@ -87,7 +91,7 @@ class RankLog(ActivityLog):
             self.reads_since = None
 
     def heartbeat(self, now: float) -> Heartbeat:
-        """Return the next heartbeat. It identifies the rank, in case it is the last one."""
+        """Return the next heartbeat. It identifies the rank, in case no other follows."""
         since = self.reads_since
         beat = structs.replace(super().heartbeat(now), stack_snapshot=self._named)
         if since is None:
@@ -116,7 +120,7 @@ class Watch:
         heartbeats.start(self._locate, spec.clock)
 
     def receive(self, message: Received) -> None:
-        """Handle a message from the agent. This runs in the link's thread."""
+        """Handle a message from the node's agent. This runs in the connection's thread."""
         self._faults.receive(message)
 
     def install(self) -> None:
@@ -126,7 +130,7 @@ class Watch:
         self._fault_points = FaultPoints(self._faults, self.step)
 
     def with_faults(self, schedule: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap Megatron's `schedule`, so that faults fire in the current step of a guest.
+        """Wrap Megatron's `schedule`, so that injected faults fire in a reduced-TP guest replica.
 
         A guest never calls `train_step`, where faults otherwise fire. Call the result with keyword
         arguments.
@@ -166,7 +170,7 @@ class Watch:
 
     @contextmanager
     def during(self, activity: Activity) -> Iterator[None]:
-        """Report an activity for the duration of the block."""
+        """Report an activity, such as saving, in this rank's heartbeats during the `with` block."""
         before = self._activity
         self.show(activity)
         yield
@@ -185,9 +189,10 @@ class Watch:
         return self._steps_begun <= COLD_STEPS
 
     def _locate(self) -> StackSnapshot:
-        """Take a stack snapshot. This runs in the heartbeat thread.
+        """Capture the training thread's stack for hang diagnosis, from the heartbeat thread.
 
-        Saves have no learned deadline, because the speed of a file system varies too much.
+        Checkpoint saves have no learned deadline, because the speed of a file system varies too
+        much.
         """
         health, is_saving = self._assignment.spec.health, self._activity is Activity.SAVING
         is_unlearned = is_saving or self._is_cold

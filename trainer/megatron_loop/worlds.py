@@ -1,4 +1,7 @@
-"""Sets up a rank's torch.distributed world, Megatron's or a guest's, as torchrun would."""
+"""Sets up a rank's torch.distributed world as torchrun would.
+
+The replicas at full TP share one world, and each reduced-TP guest has its own.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ FOREVER = timedelta(days=365)
 
 
 def set_variables(assignment: Assignment) -> None:
-    """Set torchrun's environment variables, except the address of the store."""
+    """Set torchrun's environment variables, except the address of the TCPStore."""
     nodes = [member.device.node for member in assignment.world]
     numbers = {
         "RANK": assignment.plan.rank_in_world(assignment.place),
@@ -40,7 +43,7 @@ def set_variables(assignment: Assignment) -> None:
 
 
 def divide_global_batch(assignment: Assignment) -> Callable[[], Replicas]:
-    """Make a world whose size differs from the script's flags run its part of each global batch."""
+    """Make this rank run its part of the unchanged global batch when the job's size has changed."""
     config, guests, own = assignment.config, assignment.plan.guests, assignment.guest
     if config.megatron.bridge:
         return bridge_fewer_replicas.install(config.parallel.devices)
@@ -59,7 +62,7 @@ def divide_global_batch(assignment: Assignment) -> Callable[[], Replicas]:
 
 
 def join(assignment: Assignment) -> dist.TCPStore:
-    """Host or join the store of this rank's world, and give torch its address."""
+    """Host or join this rank's torch.distributed TCPStore, and give torch its address."""
     name = f"guest {assignment.guest.replicas[0]}" if assignment.guest else "master"
     store = _store(assignment, name, is_first=assignment.plan.rank_in_world(assignment.place) == 0)
     address = {"MASTER_ADDR": store.host, "MASTER_PORT": str(store.port)}
@@ -68,7 +71,7 @@ def join(assignment: Assignment) -> dist.TCPStore:
 
 
 def store_of_megatron(assignment: Assignment) -> dist.TCPStore:
-    """Open another connection to the store of Megatron's world, which guests also use."""
+    """Connect again to the full-TP replicas' TCPStore, which reduced-TP guests also use."""
     return _store(assignment, "master", is_first=False)
 
 

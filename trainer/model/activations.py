@@ -24,8 +24,8 @@ def activation_bytes(
 ) -> int:
     """Return the peak activation memory of the fullest GPU of a pipeline stage.
 
-    The replica has TP `degree`, and computes `samples` samples per step. `model` must use the atoms
-    that slots own (see `trainer.model.metadata.sharded`).
+    The replica has TP `degree`, and computes `samples` samples per step. `model` must be divided
+    into the job's sharding units (see `trainer.model.metadata.sharded`).
     """
     parallel, train = config.parallel, config.train
     grid = parallel.pipeline, parallel.virtual_pipeline

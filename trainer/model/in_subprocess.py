@@ -22,7 +22,7 @@ class Inconclusive(ModelRefused):
 
 
 def refusal_for(error: BaseException, message: str) -> ModelRefused:
-    """Return the refusal that reports `error` with `message`. It is Inconclusive for an I/O error.
+    """Return a ModelRefused with `message` for `error`, or an Inconclusive for an I/O error.
 
     A library may wrap the error of a file system that fails temporarily, so causes count too.
     """

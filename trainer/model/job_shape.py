@@ -41,7 +41,7 @@ USUAL_UTILIZATION = 0.4
 
 
 def job_shape(config: RunConfig) -> JobShape:
-    """Return the shape of a job: its model in atoms, parallel sizes, batch size and steps."""
+    """Return the planner's inputs: sharding units (atoms), parallel sizes, batch size and steps."""
     if config.on_megatron_loop:
         return replace(_megatron_shape(config), scaling=_replica_range(config))
     validated_metadata(config)
@@ -98,7 +98,7 @@ def _replica_range(config: RunConfig) -> ReplicaRange:
 
 
 def _megatron_shape(config: RunConfig) -> JobShape:
-    """Return the shape of a job on Megatron's loop, as if it started at step 0."""
+    """Return the planner's inputs for a job on Megatron's loop, as if it started at step 0."""
     cluster, parallel, train, megatron = (
         config.cluster,
         config.parallel,
@@ -148,7 +148,7 @@ def _megatron_shape(config: RunConfig) -> JobShape:
 
 
 def module_grids(config: RunConfig) -> tuple[ModuleGrid, ...]:
-    """Return the grids of the MIMO modules that run on their own GPUs."""
+    """Return the parallel layouts of the MIMO modules that run on their own GPUs."""
     return tuple(ModuleGrid(**module.model_dump()) for module in config.megatron.modules)
 
 
@@ -225,10 +225,10 @@ def cluster_devices(config: RunConfig) -> tuple[DeviceId, ...]:
 def element_bytes(config: RunConfig) -> ElementBytes:
     """Return the bytes of state per parameter. State is float32, or float64 in a float64 job.
 
-    A slot keeps the gradient, the master weight and Adam's two moments. The model computes with an
-    extra copy of the weight if it uses half precision or the distributed optimizer. The experts of
-    an EP group do not use the distributed optimizer, and their mirrors have no extra copy. A frozen
-    parameter has only its weights.
+    A TP rank keeps the gradient, the master weight and Adam's two moments. The model computes with
+    an extra copy of the weight if it uses half precision or the distributed optimizer. The experts
+    of an EP group do not use the distributed optimizer, and their backups (mirrors) have no extra
+    copy. A frozen parameter has only its weights.
     """
     word = 8 if config.train.dtype == "float64" else 4
     copy = 2 if config.train.dtype in ("bfloat16", "float16") else 0

@@ -1,7 +1,8 @@
 """Provides the metadata of a job's model without importing torch, from a cache or a subprocess.
 
-A cache entry is named by a digest of the request, megatron-core's version and the code that
-measures models. It stays valid as long as the files that the provider imported are unchanged.
+A cache entry is named by a digest of the model's settings, megatron-core's version and the code
+that measures models. It stays valid as long as the files that the model provider imported are
+unchanged.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def sharded(config: RunConfig) -> ModelMetadata:
 
 
 def expert_blocks(config: RunConfig) -> int:
-    """Return the number of atoms per expert."""
+    """Return the number of sharding units (atoms) into which each expert is split."""
     parallel = config.parallel
     usual = gcd(USUAL_BLOCKS, model_metadata(config).most_blocks) if parallel.shares_experts else 1
     return parallel.expert_atoms or usual
@@ -84,7 +85,10 @@ def provider_files(config: RunConfig, checked: bool) -> list[str]:
 
 
 def inspect_model(config: RunConfig, check: bool = True) -> Answer:
-    """Measure the model, and check it if `check` is set, ignoring cached results."""
+    """Compute a model's metadata without the cache.
+
+    With `check`, also test the model with uneven shards.
+    """
     _cached_answer.cache_clear()
     return _measured(_encoded(request_of(config)), check)
 
@@ -104,9 +108,9 @@ def file_digest(path: str | Path) -> str:
 
 
 def _encoded(request: Request) -> bytes:
-    """Encode a request without the fused-kernel options, which change no tensor.
+    """Encode a model's settings (`Request`) without the fused-kernel options.
 
-    These options are off while a model is measured.
+    These options change no tensor, and are off while a model is measured.
     """
     options = {n: v for n, v in request.options.items() if n not in NOT_IN_FLOAT64}
     return msgspec.json.encode(msgspec.structs.replace(request, options=options), order="sorted")
@@ -146,7 +150,7 @@ def _measured(request: bytes, check: bool) -> Answer:
 
 
 def _entries(request: bytes) -> list[Path]:
-    """Return the candidate paths of a request's cache entry. The first writable one is used."""
+    """Return the possible cache paths of a model's metadata. The first writable one is used."""
     packages = ("ntp/layout", "ntp/model", "trainer/inspection", "trainer/model", "trainer/script")
     code = sorted(
         file for package in packages for file in Path(__file__).parents[2].glob(f"{package}/*.py")

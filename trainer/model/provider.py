@@ -64,7 +64,7 @@ _ALLOWED: Final[Mapping[str, tuple[tuple[Any, ...], str]]] = {
 
 
 def definition_of(request: Request) -> Definition:
-    """Return the model that a request defines.
+    """Return megatron-core's configuration and layer spec for a model's settings (`Request`).
 
     Raises ModelRefused, and any error that megatron-core raises for the configuration.
     """

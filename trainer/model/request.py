@@ -12,7 +12,7 @@ from everstep.trainer.config.script import Script
 
 
 class Request(msgspec.Struct, frozen=True):
-    """A request to build or measure a model."""
+    """The settings and provider function that define a model, for building or inspecting it."""
 
     options: dict[str, Any]
     """Configuration fields. With a `provider`, they override the provider's values."""
@@ -26,7 +26,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 def request_of(config: RunConfig) -> Request:
-    """Return the request for a job's model."""
+    """Return the settings and provider function that define a job's model."""
     model = config.model
     options = {"overlap_p2p_comm": True} | model.megatron | {"vocab_size": config.vocabulary}
     if model.provider is None:

@@ -141,7 +141,7 @@ def stored_settings(config: RunConfig, corpus: str, sources: Mapping[str, str]) 
 def changes(
     before: Mapping[str, Value], now: Mapping[str, Value]
 ) -> dict[str, tuple[Value, Value]]:
-    """Return the settings that differ, with their old and new values.
+    """Return the settings that differ between a stored run and now, with old and new values.
 
     A setting that only one side has was added or removed in this version, and does not count,
     unless it is a megatron-core field. ``model.description`` is ignored, because it is only a
@@ -166,9 +166,10 @@ def changes(
 def changes_within(
     before: Mapping[str, Any], now: Mapping[str, Any], steps: int, lag: int = 0
 ) -> dict[str, tuple[Value, Value]]:
-    """Return the `changes` that would have altered the first `steps`, and that no stage can make.
+    """Return the changed settings that would have altered the first `steps` of the run.
 
-    With `train.batch_tolerance`, these steps have consumed `lag` fewer batches of the data.
+    Settings that a training stage may change are excluded. With `train.batch_tolerance`, these
+    steps have consumed `lag` fewer batches of the data.
     """
     found, unused = changes(before, now), {*STAGED, STAGES}
     if LEAVE_OUT in found:

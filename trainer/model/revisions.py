@@ -1,7 +1,8 @@
-"""The behavior that depends on `train.revision`. New runs match Megatron, or are rejected.
+"""The behavior that depends on `train.revision`, the version of everstep's training numerics.
 
-Revision 1 differed from Megatron for some settings, and gave probability to the padding of the
-vocabulary. A run that started at revision 1 keeps it. docs/loops.md lists the differences.
+A new run computes what Megatron would, or is rejected. Revision 1 differed from Megatron for some
+settings, and gave probability to the padding of the vocabulary. A run that started at revision 1
+keeps it. docs/loops.md lists the differences.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _LENGTHS: Final = {"warmup_steps", "decay_steps", "lr_wsd_decay_steps"}
 
 
 def may_differ(config: RunConfig) -> bool:
-    """Return whether the revisions may give different results for this job.
+    """Return whether this job's results may depend on the numerics version, `train.revision`.
 
     Only in that case must every node look up the run's revision, so this function must not need the
     model metadata.
@@ -40,12 +41,18 @@ def _pads(config: RunConfig) -> bool:
 
 
 def revision_of(settings: Mapping[str, Any]) -> int | None:
-    """Return the revision of a run with these stored settings, or None if it made no difference."""
+    """Return the numerics version (`train.revision`) in a run's stored settings.
+
+    Returns None if the revision made no difference to that run.
+    """
     return settings.get(REVISION, 1 if "train.seed" in settings else None)  # type: ignore[no-any-return]
 
 
 def revised(config: RunConfig, stored: Iterable[Mapping[str, Any]]) -> RunConfig:
-    """Return the configuration at the revision of the run that `stored` these settings, if any."""
+    """Return `config` with the numerics version (`train.revision`) of the run that it resumes.
+
+    `stored` has the settings that this run stored, if any.
+    """
     train, begun = config.train, [settings for settings in stored if "train.seed" in settings]
     # A run that stored no revision has never masked any padding.
     unstored = 1 if begun and _pads(config) else train.revision

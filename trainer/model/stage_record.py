@@ -39,7 +39,7 @@ class StageRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The `id`, `step` and `settings` of an update that is not part of `trained`."""
 
     def flattened(self) -> StageRecord:
-        """Return the record with its update merged into `trained`."""
+        """Return a copy with the settings from `everstep update` merged into `trained`."""
         if self.update is None:
             return self
         settings = dict(self.update["settings"])
@@ -48,7 +48,7 @@ class StageRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return StageRecord(self.trained | settings, sources, asked, self.update["step"])
 
     def moved(self, found: Mapping[str, str]) -> StageRecord:
-        """Return the record with the new paths of moved data, given the fingerprints `found`."""
+        """Return a copy with the new paths of moved data, matched by the fingerprints `found`."""
         free = [path for path in found if path not in self.sources]
         names = {}
         for path, fingerprint in self.sources.items():
@@ -64,7 +64,7 @@ class StageRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def of_checkpoint(settings: Mapping[str, Any]) -> StageRecord:
-    """Return the stage record in a manifest's settings. Raises ValueError if it is damaged."""
+    """Return the training stages in a checkpoint's settings. Raises ValueError if damaged."""
     if STAGES in settings:
         return _read(settings[STAGES])
     known = {name: settings[name] for name in STAGED if name in settings}
@@ -84,7 +84,7 @@ def stage_of(manifest: Manifest, config: RunConfig) -> TrainingStage:
 
 
 def of_run(earlier: EarlierRun) -> StageRecord:
-    """Return the stage record of a run as it ended. Raises ValueError if it is damaged."""
+    """Return the training stages that a run had when it ended. Raises ValueError if damaged."""
     if earlier.stages is not None:
         record = _read(earlier.stages)
     else:

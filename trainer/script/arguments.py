@@ -17,7 +17,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 
 
 class Fate(StrEnum):
-    """The treatment of an argument on everstep's loop."""
+    """How everstep's loop treats a Megatron argument, for example by ignoring or rejecting it."""
 
     TAKEN = "supported"
     OTHER = "differs"
@@ -222,8 +222,10 @@ TABLE: Final = (
 
 
 def fate_of(name: str, of_model: Collection[str]) -> tuple[Fate, str]:
-    """Return the treatment of an argument and its explanation. `of_model` has the model's
-    fields."""
+    """Return how everstep's loop treats a Megatron argument, and why.
+
+    `of_model` has the field names of the model's configuration.
+    """
     rows = (row for row in TABLE if any(fnmatchcase(name, pattern) for pattern in row[1].split()))
     fate, _, why = next(rows, (TAKEN if name in of_model else REFUSED, name, UNKNOWN))
     return fate, why

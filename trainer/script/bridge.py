@@ -96,7 +96,7 @@ def _provided(provider: Any) -> Any:
 
 
 def _judge(config: Any, model: Any, notes: list[str]) -> None:
-    """Check the fields that differ from their defaults, and reset the ignored ones."""
+    """Reject unsupported values in Bridge's configuration, and reset the ignored fields."""
     for name, why in REFUSED.items():
         if getattr(config, name, None) is not None:
             raise ModelRefused(f"config.{name}: Not supported. Set it to None. {why}")

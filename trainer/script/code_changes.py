@@ -1,4 +1,4 @@
-"""The difference between two snapshots of the user's code, which an update sends to all workers."""
+"""The delta between two copies of the user's code, which `everstep update` sends to workers."""
 
 from __future__ import annotations
 
@@ -42,18 +42,18 @@ def with_changes(old: Snapshot, encoded: bytes) -> Snapshot:
 
 
 def changed_paths(old: Snapshot, new: Snapshot) -> set[str]:
-    """Return the paths of the files that were changed, added or removed between two snapshots."""
+    """Return the paths of the files changed, added or removed between two code snapshots."""
     return {path for path in old.files | new.files if old.files.get(path) != new.files.get(path)}
 
 
 def changed_imports(old: Snapshot, new: Snapshot) -> list[str]:
-    """Return the names of the imported files that differ between two snapshots."""
+    """Return the names of the imported files that differ between two code snapshots."""
     before, now = _imported(old), _imported(new)
     return [name for name in now | before if before.get(name) != now.get(name)]
 
 
 def unified_diff(old: Snapshot, new: Snapshot) -> str:
-    """Return the first lines of a unified diff of the imported files of two snapshots."""
+    """Return the first lines of a unified diff of the imported files of two code snapshots."""
     before, now = _imported(old), _imported(new)
 
     def lines() -> Iterator[str]:

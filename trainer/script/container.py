@@ -12,7 +12,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 
 
 def settings_of(container: Any, model: Any, length: int, notes: list[str]) -> dict[str, Any]:
-    """Return the job settings for a container, its TransformerConfig and the sequence `length`.
+    """Return job settings for Megatron's config container, TransformerConfig and sequence `length`.
 
     Raises ModelRefused.
     """

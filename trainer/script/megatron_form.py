@@ -205,7 +205,7 @@ def loss_of(forward_step: Callable[[Any, Any], Any], *told: Any) -> Callable[[An
 
 
 def on_step_of(callbacks: Any, steps: int) -> Callable[[Mapping[str, Any]], None] | None:
-    """Return an `on_step` that fires the metric-only events of Megatron's CallbackManager."""
+    """Return an `on_step` that fires those of Megatron's callbacks that only need step metrics."""
     if callbacks is None:
         return None
     if others := sorted(filter(callbacks.has_callbacks, callbacks.events - {*EVENTS})):

@@ -48,7 +48,10 @@ class ScriptPasses(ForwardBackward):
         return failure
 
     def wrong_id(self) -> UserError | None:
-        """Return an error for the latest run's first out-of-vocabulary id. Waits for the GPU."""
+        """Return an error for the first out-of-vocabulary token id in the latest passes, if any.
+
+        This waits for the GPU.
+        """
         for samples, ids in self._ids:
             if found := ids.first_wrong():
                 row, position, value = found

@@ -28,7 +28,10 @@ from everstep.trainer.script.whole_model import alone
 
 @cache
 def recipe_of(script: Script) -> tuple[Recipe, list[str]]:
-    """Run a script, and return its Recipe and notes on its arguments. Raises ModelRefused."""
+    """Run a script, and return its arguments to `everstep.train` and notes for the user.
+
+    Raises ModelRefused.
+    """
     prepare()
     _stand_in_for_a_gpu()
     notes: list[str] = []
@@ -84,8 +87,10 @@ def _stand_in_for_a_gpu() -> None:
 
 
 def _second_call(called: Called) -> str | None:
-    """Return where the script's source repeats one of the calls that led to `called`, if it
-    does."""
+    """Return the line at which the script would start training a second time, or None.
+
+    This searches the source for a repetition of any of the calls that led to `called`.
+    """
     for frame in users_frames(called):
         with suppress(OSError, SyntaxError):
             if line := _repeated(ast.parse(snapshot.source(frame.filename)), frame.lineno or 0):

@@ -35,7 +35,7 @@ LOOKED_AT = 8
 
 
 class Sample(NamedTuple):
-    """The item at index `number` of a script's data set, with its digest and its data step."""
+    """The item at index `number` of a script's data set, with its hash and its step in the data."""
 
     value: Any
     digest: bytes

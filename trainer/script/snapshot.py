@@ -96,8 +96,7 @@ def read_archive(path: str | Path) -> Snapshot:
 
 
 class _Process:
-    """This process's snapshot, the path at which other processes read it, and its file
-    descriptor."""
+    """This process's code snapshot, its file descriptor, and the path for other processes."""
 
     snapshot: Snapshot | None = None
     path = ""
@@ -105,14 +104,14 @@ class _Process:
 
 
 def current() -> Snapshot | None:
-    """Return the snapshot that this process holds or has inherited. Raises OSError."""
+    """Return the code snapshot that this process holds or has inherited. Raises OSError."""
     if _Process.snapshot is None and (path := os.environ.get(ARCHIVE)):
         _Process.snapshot, _Process.path = read_archive(path), path
     return _Process.snapshot
 
 
 def hold(snapshot: Snapshot) -> str:
-    """Keep a snapshot for child processes, and return the path at which they read it.
+    """Keep a snapshot of the user's code for child processes, and return the path to read it at.
 
     The file exists only in memory, so no /tmp cleaner removes it and a killed job leaves nothing.
     """
@@ -126,7 +125,7 @@ def hold(snapshot: Snapshot) -> str:
 
 
 def switch_to(snapshot: Snapshot) -> None:
-    """Import from another snapshot from now on, in this process alone."""
+    """Import from another snapshot of the user's code from now on, in this process alone."""
     _Process.snapshot = snapshot
     # The cached finders still refer to the directories of the old snapshot.
     sys.path_importer_cache.clear()
@@ -134,7 +133,7 @@ def switch_to(snapshot: Snapshot) -> None:
 
 
 def release() -> None:
-    """Forget the snapshot, so that the next job of this process reads the files again."""
+    """Forget the code snapshot, so that the next job of this process reads the files on disk."""
     if _Process.descriptor is not None:
         os.close(_Process.descriptor)
     _Process.snapshot, _Process.path, _Process.descriptor = None, "", None
@@ -142,19 +141,18 @@ def release() -> None:
 
 
 def environment() -> dict[str, str]:
-    """Return the environment variables through which a new process inherits the current
-    snapshot."""
+    """Return the environment variables through which a new process inherits the code snapshot."""
     return {ARCHIVE: _Process.path} if _Process.path else {}
 
 
 def source(path: str | Path) -> bytes:
-    """Return a file's content from the snapshot, or else from disk. Raises OSError."""
+    """Return a file's content from the code snapshot, or else from disk. Raises OSError."""
     kept = _kept(path)
     return Path(path).read_bytes() if kept is None else kept
 
 
 def exists(path: str | Path) -> bool:
-    """Return whether a file exists in the snapshot or on disk."""
+    """Return whether a file exists in the snapshot of the user's code or on disk."""
     return _kept(path) is not None or Path(path).is_file()
 
 
@@ -170,14 +168,14 @@ def script_folder(script: str) -> Path:
 
 
 def absolute(path: str | Path) -> str:
-    """Return the path under which a snapshot stores a file. Symlinks are kept, as in `__file__`."""
+    """Return a file's path in a code snapshot. Symlinks are kept, as in `__file__`."""
     # What ".." means depends on the links before it.
     above, up, below = f"{path}/".rpartition("/../")
     return os.path.abspath(f"{os.path.realpath(above + up)}/{below}" if up else path)  # noqa: PTH100
 
 
 def run_script(path: str) -> None:
-    """Run a script as ``__main__``, as `runpy.run_path` does, but from the snapshot."""
+    """Run a script as ``__main__``, as `runpy.run_path` does, but from the code snapshot."""
     module, before = ModuleType("__main__"), sys.modules["__main__"]
     module.__file__ = path
     sys.modules["__main__"] = module
@@ -189,7 +187,7 @@ def run_script(path: str) -> None:
 
 
 def run_installed(path: str, main: Callable[..., None], *arguments: object) -> None:
-    """Call the `main` function of a worker with the snapshot at `path` installed."""
+    """Call a worker's `main` function, importing the user's code from the snapshot at `path`."""
     if path != _Process.path:
         release()
         os.environ[ARCHIVE] = path
@@ -200,7 +198,7 @@ def run_installed(path: str, main: Callable[..., None], *arguments: object) -> N
 
 
 def install() -> None:
-    """Import from the snapshot from now on, if this process has one. Raises OSError."""
+    """Import the user's code from this process's code snapshot, if it has one. Raises OSError."""
     if (snapshot := current()) is None:
         return
     # Loaders are also made by `spec_from_file_location`, and by the finders of editable installs.
@@ -248,8 +246,7 @@ def _is_around_files(snapshot: Snapshot, folder: str) -> bool:
 
 
 def _finder(folder: str) -> FileFinder:
-    """Return a finder for a directory of the snapshot. This function is a `sys.path_hooks`
-    entry."""
+    """Return an import finder for a directory of the code snapshot, as a `sys.path_hooks` entry."""
     snapshot = current()
     if snapshot is None or not _is_around_files(snapshot, absolute(folder)):
         raise ImportError(f"{folder} is not in the snapshot")

@@ -66,14 +66,16 @@ class Task:
         return np.arange(seq_length + 1).astype(np.uint8)
 
     def passes(self, model_config: Any) -> Callable[..., ForwardBackward]:
-        """Return a factory for passes with this task's loss. It takes `ForwardBackward`'s
-        arguments.
+        """Return a factory for the object that runs forward and backward passes with this loss.
+
+        The factory takes `ForwardBackward`'s arguments.
         """
         return ForwardBackward
 
     def failure(self, passes: ForwardBackward, thorough: bool) -> UserError | None:
-        """Return the loss function's error, if any. With `thorough`, wait for the GPU and check
-        ids.
+        """Return the loss function's error, if any.
+
+        With `thorough`, also wait for the GPU and check for out-of-vocabulary token ids.
         """
         return None
 
@@ -93,7 +95,7 @@ class ScriptTask(Task):
         return thread.open(partial(open_script_data, self._recipe, self._config.train))
 
     def restaged(self, first: Samples, train: TrainConfig, sources: Mapping[str, str]) -> Samples:
-        """Return the open data set with new batch sizes, which is all that a stage can change."""
+        """Return the open data set with new batch sizes, all that a training stage can change."""
         return cast(ScriptSamples, first).with_batches_of(train)
 
     def placeholder(self, samples: Samples, seq_length: int) -> Any:
@@ -101,7 +103,7 @@ class ScriptTask(Task):
         return cast(ScriptSamples, samples).first
 
     def passes(self, model_config: Any) -> Callable[..., ForwardBackward]:
-        """Return a factory for passes with the script's loss function."""
+        """Return a factory for the object that runs forward and backward with the script's loss."""
         length = self._config.train.seq_length
         return partial(ScriptPasses, self._recipe.loss, model_config, length, self.metrics)
 

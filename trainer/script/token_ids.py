@@ -1,8 +1,8 @@
 """Finds token ids and labels outside the vocabulary, without making the host wait for the GPU.
 
 Invalid ids are replaced, so that no kernel indexes out of bounds, and are counted on the GPU. The
-count is read with the commit vote. The host looks for the sample and the position only if the count
-is not 0.
+count is read with the all-reduce that ends the step (the commit vote). The host looks for the
+sample and the position only if the count is not 0.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ IGNORED_LABEL: Final = -100
 
 
 class Checked(NamedTuple):
-    """Validated ids. `safe` is clamped to the vocabulary, and `wrong` is zero at every valid id."""
+    """Validated token ids. `safe` is clamped to the vocabulary, and `wrong` is 0 at valid ids."""
 
     kind: str
     safe: Tensor
@@ -31,8 +31,10 @@ class Checked(NamedTuple):
 
 
 def checked(kind: str, ids: Tensor, vocabulary: int, ignored: Tensor | None = None) -> Checked:
-    """Validate ``[batch, sequence]`` ids, except the `ignored` ones. `kind` names them in
-    errors."""
+    """Check that ``[batch, sequence]`` token ids are in the vocabulary, except the `ignored` ones.
+
+    `kind` names the ids in errors.
+    """
     safe = ids.clamp(0, vocabulary - 1)
     is_fine = safe == ids if ignored is None else (safe == ids) | ignored
     return Checked(kind, safe, torch.where(is_fine, 0, ids))

@@ -57,7 +57,7 @@ def alone(group: Any = None) -> AbstractContextManager[None]:
 
 
 class HiddenStates(BaseException):
-    """The exception that exits the loss function with the hidden states of a non-final chunk."""
+    """Raised to leave the loss function early in a model chunk that outputs only hidden states."""
 
 
 class WholeModel:

@@ -1,7 +1,7 @@
 """Runs Megatron Bridge's loop on fewer replicas, with the same global batch and samples.
 
-This works like `fewer_replicas`. All code that counts samples sees the full job's data-parallel
-size, and the data loaders and the schedule make up the difference.
+This works like `fewer_replicas`. All code that counts samples sees the job's original data-parallel
+size. The data loaders and the schedule spread those samples over the remaining replicas.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def _replicas() -> Replicas:
 
 
 def _pin_bucket_size(call: Call) -> None:
-    """Fix the gradient bucket size at the full job's default.
+    """Fix the gradient bucket size at its default for the job's original data-parallel size.
 
     Megatron's default grows with the number of replicas, and the distributed optimizer can only
     load a checkpoint that has the same buckets.
@@ -88,7 +88,7 @@ def _pin_bucket_size(call: Call) -> None:
 
 
 def _counted_group(call: Call) -> Any:
-    """Make the group by which Bridge counts samples report the full job's size.
+    """Make the data-parallel group by which Bridge counts samples report its original size.
 
     Bridge counts samples by the group without context parallelism. It sums losses in the group with
     context parallelism, which is returned unchanged.
@@ -133,10 +133,10 @@ def _build_loader(call: Call) -> Any:
 
 
 class DealtSampler:
-    """A batch sampler that redistributes the full job's microbatches to the remaining replicas.
+    """A batch sampler that spreads the original replicas' microbatches over the remaining ones.
 
-    `sampler` is Bridge's sampler, and `kind` is its dataloader_type. Each replica of the full job
-    has `count` microbatches per step.
+    `sampler` is Bridge's sampler, and `kind` is its dataloader_type. Each original replica has
+    `count` microbatches per step.
     """
 
     def __init__(self, sampler: Any, kind: str, replicas: Replicas, count: int) -> None:
@@ -156,7 +156,7 @@ class DealtSampler:
         return (list(chain.from_iterable(islice(dealt, padded))) for _ in repeat(None))
 
     def _microbatches(self) -> Batches:
-        """Yield the first microbatch of each of the full job's replicas, then the second, etc."""
+        """Yield the first microbatch of each original replica, then the second, etc."""
         full, size = self._replicas.full, self._sampler.micro_batch_size
         if self._kind == "cyclic" and self._sampler.data_sharding:
             shards = (self._batches(data_parallel_rank=replica) for replica in range(full))

@@ -1,4 +1,4 @@
-"""Megatron Bridge as the `Library` of a rank."""
+"""Gives code that wraps Megatron-LM's training loop the same access to Megatron Bridge's."""
 
 from __future__ import annotations
 
@@ -94,12 +94,12 @@ class Bridge(library.Library):
 
 
 def install() -> None:
-    """Make Bridge the library of this process. Call this after `workarounds.install`."""
+    """Select Megatron Bridge's loop for this process. Call this after `workarounds.install`."""
     library.use(Bridge())
 
 
 def bridge() -> Bridge:
-    """Return the library that `install` has created."""
+    """Return the accessor for Megatron Bridge's loop that `install` has created."""
     found = library.current()
     assert isinstance(found, Bridge)
     return found

@@ -114,7 +114,7 @@ class BridgeLoop(TrainingLoop):
         around(setup, "_should_load_checkpoint", should_load)
 
     def load_as_at_job_start(self, iteration: int) -> None:
-        """Make Bridge load what it loaded when the job first started, after `iteration`.
+        """Make Bridge load the checkpoint that the job first started from, at `iteration`.
 
         This is needed if checkpoint.load is checkpoint.save, where the job may have saved since
         then.

@@ -32,7 +32,7 @@ INDEX = re.compile(r"([0-9a-f]{32})-.+_index\.npy(\.[0-9a-f]+\.partial)?")
 
 
 def install() -> None:
-    """Install the wrappers in this process. Call this before the script runs."""
+    """Make Megatron write its data index files atomically. Call this before the script runs."""
     from megatron.core.datasets.blended_dataset import BlendedDataset
     from megatron.core.datasets.gpt_dataset import GPTDataset
     from megatron.core.datasets.masked_dataset import MaskedWordPieceDataset

@@ -49,7 +49,7 @@ class _Methods(NamedTuple):
 
 
 class ExternalLoaders:
-    """The loaders of this rank that have a state, in the order in which they were built."""
+    """This rank's external data loaders that can save their state, in order of creation."""
 
     def __init__(self) -> None:
         self._tracked: dict[int, _Tracked] = {}
@@ -57,12 +57,12 @@ class ExternalLoaders:
         self._loaded_ranks = 0
 
     def positions(self) -> dict[str, Any]:
-        """Return the loaders' positions for a snapshot. This does not call the loaders."""
+        """Return each data loader's read position for a snapshot, without calling the loaders."""
         positions = [loader.position for loader in self._tracked.values()]
         return {"ranks": torch.distributed.get_world_size(), "positions": positions}
 
     def load(self, saved: dict[str, Any]) -> None:
-        """Make the loaders that are built next continue at the `saved` positions."""
+        """Make the data loaders that are built next resume at the `saved` read positions."""
         self._loaded, self._loaded_ranks = list(saved["positions"]), saved["ranks"]
 
     def track(self, iterators: Any, *, is_external: bool) -> None:
@@ -179,7 +179,10 @@ def _methods_of(iterable: Any) -> _Methods | None:
 
 
 def _has_started(loader: Any) -> bool:
-    """Return whether a loader has an iterator. Energon and torchdata restore only later ones."""
+    """Return whether a data loader has already created its iterator.
+
+    Energon and torchdata apply a restored state only to iterators that are created afterward.
+    """
     return getattr(loader, "_has_workers", False) or getattr(loader, "_iterator", None) is not None
 
 

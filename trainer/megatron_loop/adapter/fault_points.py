@@ -27,11 +27,14 @@ PRIVATE = (
 
 
 class FaultInjector(Protocol):
-    """The object that fires the faults. `run` counts the runs of a step in this process, from 1."""
+    """The interface that fires injected faults.
+
+    `run` counts how often this process has run the step, from 1.
+    """
 
     @property
     def is_idle(self) -> bool:
-        """Whether no fault is pending and no fault has a lasting effect."""
+        """Whether no injected fault is waiting to fire, and none still affects this GPU."""
 
     def is_due(self, phase: FaultPhase, step: int, run: int = 1) -> bool:
         """Return whether `fire` would fire a fault in this phase of the step."""
@@ -39,13 +42,13 @@ class FaultInjector(Protocol):
     def fire(
         self, phase: FaultPhase, step: int, run: int = 1, moment: SaveMoment = SaveMoment.STAGING
     ) -> None:
-        """Fire the fault that is due, if there is one."""
+        """Fire the injected fault that is scheduled for this phase of the step, if there is one."""
 
     def slowed(self, step: int, work: Callable[[], Any]) -> Any:
         """Run `work`, with the slowdown that is injected into this GPU."""
 
     def output_factor(self, step: int) -> float:
-        """Return the factor by which a fault multiplies the next forward pass's output."""
+        """Return the factor by which an injected fault scales the next forward pass's output."""
 
     def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:
         """Flip a bit of the master `weights`, if a bitflip fault is due."""
@@ -116,7 +119,7 @@ class FaultPoints:
         return faulty
 
     def _hook_backward(self, chunk: nn.Module, microbatches: int) -> None:
-        """Fire halfway through the last backward pass, which reduces the gradient buckets."""
+        """Fire injected faults halfway through the last backward pass, during the reduction."""
         trained = [p for p in chunk.parameters() if p.requires_grad]
         # Autograd never sees the gradient of a matrix if its accumulation is fused.
         vectors = [p for p in trained if p.dim() == 1] or trained

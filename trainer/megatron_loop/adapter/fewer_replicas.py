@@ -39,8 +39,8 @@ def install(
 ) -> Callable[[], Replicas]:
     """Make the script train on its actual WORLD_SIZE as it would on `full_world_size` ranks.
 
-    Call this before the script is imported, and only if `why_not` finds no obstacle. `degree` is a
-    guest's TP degree as a fraction of the full job's.
+    Call this before the script is imported, and only if `why_not` finds no obstacle. In a
+    reduced-TP guest replica, `degree` is its TP degree as a fraction of the original TP degree.
 
     Returns a function that tells which microbatches this rank runs. Call that function only after
     Megatron has created its process groups.
@@ -66,7 +66,7 @@ def install(
 
 @dataclass(frozen=True)
 class _World:
-    """The world sizes of the full job and of this rank. `install` describes the other fields."""
+    """The job's original world size and the actual one. `install` describes the other fields."""
 
     full: int
     real: int
@@ -77,7 +77,7 @@ class _World:
         return replicas * self.full * self.degree // self.real
 
     def validate(self, call: Call) -> Any:
-        """Validate the flags with the full job's world size, from which batch sizes are derived."""
+        """Validate the flags with the job's original world size, which determines batch sizes."""
         args = call.arguments["args"]
         args.world_size = self.full
         validated = call()
@@ -127,7 +127,7 @@ class _World:
 
 
 class _FullParallelState:
-    """A proxy of `parallel_state` that reports the full job's data-parallel size.
+    """A proxy of `parallel_state` that reports the job's original data-parallel size.
 
     Megatron's training loop uses that size only to count the samples of a step.
     """
@@ -150,7 +150,7 @@ def _has_run_config() -> bool:
 
 
 def pin_bucket_size(args: Namespace) -> None:
-    """Fix the gradient bucket size at the full job's default.
+    """Fix the gradient bucket size at its default for the job's original data-parallel size.
 
     Megatron's default grows with the number of replicas, and the distributed optimizer can only
     load a checkpoint that has the same buckets.

@@ -1,9 +1,9 @@
-"""Assigns the samples of the full job's global batch to fewer replicas. This module does no I/O.
+"""Assigns the samples of an unchanged global batch to fewer replicas. This module does no I/O.
 
-The *full job* is the job that the script's flags describe. Each of its replicas draws one
-microbatch at a time. The remaining replicas divide those microbatches among themselves without
-splitting any, so that all per-microbatch computations stay the same. Guests run the last
-microbatches of a step.
+The *full job* is the job at its original size, which the script's flags describe. Each of its
+replicas draws one microbatch at a time. The remaining replicas divide those microbatches among
+themselves without splitting any, so that all per-microbatch computations stay the same. Reduced-TP
+guest replicas run the last microbatches of a step.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Microbatch = TypeVar("Microbatch")
 
 @dataclass(frozen=True, slots=True)
 class Guests:
-    """The part of each step that a job's guests compute."""
+    """How many of each step's microbatches the job's reduced-TP guest replicas run."""
 
     shares: tuple[tuple[int, int], ...] = ()
     """For each guest: its data-parallel size, and the microbatches of each of its replicas."""
@@ -29,7 +29,10 @@ class Guests:
     """The number of this rank's guest, or None if the rank is in a full replica."""
 
     def share(self, microbatches: int) -> range:
-        """Return the step's microbatches for this rank's guest, or else for the full replicas."""
+        """Return the range of a step's microbatches that this rank's group of replicas runs.
+
+        That group is either one reduced-TP guest or all replicas at full TP.
+        """
         taken = [size * (count * microbatches // self.planned) for size, count in self.shares]
         first = microbatches - sum(taken[self.own or 0 :])
         return range(first) if self.own is None else range(first, first + taken[self.own])
@@ -37,9 +40,10 @@ class Guests:
 
 @dataclass(frozen=True, slots=True)
 class Replicas:
-    """The division of a step's microbatches among the replicas of this rank's world.
+    """The division of a step's microbatches among the replicas in this torch.distributed world.
 
-    In all methods, `full_count` is the number of microbatches per replica in the full job.
+    In all methods, `full_count` is the number of microbatches per replica at the job's original
+    size.
     """
 
     full: int
@@ -55,11 +59,11 @@ class Replicas:
 
     @property
     def evaluating(self) -> Replicas:
-        """The division for an evaluation, in which guests take no part."""
+        """The division of microbatches in an evaluation, which reduced-TP replicas skip."""
         return replace(self, guests=Guests())
 
     def share(self, full_count: int) -> range:
-        """Return the microbatches of a step that the replicas of this rank's world run."""
+        """Return the microbatches of a step that run in this rank's torch.distributed world."""
         return self.guests.share(full_count * self.full)
 
     def own_count(self, full_count: int) -> int:
@@ -81,7 +85,7 @@ class Replicas:
     def deal(
         self, loaders: Sequence[Iterator[Microbatch]], full_counts: Iterable[int]
     ) -> Iterator[Microbatch]:
-        """Yield this replica's microbatches, step by step, from the `loaders` of the full job.
+        """Yield this replica's microbatches, step by step, from the original replicas' `loaders`.
 
         A dummy microbatch repeats a microbatch of the same step, so it overflows only if the step
         does.
@@ -110,7 +114,7 @@ class Shuffled(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SampleOrder:
-    """The samples that Megatron's samplers give each replica of the full job.
+    """The samples that Megatron's samplers would give each replica at the job's original size.
 
     With one of Megatron's samplers per replica, every rank would hold the shuffled data set once
     per replica. Here all replicas share one permutation, which is read only for the microbatches

@@ -1,4 +1,4 @@
-"""Makes Megatron's data loaders divide the samples of the full job among fewer replicas."""
+"""Makes Megatron's data loaders divide an unchanged global batch among fewer replicas."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ PRIVATE = (
 def install(replicas: Callable[[], Replicas], evaluation_count: Callable[[], int]) -> None:
     """Replace the samplers of the data loaders that Megatron builds.
 
-    `evaluation_count` returns the full job's microbatches per replica in an evaluation step.
+    `evaluation_count` returns the microbatches per replica in an evaluation step, at the job's
+    original size.
     """
     from megatron.training import training
 
@@ -59,7 +60,7 @@ StepCounts = Callable[[SampleOrder], Iterator[int]]
 
 
 class DealtSampler:
-    """A batch sampler that starts where Megatron's `sampler` would."""
+    """A batch sampler for fewer replicas, which starts where Megatron's `sampler` would."""
 
     def __init__(self, sampler: Any, replicas: Replicas, step_counts: StepCounts) -> None:
         from megatron.training.datasets import data_samplers
@@ -109,7 +110,7 @@ def _replace_sampler(loader: Any, replicas: Replicas, step_counts: StepCounts) -
 
 
 def _training_counts(order: SampleOrder) -> Iterator[int]:
-    """Yield the full job's microbatches per replica for each training step.
+    """Yield each training step's number of microbatches per replica, at the job's original size.
 
     A loader reads ahead of training, so it follows its own copy of the batch size schedule.
     """

@@ -39,7 +39,7 @@ _SCALED = {"fp16": "fp16", "torch.float16": "fp16", "fp8": "fp8", "torch.uint8":
 
 
 def why_not(args: Namespace) -> str:
-    """Return a clause that says why the job cannot run on fewer replicas, or "" if it can.
+    """Return the reason why the job cannot run on fewer replicas, or "" if it can.
 
     `args` are Megatron's validated arguments.
     """

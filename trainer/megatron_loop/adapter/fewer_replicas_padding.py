@@ -1,9 +1,9 @@
-"""Runs a step of the full job on fewer replicas, padded with dummy microbatches of zero weight.
+"""Runs an unchanged global batch on fewer replicas, padded with zero-weight dummy microbatches.
 
-A real microbatch is weighted exactly as in the full job, so its backward pass has the same values,
-rounding and overflows. Megatron then averages over the remaining replicas, whereas the full job
-averages over all replicas. The gradient and the logged losses are corrected by the ratio of the
-two.
+A real microbatch is weighted exactly as at the job's original size, so its backward pass has the
+same values, rounding and overflows. Megatron then averages over the remaining replicas instead of
+the original number of replicas. The gradient and the logged losses are corrected by the ratio of
+these two numbers.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class _Step:
 
     @property
     def logged_ratio(self) -> float:
-        """The correction factor for logged means, which exclude the guests' values."""
+        """The factor that corrects logged means, which omit reduced-TP guest replicas' values."""
         share = max(1, len(self.replicas.share(self.full_count)))
         return self.replicas.remaining * self.full_count / share
 
@@ -167,7 +167,7 @@ def _evaluates_means_of_microbatches() -> bool:
 
 
 def _weighted(report: dict[str, Any], weight: float) -> dict[str, Any]:
-    """Return the report with each loss that is paired with a token count multiplied by `weight`."""
+    """Return a loss dict with the loss of each (loss, tokens) pair scaled by `weight`."""
     pairs = {name: value.view(-1) for name, value in report.items() if value.numel() == 2}
     return report | {name: torch.stack([it[0] * weight, it[1]]) for name, it in pairs.items()}
 

@@ -33,7 +33,10 @@ def is_megatron_fsdp(chunk: Any) -> bool:
 
 
 def is_sharded_otherwise(chunk: Any) -> bool:
-    """Return whether another FSDP wraps the chunk. Only a job of equal size can load its shards."""
+    """Return whether an FSDP other than version 1 of Megatron-FSDP wraps this model chunk.
+
+    Only a job of the same size can load the shards of such a chunk.
+    """
     return "FullySharded" in type(chunk).__name__ and not is_megatron_fsdp(chunk)
 
 

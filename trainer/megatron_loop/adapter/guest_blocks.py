@@ -1,7 +1,8 @@
 """Locates a rank's weights and gradients in the unsharded model.
 
 Megatron's sharded state dict gives the location of each parameter, and Megatron's DDP gives the
-elements that this rank reduces and updates. This works alike for full replicas and for guests.
+elements that this rank reduces and updates. This works alike for replicas at full TP and for
+reduced-TP guest replicas.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ PRIVATE = (
 
 
 class _Rows(NamedTuple):
-    """The `block` of the unsharded model that a parameter holds from row `first` on."""
+    """The slice (`block`) of an unsharded tensor that a local parameter holds from row `first`."""
 
     first: int
     block: Block
@@ -61,18 +62,21 @@ class _Shard:
 
 
 class Shards:
-    """This rank's shards of the `model`. A guest has `key_copies` copies of each KV group."""
+    """This rank's shards of the `model`, for transfers between full-TP and reduced-TP replicas.
+
+    A reduced-TP guest replica has `key_copies` copies of each KV group.
+    """
 
     def __init__(self, model: Sequence[Any], key_copies: int = 1) -> None:
         self._shards = [s for n, chunk in enumerate(model) for s in _shards(n, chunk, key_copies)]
 
     def taken(self, *, trained: bool = True, of_gradient: bool = False) -> list[Held]:
-        """Return this rank's blocks of the `trained` parameters, or of the frozen ones."""
+        """Return the slices of the `trained` or the frozen parameters that this rank receives."""
         shards = (shard for shard in self._shards if shard.parameter.requires_grad == trained)
         return [held for shard in shards for held in shard.held(shard.elements, of_gradient)]
 
     def given(self, *, trained: bool = True, of_gradient: bool = False) -> list[Held]:
-        """Return the blocks that this rank sends. Ranks with equal copies divide them up."""
+        """Return the parameter slices that this rank sends. Ranks with equal copies split them."""
         alike: defaultdict[tuple[bool, int, int], list[_Shard]] = defaultdict(list)
         for shard in self._shards:
             if shard.is_main and shard.parameter.requires_grad == trained:
@@ -140,7 +144,7 @@ def _saved_rows(chunk: int, entry: Any) -> Iterator[_Rows]:
 
 
 def _copied_groups(block: Block, config: Any, copies: int) -> Iterator[_Rows]:
-    """Map the rows of a guest's QKV projection to their positions in a full replica.
+    """Map the rows of a reduced-TP replica's QKV projection to their rows at full TP.
 
     A query group has its queries, then as many gates if attention is gated, then a key and a value.
     """

@@ -1,7 +1,8 @@
-"""Finds from a job's flags whether it can have guests, and at which TP degrees.
+"""Finds from a job's flags whether its replicas can run at reduced TP, and at which degrees.
 
-A guest has padded sizes and no optimizer, and takes part in no job-wide collective. Every flag with
-which a guest would compute a different result must be listed here, because no other check finds it.
+Such a replica (a guest) has padded sizes and no optimizer, and takes part in no job-wide
+collective. Every flag with which a guest would compute a different result must be listed here,
+because no other check finds it.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ def sizes_of(args: Namespace) -> Sizes:
 
 
 def why_no_guests(args: Namespace) -> str:
-    """Return a clause that says why the job cannot have guests, or "" if it can."""
+    """Return the reason why the job cannot have reduced-TP guest replicas, or "" if it can."""
     flags = vars(args)
     if flags.get("bridge"):
         return "guests need Megatron-LM's loop, and this job runs Megatron Bridge's"
@@ -96,7 +97,7 @@ def _is_layer_wise(flags: dict[str, Any]) -> bool:
 
 
 def degrees_of(args: Namespace) -> tuple[list[int], str]:
-    """Return the TP degrees that a guest may have, and the reason why it may have no others."""
+    """Return the TP degrees at which a replica can run after losing GPUs, and why at no others."""
     sizes = sizes_of(args)
     obstacles = {
         degree: next(_obstacles(vars(args), sizes, degree), "")
@@ -107,7 +108,7 @@ def degrees_of(args: Namespace) -> tuple[list[int], str]:
 
 
 def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]:
-    """Yield the reasons why a guest cannot have this TP degree."""
+    """Yield the reasons why a replica that lost GPUs cannot run at this reduced TP degree."""
     if degree == whole.tensor:
         return
     yield from given_flags(args, _FLAGS_OF_DEGREE)

@@ -1,7 +1,7 @@
-"""Runs Megatron's `pretrain` in a guest, which builds model and data and only computes gradients.
+"""Runs Megatron's `pretrain` in a reduced-TP guest replica, which only computes gradients.
 
-A guest has no optimizer, and never loads, saves, evaluates or logs. It receives the weights of each
-step from the full replicas.
+A guest builds the model and the data loaders. It has no optimizer, and never loads, saves,
+evaluates or logs. It receives the weights of each step from the replicas at full TP.
 """
 
 from __future__ import annotations
@@ -65,19 +65,19 @@ _SEED_STRIDE: Final = 1_000_003
 
 
 class Listener(Protocol):
-    """The receiver of the events in a guest's `pretrain`, which occur in this order."""
+    """The callbacks from `pretrain` in a reduced-TP guest replica, in the order of their calls."""
 
     def model_built(self, model: list[Any]) -> Progress:
-        """Handle the newly built model, and return the progress at which the data loaders start."""
+        """Handle the newly built model, and return the step and sample counts to start from."""
 
     def train(self) -> NoReturn:
-        """Run the guest's steps, in place of Megatron's training loop."""
+        """Run the steps of a reduced-TP guest replica, in place of Megatron's training loop."""
 
 
 class GuestLoop:
-    """The wrappers of Megatron's functions in a guest's process. Create it before the script runs.
+    """The wrappers of Megatron's functions in a rank of a reduced-TP guest replica.
 
-    `wrap` is applied to Megatron's schedule.
+    Create it before the script runs. `wrap` is applied to Megatron's schedule.
     """
 
     def __init__(self, listener: Listener, wrap: Callable[[Any], Any]) -> None:
@@ -92,9 +92,10 @@ class GuestLoop:
         around(training, "train", self._train)
 
     def advance_to(self, progress: Progress, guest: int) -> int:
-        """Prepare the step at `progress`, and return its microbatches per replica in the full job.
+        """Set the sample counters, data iterator and random seed for the step at `progress`.
 
-        Dropout gets different masks in each step and in each `guest`.
+        Returns the step's number of microbatches per replica at the job's original size. Dropout
+        gets different masks in each step and in each reduced-TP `guest`.
         """
         from megatron.core import num_microbatches_calculator as batches
         from megatron.core.tensor_parallel import model_parallel_cuda_manual_seed
@@ -117,8 +118,8 @@ class GuestLoop:
     ) -> Reports:
         """Run the step's microbatches, and finalize the gradients.
 
-        With a per-token loss the gradients stay sums, because only the full replicas learn the
-        step's total token count. The guest's own count is passed to `keep_counts`.
+        With a per-token loss the gradients stay sums, because only the replicas at full TP learn
+        the step's total token count. This replica's own count is passed to `keep_counts`.
         """
         from megatron.core import num_microbatches_calculator as batches
         from megatron.training import get_args
@@ -149,7 +150,10 @@ class GuestLoop:
         return reports
 
     def _without_scheduler(self, _: Call) -> None:
-        """Skip the scheduler, but convert --train-samples to iterations, as it does up to 0.20."""
+        """Build no LR scheduler, but still convert --train-samples to iterations.
+
+        Up to version 0.20, Megatron does that conversion when it builds the scheduler.
+        """
         if hasattr(self._training, "update_train_iters"):
             self._training.update_train_iters(self._training.get_args())
 
@@ -173,7 +177,7 @@ class GuestLoop:
 
 
 def set_progress(progress: Progress) -> None:
-    """Set this process's counters to those of the full replicas."""
+    """Set this rank's iteration and sample counters to those of the replicas at full TP."""
     from megatron.core.num_microbatches_calculator import update_num_microbatches
     from megatron.training import get_args
 

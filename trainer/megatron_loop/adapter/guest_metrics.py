@@ -1,6 +1,6 @@
-"""The small tensors that full replicas and guests exchange in every step.
+"""The small tensors that full-TP replicas and reduced-TP guest replicas exchange in every step.
 
-A guest needs the model's buffers and the loss scale. The full replicas need everything besides
+A guest needs the model's buffers and the loss scale. The full-TP replicas need everything besides
 gradients that Megatron sums over all replicas: token counts, tokens per expert, the lengths of
 packed sequences, and the losses.
 """
@@ -47,11 +47,14 @@ class Buffers:
         self.held = _vector("loss scale and buffers", sum(self._sizes))
 
     def given(self) -> list[Held]:
-        """Return the blocks that a full replica's rank sends. Only one rank per stage sends."""
+        """Return the buffers that this rank sends to reduced-TP replicas.
+
+        Only one rank per pipeline stage sends any.
+        """
         return [self.held] if self._is_giver else []
 
     def collect(self, loss_scale: Tensor) -> None:
-        """Copy the loss scale and the buffers into the block that a full replica's rank sends."""
+        """Pack the loss scale and the model's buffers for sending to reduced-TP replicas."""
         if not self._is_giver:
             return
         tensors = [loss_scale, *(holder[key] for holder, key in self._places)]
@@ -59,7 +62,7 @@ class Buffers:
             part.copy_(tensor.reshape(-1))
 
     def distribute(self) -> Tensor:
-        """Copy the received buffers into a guest's model, and return the loss scale."""
+        """Copy received buffers into a reduced-TP replica's model, and return the loss scale."""
         for router in self._routers:
             router._maintain_float32_expert_bias()
         _, *parts = self.held.values.split(self._sizes)
@@ -69,7 +72,7 @@ class Buffers:
 
 
 class Sums:
-    """The counts and losses of the guests in a step. Each block is summed over all its senders.
+    """A step's token counts and losses from reduced-TP guest replicas, summed over all senders.
 
     The sums go to the last data-parallel rank, which is the rank that logs. Megatron's own
     all-reduces then pass them to the other ranks.
@@ -84,23 +87,29 @@ class Sums:
         self._tokens, self._reported = tokens[0], reported.view(-1, 2)
 
     def given(self) -> list[Held]:
-        """Return the blocks that a guest sends. Its TP ranks differ only in tokens per expert."""
+        """Return the token counts and losses that a rank of a reduced-TP replica sends.
+
+        The replica's TP ranks differ only in their tokens per expert.
+        """
         tensor, data, _ = _ranks()
         blocks = [(self._experts, tensor or data), *[(self._losses, data)] * (tensor == 0)]
         return [Held(it.block._replace(is_further=bool(rank)), it.values) for it, rank in blocks]
 
     def taken(self) -> list[Held]:
-        """Return the blocks that a full replica's rank receives."""
+        """Return the tensors in which a full-TP rank receives reduced-TP replicas' metrics.
+
+        The metrics are token counts and losses.
+        """
         tensor, data, replicas = _ranks()
         return [self._losses, *[self._experts] * (tensor == 0)] if data == replicas - 1 else []
 
     def clear(self) -> None:
-        """Reset the sums for a new step."""
+        """Reset the summed token counts and losses for a new step."""
         self._experts.values.zero_()
         self._losses.values.zero_()
 
     def keep_counts(self, tokens: Tensor | None) -> None:
-        """Store a guest's counts, before Megatron finalizes the gradients and resets the counts."""
+        """Store a reduced-TP replica's token counts, before gradient finalization resets them."""
         if tokens is not None:
             self._tokens.copy_(tokens)
         if (lengths := _lengths_of_documents()) is not None:
@@ -112,7 +121,7 @@ class Sums:
             part.copy_(router.local_tokens_per_expert)
 
     def add_counts(self, tokens: Tensor | None) -> None:
-        """Add the guests' counts to a full replica's, before Megatron all-reduces them."""
+        """Add reduced-TP replicas' token counts to this rank's, before Megatron's all-reduce."""
         if tokens is not None:
             tokens += self._tokens.to(tokens.dtype)
         if (lengths := _lengths_of_documents()) is not None:
@@ -123,7 +132,7 @@ class Sums:
             router.local_tokens_per_expert += part.to(router.local_tokens_per_expert.dtype)
 
     def keep_losses(self, reports: Reports, microbatches: int) -> None:
-        """Store a guest's losses. Single values are means over the guest's `microbatches`."""
+        """Store a reduced-TP replica's losses. Scalar losses are means over its `microbatches`."""
         for name, sums in self._by_name(reports):
             values = torch.stack([report[name].reshape(-1) for report in reports]).double()
             if values.shape[1] == 2:
@@ -132,7 +141,10 @@ class Sums:
                 sums[0] = values.mean() * microbatches / _ranks()[2]
 
     def add_losses(self, reports: Reports, own: int, microbatches: int) -> None:
-        """Add the guests' losses to `reports`. Full replicas ran `own` of all `microbatches`."""
+        """Add the losses of reduced-TP guest replicas to Megatron's loss dicts (`reports`).
+
+        The replicas at full TP ran `own` of the step's `microbatches`.
+        """
         for name, sums in self._by_name(reports) if self.taken() else ():
             if (first := reports[0][name]).numel() == 2:
                 reports[0][name] = first + sums.to(first.dtype)

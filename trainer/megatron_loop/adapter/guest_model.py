@@ -1,6 +1,7 @@
-"""Makes the script build Megatron's own model with a guest's padded sizes (`ntp.layout.padding`).
+"""Makes the script build Megatron's own model with sizes padded to fit a reduced TP degree.
 
-Padding heads and columns only need zero weights. Three other things need special handling:
+`ntp.layout.padding` computes the sizes. The added heads and columns only need zero weights. Three
+other things need special handling:
 
 - Logits beyond the vocabulary are masked.
 - Routers keep the real number of experts, so no token is routed to a padding expert.
@@ -45,7 +46,7 @@ _PER_TOKEN: Final = {
 
 
 def why_not_padded(model: Sequence[Any]) -> str:
-    """Return why the model that a full replica has built cannot run as a guest, or "" if it can."""
+    """Return why this model, built at full TP, cannot be padded for reduced TP, or "" if it can."""
     from megatron.core.utils import unwrap_model
 
     return next((why for chunk in unwrap_model(list(model)) for why in _obstacles(chunk)), "")
@@ -86,9 +87,10 @@ def _flags_of(sizes: Sizes) -> dict[str, int | None]:
 
 
 class PaddedModel:
-    """The padding for a guest with `replicas` of TP `degree`. Create it before the script runs.
+    """The wrappers that pad the model's sizes to fit `replicas` of a reduced TP `degree`.
 
-    `vocabulary` returns the vocabulary size of the full replicas, including Megatron's own padding.
+    Create it before the script runs. `vocabulary` returns the vocabulary size at full TP, including
+    Megatron's own padding.
     """
 
     def __init__(self, degree: int, replicas: int, vocabulary: Callable[[], int]) -> None:
@@ -110,7 +112,7 @@ class PaddedModel:
 
     @property
     def key_copies(self) -> int:
-        """The number of copies that the guest has of the keys and values of each query group."""
+        """How many copies of each query group's keys and values the reduced-TP replica has."""
         return key_copies(self._full, self._degree)
 
     @property
@@ -119,7 +121,7 @@ class PaddedModel:
         return self._own.sequence - self._full.sequence
 
     def _resize(self, call: Call) -> Any:
-        """Switch to the guest's sizes, after Megatron has derived defaults from the full ones."""
+        """Switch to the padded model sizes, once Megatron has derived its defaults."""
         validated, args = call(), call.arguments["args"]
         # A job file may have been written for other flags, or for another version of Megatron.
         degrees, why_not_others = degrees_of(args)

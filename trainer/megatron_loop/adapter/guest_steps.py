@@ -1,4 +1,4 @@
-"""Hooks into Megatron's step at the points where a full replica adds the results of guests."""
+"""Hooks into Megatron's step where full-TP replicas add reduced-TP guest replicas' results."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ class Listener(Protocol):
         """Run before Megatron finalizes the gradients. `tokens` is set with a per-token loss."""
 
     def gradients_reduced(self, reports: Reports, full_count: int, factor: Tensor | None) -> None:
-        """Run when the gradients are final, except for the contribution of the guests.
+        """Run when the gradients are reduced, and lack only those of reduced-TP guest replicas.
 
         With a per-token loss, `factor` is one over the token count of the global batch.
-        `full_count` is the full job's number of microbatches per replica.
+        `full_count` is the number of microbatches per replica at the job's original size.
         """
 
 

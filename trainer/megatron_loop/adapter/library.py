@@ -29,7 +29,7 @@ class Library:
     """The locations of the loop's functions that are not globals of the module `LOOP`."""
 
     def around(self, name: str, wrapper: Callable[[Call], Any]) -> None:
-        """Wrap the function that has this name in Megatron-LM."""
+        """Wrap the training loop's function that Megatron-LM calls by this name."""
         module, _, name = self.ELSEWHERE.get(name, f"{self.LOOP}:{name}").partition(":")
         around(import_module(module), name, wrapper)
 
@@ -82,11 +82,11 @@ _current = Library()
 
 
 def current() -> Library:
-    """Return this process's library, which is Megatron-LM unless `use` was called."""
+    """Return the accessor for this process's training loop, by default Megatron-LM's."""
     return _current
 
 
 def use(library: Library) -> None:
-    """Set this process's library. Call this before any function is wrapped."""
+    """Select Megatron-LM's or Bridge's loop for this process, before any function is wrapped."""
     global _current
     _current = library

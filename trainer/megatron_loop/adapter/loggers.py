@@ -21,8 +21,8 @@ PRIVATE = (
 def install(loggers: Loggers) -> None:
     """Wrap Megatron's functions to drive `loggers`. Call this in the last rank only.
 
-    Call it before `MegatronLoop` is created. An iteration must be marked before its snapshot is
-    taken, and the wrapper that is added last is the outermost.
+    Call it before `MegatronLoop` is created. An iteration must be recorded as logged before its
+    snapshot is taken, and the wrapper that is added last is the outermost.
     """
     loop = library.current()
 

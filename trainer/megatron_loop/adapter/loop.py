@@ -43,7 +43,7 @@ PRIVATE = (
 
 
 class CheckpointUnusable(RuntimeError):
-    """Raised when Megatron cannot load the checkpoint that the plan names."""
+    """Raised when Megatron cannot load the checkpoint that the controller chose to resume from."""
 
 
 class Logged(NamedTuple):
@@ -95,7 +95,7 @@ class Listener(Protocol):
 
 
 def _hide_empty_save_from_modelopt(args: Namespace) -> None:
-    """Unset a --load that is everstep's --save and has no checkpoint yet.
+    """Unset --load if it points to the --save directory and that has no checkpoint yet.
 
     ModelOpt rejects a --load directory that contains files but no checkpoint.
     """
@@ -106,7 +106,7 @@ def _hide_empty_save_from_modelopt(args: Namespace) -> None:
 
 
 def _saves_only_progress(args: Namespace) -> bool:
-    """Return whether checkpoints omit the weights, as those of frozen models do from 0.20 on.
+    """Return whether checkpoints omit the weights, as Megatron 0.20 and later do for frozen models.
 
     A job that dumps logits is an example.
     """
@@ -149,7 +149,7 @@ class TrainingLoop(ABC):
 
     @property
     def training_callback(self) -> str:
-        """The first training event for which the script has a callback. 0.19 has no callbacks."""
+        """The first training event for which the script has a callback. Megatron 0.19 has none."""
         callbacks = self._train_arguments.get("callback_manager")
         events = ("on_train_start", "on_train_step_start", "on_train_step_end")
         return next((event for event in events if callbacks and callbacks.has_callbacks(event)), "")
@@ -258,7 +258,7 @@ class MegatronLoop(TrainingLoop):
         self._edit_own_loads(edit, load)
 
     def load_as_at_job_start(self, iteration: int) -> None:
-        """Make Megatron load what it loaded when the job first started, after `iteration`.
+        """Make Megatron load the checkpoint that the job first started from, at `iteration`.
 
         This is needed if --load is --save, where the job may have saved since then.
         """

@@ -1,8 +1,9 @@
 """Routes the embeddings of a MIMO model when its encoders or language model have fewer replicas.
 
 Megatron's bridge communicator still moves the embeddings, and `elastic.planning.module_grids` says
-which ones are due. An encoder's backward pass gets gradients only for the rows that it has
-delivered. Each row therefore counts once per step, even if its batch ran several times.
+which ones each language model replica needs. An encoder's backward pass gets gradients only for the
+embedding rows that it has sent. Each row therefore counts once per step, even if its batch ran
+several times.
 """
 
 from __future__ import annotations
@@ -33,14 +34,17 @@ Deliveries = Sequence[Sequence[Piece]]
 
 
 def batches_of(deliveries: Deliveries) -> list[int]:
-    """Return the batches that an encoder replica runs in a round, in order."""
+    """Return, in order, the batches that an encoder replica must run to send these embeddings."""
     return sorted({piece.batch for pieces in deliveries for piece in pieces})
 
 
 def encoder_step(
     script: Callable[..., Any], sizes: Bridge, rounds: Iterator[Deliveries], communicator: Any
 ) -> Callable[..., Any]:
-    """Wrap the script's forward step for an encoder replica with the deliveries in `rounds`."""
+    """Wrap the script's forward step so that an encoder replica sends the embeddings in `rounds`.
+
+    In each round, every replica of the language model runs one microbatch.
+    """
     bridges = {bridge.src_module_name: bridge for bridge in communicator.bridge_comms}
     parts = max(1, sizes.full_languages // sizes.full_encoders)
 
@@ -57,9 +61,9 @@ def encoder_step(
 
 
 def _join(outputs: Mapping[int, Tensor], deliveries: Deliveries, parts: int, bridge: Any) -> Tensor:
-    """Concatenate the rows that `deliveries` take from `outputs`.
+    """Concatenate the rows of the encoder's `outputs` that `deliveries` selects for sending.
 
-    In the full job, each output is split into `parts` parts.
+    At the job's original size, each output is split into `parts` parts.
     """
     axis = bridge._batch_dim
 
@@ -77,7 +81,10 @@ def _join(outputs: Mapping[int, Tensor], deliveries: Deliveries, parts: int, bri
 
 
 def _row(sizes: Sequence[int], fraction: Fraction) -> int:
-    """Return the row at `fraction` of an output. Its parts have `sizes` rows and equal samples."""
+    """Return the row of an encoder's output that follows the first `fraction` of its samples.
+
+    The output's parts have `sizes` rows, and equal numbers of samples.
+    """
     part, within = divmod(fraction * len(sizes), 1)
     return sum(sizes[:part]) + (floor(sizes[part] * within) if within else 0)
 
@@ -94,7 +101,7 @@ class UnevenFanIn:
         around(bridge, "_split_tensor_at_batch_dim", self._split)
 
     def step_begins(self) -> None:
-        """Forget the shapes that an evaluation received, which get no gradients."""
+        """Forget the embedding shapes recorded in an evaluation, which has no backward pass."""
         self._received.clear()
 
     def _note_shapes(self, call: Call) -> Any:

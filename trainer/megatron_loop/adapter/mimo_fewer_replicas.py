@@ -1,9 +1,9 @@
-"""Runs a MIMO job whose modules have their own GPUs on fewer replicas of some modules.
+"""Runs a MIMO job on fewer replicas of some modules, if each module has its own GPUs.
 
-As in fewer_replicas.py, all code that counts samples sees the full job, and the language model pads
-its steps with dummy microbatches. The script gets smaller grids (mimo_grids.py) and the batches of
-the full job (mimo_loaders.py). Its encoders deliver the embeddings that the language model needs in
-each round (mimo_bridges.py).
+As in fewer_replicas.py, all code that counts samples sees the job's original size, and the language
+model pads its steps with dummy microbatches. The script gets smaller `HyperCommGrid`s
+(mimo_grids.py) and the original batches (mimo_loaders.py). Its encoders send the embeddings that
+the language model needs for each microbatch (mimo_bridges.py).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ PRIVATE = (
 
 
 def install(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[], Replicas]:
-    """Make the script train on the `kept` ranks as the full job of `modules` would.
+    """Make a MIMO script train on the `kept` ranks as it would with all ranks of its `modules`.
 
     Call this before the script is imported. Returns a function that tells which microbatches this
     rank runs.
@@ -58,17 +58,20 @@ def install(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[]
 
 
 def _note_sample_sizes(grids: SmallerGrids, call: Call) -> None:
-    """Apply Megatron's rule on image sizes to the full job's grids only.
+    """Run Megatron's image size check on the encoder's and language model's original layouts.
 
     Megatron rejects images of different sizes if the encoder has more replicas than the language
-    model. `UnevenFanIn` handles such images on the smaller grids.
+    model. `UnevenFanIn` handles such images when the job runs on fewer replicas.
     """
     with grids.full_shapes():
         call()
 
 
 class _Rank:
-    """This process's role in a smaller MIMO job. `now` maps each full grid to its current grid."""
+    """This process's role in a MIMO job that runs on fewer replicas.
+
+    `now` maps each module's original parallel layout to its current one.
+    """
 
     def __init__(self, now: dict[ModuleGrid, ModuleGrid], rank: int, grids: SmallerGrids) -> None:
         self.language = next(module for module in now if module.name == LANGUAGE)
@@ -85,7 +88,7 @@ class _Rank:
         """The full job's number of rounds in the current training or evaluation step."""
 
     def replicas(self) -> Replicas:
-        """Return the division of microbatches for this rank.
+        """Return how a step's microbatches are divided among the language model's replicas.
 
         An encoder follows the language model's first replica, which has no dummy microbatches.
         """
@@ -113,7 +116,7 @@ class _Rank:
         return tuple(map(dealt, *built.values()))
 
     def run_step(self, schedule: Callable[..., Any], **named: Any) -> Any:
-        """Run Megatron's `schedule`, whose number of rounds `Padding` adapts to the smaller job."""
+        """Run Megatron's `schedule`, whose microbatch count `Padding` adapts to fewer replicas."""
         self._full_rounds, communicator = named["num_microbatches"], named["p2p_communicator"]
         if self._module is not self.language:
             rounds = iter(self._deliveries(self._full_rounds))
@@ -141,10 +144,10 @@ class _Rank:
         return self._full_rounds, self._batches(self._full_rounds)
 
     def _replicas_to_read(self) -> list[int]:
-        """Return the replicas of the full job whose batches this rank may need.
+        """Return the job's original replicas whose batches this rank may have to run.
 
-        The pattern of batches repeats after `period` rounds, and shorter steps add only their
-        padding.
+        The assignment of batches repeats after `period` microbatches, and shorter steps add only
+        their dummy microbatches.
         """
         sizes = self._sizes
         period = sizes.languages // gcd(sizes.languages, sizes.full_languages)
@@ -157,7 +160,7 @@ def _count_as_the_full_job(world_size: int, language: ModuleGrid) -> None:
     from megatron.training.config.container import PretrainConfigContainer
 
     def parse(call: Call) -> Any:
-        """Set the full job's world size. Megatron sets the real one after joining the group."""
+        """Set the original world size. Megatron sets the actual one in its distributed setup."""
         args = call()
         args.world_size = world_size
         return args

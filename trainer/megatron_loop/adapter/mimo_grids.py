@@ -1,7 +1,7 @@
-"""Gives a MIMO script smaller grids than it asks for, while its data loaders see the full job.
+"""Shrinks a MIMO script's `HyperCommGrid`s, while its data loaders see the original sizes.
 
-The script keeps the flags of the full job. Each `HyperCommGrid` that it builds loses replicas along
-its data-parallel dimension, and is shifted to the module's current ranks.
+The script keeps its original flags. Each `HyperCommGrid` that it builds loses replicas along its
+data-parallel dimension, and is shifted to the module's current ranks.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ PRIVATE = (
 
 
 def replica_axis(names: Sequence[str]) -> int | None:
-    """Return the index of a grid's only data-parallel dimension (dp, expt_dp), or None."""
+    """Return the index of a `HyperCommGrid`'s only DP dimension (dp, expt_dp), or None."""
     found = [axis for axis, name in enumerate(names) if name.endswith("dp")]
     return found[0] if len(found) == 1 else None
 
 
 class SmallerGrids:
-    """The wrappers that shrink a script's grids. Create it before the script runs.
+    """The wrappers that shrink a script's `HyperCommGrid`s. Create it before the script runs.
 
-    `ranks` maps the ranks of each grid of the full job to the grid's current ranks. Other grids
-    stay unchanged, because the script has derived them from the real world size.
+    `ranks` maps each grid's original ranks to its current ranks. Other grids stay unchanged,
+    because the script has derived them from the real world size.
     """
 
     def __init__(self, ranks: Mapping[range, range]) -> None:
@@ -52,16 +52,17 @@ class SmallerGrids:
 
     @contextmanager
     def full_shapes(self) -> Iterator[None]:
-        """Give the grids the sizes and offsets of the full job for the duration of the block."""
+        """Give the `HyperCommGrid`s their original sizes and rank offsets inside the block."""
         with ExitStack() as stack:
             for grid, twin in self._twins.items():
                 stack.enter_context(patch.dict(vars(grid), vars(twin), _pgs=grid._pgs))
             yield
 
     def as_rank(self, rank: int) -> Callable[[], AbstractContextManager[None]]:
-        """Return a context in which grids and process groups answer as on `rank` of the full job.
+        """Return a context that imitates `rank` of the job at its original size.
 
-        Use it only for data loaders. A collective among replicas would not work in this context.
+        It affects `HyperCommGrid`s and process groups. Use it only for data loaders, because a
+        collective among replicas would not work in this context.
         """
         members = {
             group: next(group_ranks for group_ranks in of_kind() if rank in group_ranks)
@@ -117,7 +118,7 @@ class SmallerGrids:
 
 
 def _shape_for(size: int, given: Mapping[str, Any]) -> list[int]:
-    """Return the shape in the `given` arguments, with the number of replicas of `size` ranks."""
+    """Return the `HyperCommGrid` shape in `given`, with its DP size fitted to `size` ranks."""
     shape, names = list(given["shape"]), given["dim_names"]
     axis = replica_axis(names)
     if axis is None or size * shape[axis] % prod(shape):

@@ -1,8 +1,8 @@
 """The data loaders of a MIMO job whose modules have their own GPUs.
 
 The script builds a loader for its rank's replica, so only the script knows which samples a replica
-gets. On fewer replicas, a rank therefore makes the script build a loader for each replica of the
-full job whose batches the rank needs. Snapshots store each loader's position under that replica's
+gets. On fewer replicas, a rank therefore makes the script build a loader for each original replica
+whose batches the rank needs. Snapshots store each loader's read position under that replica's
 number.
 """
 
@@ -26,10 +26,11 @@ AsReplica = Mapping[int, Callable[[], AbstractContextManager[None]]]
 
 
 class DealtLoader:
-    """The iterator of a rank's batches, from `loaders` of some of the full job's `replicas`.
+    """An iterator over a rank's batches, from the `loaders` of some of the original `replicas`.
 
-    `next_step` returns the number of rounds in the next step, and the numbers of this rank's
-    batches in that step. Batch `n` is the batch of replica `n % replicas` in round `n // replicas`.
+    A round is one batch of every original replica. `next_step` returns the number of rounds in the
+    next step, and the numbers of this rank's batches in that step. Batch `n` is the batch of
+    replica `n % replicas` in round `n // replicas`.
     """
 
     def __init__(
@@ -67,10 +68,10 @@ class DealtLoader:
 
 
 class ReplicaLoaders:
-    """The replacement for `ExternalLoaders` on a rank of the given `replica` of its MIMO module.
+    """Saves and restores the data loaders of a rank in one `replica` of a MIMO module.
 
-    The ranks that read the same loaders in other replicas have positions that begin with
-    `position`.
+    It replaces `ExternalLoaders`. `position` is the prefix of the model-parallel coordinates of the
+    ranks that read the same loaders in other replicas.
     """
 
     def __init__(self, position: str, replica: int) -> None:
@@ -81,11 +82,11 @@ class ReplicaLoaders:
         """The snapshot values of the ranks in other replicas, which are read only if needed."""
 
     def positions(self) -> dict[int, Any]:
-        """Return the positions of each replica's loaders, for a snapshot."""
+        """Return the read positions of each replica's data loaders, for a snapshot."""
         return {replica: own.positions()["positions"] for replica, own in self._tracked.items()}
 
     def load(self, saved: dict[int, Any]) -> None:
-        """Make the loaders that are built next continue at the `saved` positions."""
+        """Make the data loaders that are built next resume at the `saved` read positions."""
         self._loaded = dict(saved)
 
     def track(self, iterators: Any, *, is_external: bool) -> None:

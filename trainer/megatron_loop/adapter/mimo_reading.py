@@ -1,8 +1,8 @@
-"""Finds the grids of a MIMO job on a login node, by recording the grids that its script builds.
+"""Finds the parallel layouts of a MIMO job's modules on a login node, by watching its script.
 
-Megatron has no flags for grids. Each script creates its own `HyperCommGrid`s before it calls
-`pretrain`. If modules have their own GPUs, the script also creates the communicator that names
-them.
+Megatron has no flags for these layouts. Each script creates its own `HyperCommGrid`s before it
+calls `pretrain`. If modules have their own GPUs, the script also creates the communicator that
+names them.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ _NO_OBSTACLES: Final = dict.fromkeys(("dataloader_type", "llm_dp", "mimo_llm_wor
 
 
 class Grids:
-    """A recorder of a script's grids, which it lists in `all`. Create it before the script runs."""
+    """Records the `HyperCommGrid`s that a script builds in `all`.
+
+    Create it before the script runs.
+    """
 
     def __init__(self) -> None:
         from megatron.core.hyper_comm_grid import HyperCommGrid
@@ -50,18 +53,21 @@ class Grids:
 
     @property
     def modules(self) -> list[ModuleGrid]:
-        """The modules with their own GPUs, by rank. Encoders that share a grid count as one."""
+        """The MIMO modules with their own GPUs, in rank order.
+
+        Encoders that share their GPUs count as one.
+        """
         named = self._communicator.module_to_grid_map if self._communicator else self._unnamed()
         by_rank = {grid.rank_offset: _module(name, grid) for name, grid in named.items()}
         return [by_rank[first] for first in sorted(by_rank)]
 
     @property
     def ranks_together(self) -> int:
-        """The number that must divide the world size, for the grids of colocated modules."""
+        """The number that must divide the world size, if the MIMO modules share their GPUs."""
         return lcm(*(_ranks_together(grid) for grid in self.all))
 
     def why_not_fewer(self, args: Namespace) -> str:
-        """Return why a job with these grids cannot run on fewer replicas, or "" if it can."""
+        """Return why the MIMO modules' layouts rule out running on fewer replicas, or ""."""
         flags = vars(args) | _NO_OBSTACLES if self.modules else vars(args)
         return fewer_replicas_limits.why_not(Namespace(**flags)) or next(self._obstacles(args), "")
 
@@ -93,7 +99,10 @@ class Grids:
                 yield f"{ends} skips the exchange of shapes"
 
     def _unnamed(self) -> dict[str, Any]:
-        """Name adjacent grids, if the script's inspection ended before it built a communicator."""
+        """Assign module names to `HyperCommGrid`s on consecutive ranks, the language model last.
+
+        This is needed if the script was stopped before it built the communicator that names them.
+        """
         grids = sorted(self.all, key=lambda grid: grid.rank_offset)
         ends = [0, *(grid.rank_offset + grid.size for grid in grids)]
         if len(grids) < 2 or [grid.rank_offset for grid in grids] != ends[:-1]:
@@ -130,6 +139,9 @@ def _module(name: str, grid: Any) -> ModuleGrid:
 
 
 def _ranks_together(grid: Any) -> int:
-    """Return the fewest ranks of a stage that form complete replicas in all of a grid's views."""
+    """Return the fewest ranks of a pipeline stage that form whole replicas of a `HyperCommGrid`.
+
+    The replicas must be whole in all views of the grid.
+    """
     views = grid._views.values()
     return lcm(*(prod(view.shape[: replica_axis(view.dim_names)]) for view in views))

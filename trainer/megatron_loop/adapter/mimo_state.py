@@ -1,4 +1,7 @@
-"""Finds the state of a MIMO model whose modules have grids and are wrapped one by one."""
+"""Finds the training state of a MIMO model in which each module has its own parallel layout.
+
+Megatron wraps the modules of such a model one by one.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ PRIVATE = ("megatron.core.models.mimo.optimizer:MimoOptimizer._active_optimizers
 
 
 def has_grids(model: list[Any]) -> bool:
-    """Return whether the model is a MIMO model with grids.
+    """Return whether this is a MIMO model whose modules have their own `HyperCommGrid`s.
 
     A homogeneous MIMO model has none, and is wrapped as a whole like any other model.
     """
@@ -31,7 +34,7 @@ def as_chain(optimizer: Any) -> Any:
 
 
 def state_of(mimo: Any, optimizer: Any) -> tuple[str, OptimizerState]:
-    """Return this rank's position in each of its modules, and their weights and optimizer state."""
+    """Return this rank's coordinates in its MIMO modules, and their weights and optimizer state."""
     places = {module: _place(name, module) for name, module in _modules(mimo).items()}
     first, *others = [(dense, experts) for _, dense, experts in places.values()]
     position = ", ".join(position for position, _, _ in places.values())
@@ -39,7 +42,7 @@ def state_of(mimo: Any, optimizer: Any) -> tuple[str, OptimizerState]:
 
 
 def loaders_of(model: list[Any]) -> ReplicaLoaders | None:
-    """Return the tracker of this rank's data loaders, if its module has its own GPUs."""
+    """Return the tracker of this rank's data loaders, if its MIMO module has its own GPUs."""
     if not has_grids(model) or model[0].role.mode.value == "colocated":
         return None
     name, module = next(iter(_modules(model[0]).items()))
@@ -55,9 +58,10 @@ def _modules(mimo: Any) -> dict[str, Any]:
 
 
 def _place(name: str, module: Any) -> tuple[str, Owners, Owners]:
-    """Return this rank's position in a module, and the owners of its dense and expert parameters.
+    """Return this rank's model-parallel coordinates in a MIMO module, and its two DP groups.
 
-    This corresponds to `state._place_in_the_job`. The position does not depend on the grids' sizes.
+    The groups share its dense and its expert parameters, as in `state._place_in_the_job`. The
+    coordinates do not depend on the number of replicas.
     """
     from megatron.core.utils import get_pg_rank, get_pg_size
 

@@ -58,7 +58,10 @@ def check_bridge() -> None:
 
 
 def private_names() -> list[str]:
-    """Return the `PRIVATE` entries of all modules, parsed from source because imports may fail."""
+    """Return the private Megatron names that the adapter's modules list in `PRIVATE`.
+
+    The lists are parsed from source, because importing the modules may fail.
+    """
     entries: set[str] = set()
     for file in Path(__file__).parent.glob("*.py"):
         for statement in ast.parse(file.read_bytes()).body:
@@ -71,7 +74,7 @@ def private_names() -> list[str]:
 
 
 def exists(entry: str) -> bool:
-    """Return whether Megatron has one of the alternatives of an entry."""
+    """Return whether Megatron has any of the names in a ``module:old | module:new`` string."""
     return any(_has(name.strip()) for name in entry.split("|"))
 
 

@@ -44,10 +44,10 @@ class Source(Protocol):
     """A snapshot that is being loaded."""
 
     def forms(self, parameter: str) -> dict[str, Form]:
-        """Return the kinds of state that the snapshot has for a parameter, each with its form."""
+        """Return the dtype and layout of each of a parameter's tensors in the snapshot."""
 
     def read(self, regions: Sequence[Region]) -> None:
-        """Fill the regions with their values from the snapshot."""
+        """Fill these ranges of weights and optimizer state (regions) from the snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ class _Shard:
     weights separately from their master weights, so the two are rounded differently."""
 
     def tensors(self) -> dict[str, Tensor]:
-        """Return all tensors of the shard's state, by kind."""
+        """Return this shard's weight and optimizer state tensors, by name."""
         found = {WEIGHT: self.weight}
         if self.optimizer is None:
             return found
@@ -96,7 +96,7 @@ class _Shard:
         return found | {SCALE + kind: scale for kind, scale in scales.items()}
 
     def create(self, kind: str, form: Form) -> None:
-        """Allocate a kind of state that the optimizer would only create in its first update."""
+        """Allocate an optimizer state tensor that would otherwise appear only in the first step."""
         shape = _local(self.weight).shape if form.shape is None else form.shape
         tensor = torch.empty(shape, dtype=form.torch_dtype, device=_device(form))
         if form.strides:
@@ -109,7 +109,10 @@ class _Shard:
             self.state[self.updated][kind] = tensor
 
     def regions(self, elements: range) -> Iterator[Region]:
-        """Yield the regions of these `elements`, and all state that is not stored per element."""
+        """Yield the flat tensor ranges (regions) that a snapshot saves for these `elements`.
+
+        Optimizer state that is not stored per element is yielded whole.
+        """
         shape = _local(self.weight).shape
         for kind, tensor in self.tensors().items():
             local = _local(tensor).detach()
@@ -135,10 +138,10 @@ class _Shard:
 
 
 class OptimizerState:
-    """The state that only the optimizer step changes, so that it can be copied until the next one.
+    """A rank's weights and optimizer state, which can be copied until the next optimizer step.
 
-    `others` are the dense and expert owners of the chunks after the first, if they differ from
-    those of the first chunk.
+    `others` are the dense and expert data-parallel groups of the model chunks after the first, if
+    they differ from those of the first chunk.
     """
 
     def __init__(
@@ -155,11 +158,14 @@ class OptimizerState:
         self._trained = [shard for shard in self._shards if shard.optimizer is not None]
 
     def addresses(self) -> list[int]:
-        """Return the tensors' addresses. The `regions` stay valid until one changes."""
+        """Return the tensors' memory addresses. `regions` stays valid until an address changes."""
         return [_local(t).data_ptr() for shard in self._shards for t in shard.tensors().values()]
 
     def regions(self) -> list[Region]:
-        """Return the regions that this rank saves. Ranks with equal copies divide them up."""
+        """Return the flat tensor ranges that this rank saves in a snapshot.
+
+        Ranks with equal copies divide them up.
+        """
         alike: defaultdict[tuple[int, int], list[_Shard]] = defaultdict(list)
         for shard in self._shards:
             alike[shard.copy, shard.copies].append(shard)
@@ -176,7 +182,7 @@ class OptimizerState:
         return ((shard.name, _local(shard.weight).detach()) for shard in self._trained)
 
     def expected_bytes(self) -> int:
-        """Estimate the size of this rank's regions, assuming Adam's two moments in float32."""
+        """Estimate the bytes that this rank saves, assuming Adam's two moments in float32."""
         moments = sum(2 * 4 * shard.size // shard.copies for shard in self._trained)
         clipped = sum(s.clipped.nbytes // s.copies for s in self._shards if s.clipped is not None)
         return moments + clipped + sum(_local(s.weight).nbytes // s.copies for s in self._shards)
@@ -261,7 +267,7 @@ def _shards(
 
 
 def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:
-    """Yield each tensor that an optimizer updates, with its parameter and its offset in that."""
+    """Yield each tensor that an optimizer updates, with its parameter and its offset there."""
     groups = [group["params"] for group in leaf.optimizer.param_groups]
     if _is_distributed(leaf):
         # Before 0.20, model_param_group_index_map is wrong for a group with both kinds.

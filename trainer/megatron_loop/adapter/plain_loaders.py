@@ -1,7 +1,8 @@
 """Makes the iterator of a plain DataLoader resumable, if it reads its data set in order.
 
 Megatron's pretrain_mimo.py has such external loaders, and always starts them at the first sample.
-Another script may start its data set at the consumed samples. The first batch shows which applies.
+Another script may skip the consumed samples itself. A hash of the first batch tells the two cases
+apart.
 """
 
 from __future__ import annotations

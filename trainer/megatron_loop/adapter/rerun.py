@@ -34,7 +34,7 @@ PRIVATE = (
 
 
 class Finding(Enum):
-    """The outcome of a step's checks, which is the same on all ranks."""
+    """The outcome of the rerun state machine's checks of a step, which is the same on all ranks."""
 
     PASSED = auto()
     """No result was rejected."""
@@ -47,7 +47,10 @@ class Finding(Enum):
 
 
 class Checked(NamedTuple):
-    """The `finding` of a `step`. `rejected` is set if this rank's anomaly caused the finding."""
+    """The outcome (`finding`) of the rerun state machine's checks of a `step`.
+
+    `rejected` is the kind of anomaly if this rank rejected a result.
+    """
 
     step: int
     finding: Finding
@@ -55,10 +58,13 @@ class Checked(NamedTuple):
 
 
 class Judge(Protocol):
-    """The handler of Megatron's findings. If a method returns, Megatron continues."""
+    """The handler of NaNs, spikes and weight mismatches that Megatron's checks detect.
+
+    If a method returns, Megatron continues.
+    """
 
     def step_checked(self, checked: Checked) -> None:
-        """Handle the finding of a step, after its backward passes and before its optimizer step."""
+        """Handle the outcome of a step's NaN and spike checks, before its optimizer step."""
 
     def weights_differ(self, step: int, sound_before: int) -> None:
         """Handle weights that differ between the replicas of this rank after `step`.
@@ -129,7 +135,7 @@ class RerunMachine:
         return are_same
 
     def _inject(self, call: Call) -> Any:
-        """Keep --error-injection-rate from injecting a GPU error again into the repeated step.
+        """Keep --error-injection-rate from injecting a GPU error again when a step is rerun.
 
         The injector draws from a restored random state, so the error would follow the step to any
         GPU.

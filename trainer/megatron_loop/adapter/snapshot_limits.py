@@ -11,7 +11,7 @@ PRIVATE: tuple[str, ...] = ()
 
 
 def why_no_snapshots(args: Namespace) -> str:
-    """Return a clause that says why the job takes no snapshots, or "" if it takes them.
+    """Return the reason why the job cannot take in-memory snapshots, or "" if it can.
 
     `args` are Megatron's validated arguments.
     """

@@ -57,7 +57,7 @@ def counters() -> Any:
 
 
 class Progress(NamedTuple):
-    """The counters at the start of `step`, which data loaders and loss functions may read."""
+    """The iteration and sample counters at the start of `step`, which user code may read."""
 
     step: int
     counters: dict[str, int]
@@ -65,7 +65,7 @@ class Progress(NamedTuple):
 
 
 def progress_at(step: int) -> Progress:
-    """Return the progress of this rank, which is about to run `step`."""
+    """Return the iteration and sample counters of this rank, which is about to run `step`."""
     from megatron.training import get_args
 
     held, names = counters(), (*COUNTERS, "iteration", "resume_iteration")
@@ -74,9 +74,9 @@ def progress_at(step: int) -> Progress:
 
 
 class TrainingState:
-    """The state of this rank, in the objects that Megatron has built.
+    """The training state of this rank, in the objects that Megatron has built.
 
-    `position` is the rank's position within its replica. `iteration` and `flops` are counters that
+    `position` has the rank's model-parallel coordinates. `iteration` and `flops` are counters that
     older versions keep in local variables, so the loop's hooks set them here.
     """
 
@@ -102,7 +102,7 @@ class TrainingState:
 
     @property
     def is_from_snapshot(self) -> bool:
-        """Whether `load` was called."""
+        """Whether this training state was restored from an in-memory snapshot with `load`."""
         return bool(self._random)
 
     @property
@@ -112,7 +112,10 @@ class TrainingState:
         return scale
 
     def tensors(self) -> dict[str, Tensor]:
-        """Return the live tensors of the small state. Copy them before the next forward pass."""
+        """Return the small live tensors of the training state, such as buffers and FP8 scales.
+
+        Copy them before the next forward pass.
+        """
         if self._places is None:
             self._places = dict(self._find_tensors())
             self._find_extra_state()
@@ -120,7 +123,10 @@ class TrainingState:
         return {name: tensor for name, tensor in found if tensor is not None}
 
     def values(self) -> dict[str, Any]:
-        """Return a copy of the small state that is on the host. Call `tensors` first."""
+        """Return a copy of the host-side state, such as sample counters and random states.
+
+        Call `tensors` first.
+        """
         from megatron.core.num_microbatches_calculator import get_current_global_batch_size
 
         held = counters()
@@ -145,7 +151,7 @@ class TrainingState:
         }
 
     def load(self, values: dict[str, Any], tensors: dict[str, Tensor]) -> None:
-        """Restore `values` and `tensors`, except the random states."""
+        """Restore the results of `values` and `tensors` from a snapshot, except random states."""
         from megatron.core.num_microbatches_calculator import update_num_microbatches
 
         if values["shapes"] != self._shapes:
@@ -205,7 +211,10 @@ class TrainingState:
 
     @property
     def _inner_groups(self) -> list[list[dict[str, Any]]]:
-        """The groups that stay on the GPU with --optimizer-cpu-offload, and count the steps."""
+        """The parameter groups that --optimizer-cpu-offload leaves on the GPU.
+
+        These groups count the steps.
+        """
         inner = (getattr(leaf.optimizer, "gpu_optimizer", None) for leaf in self._leaves)
         return [optimizer.param_groups if optimizer else [] for optimizer in inner]
 
@@ -279,7 +288,7 @@ class TrainingState:
 
 
 def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
-    """Return this rank's position, and the owners of its dense and expert parameters.
+    """Return this rank's model-parallel coordinates, and its dense and expert DP groups.
 
     If weights are sharded in other ways, each rank saves all of its state, and only a job of the
     same size can load the snapshot.

@@ -10,7 +10,7 @@ PRIVATE: tuple[str, ...] = ()
 
 
 def tokens_of(samples: int, packed: float | None, args: Namespace, model: Sequence[Any]) -> int:
-    """Return the number of tokens in a step with so many `samples`.
+    """Return the number of tokens in a step of `samples` samples.
 
     `packed` is Megatron's token count for packed sequences, if the step had any.
     """

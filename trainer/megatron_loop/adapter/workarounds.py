@@ -22,7 +22,7 @@ PRIVATE = (
 
 
 def install() -> None:
-    """Apply the fixes to this process, before the script runs."""
+    """Apply the workarounds for Megatron's bugs to this process, before the script runs."""
     _find_dataset_helpers()
     _allow_paths_in_checkpoints()
     _load_into_torch_adam()
