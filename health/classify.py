@@ -54,7 +54,7 @@ class NotReady:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatLost:
-    """The signal that a worker's heartbeats stopped. `activity` and `step` are from the last."""
+    """The signal that a worker's heartbeats stopped, with its last `activity` and `step`."""
 
     device: DeviceId
     incarnation: int

@@ -13,8 +13,9 @@ which those workers wait. The first of these cases that applies is the cause:
   a GPU is stuck.
 
 Ranks on Megatron's loop know only whether they are waiting, and not in which operation. The
-diagnosis names the ranks that are not waiting (`_among_ranks`). The ranks of a guest are included,
-although they have their own process groups and wait between steps for rank 0 to start the next one.
+diagnosis names the ranks that are not waiting (`_among_ranks`). The ranks of a reduced-TP guest
+replica are included, although they have their own process groups and wait between steps for rank 0
+to start the next one.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class StackSnapshot:
-    """A worker's position in its code and in its collectives."""
+    """A record of where a worker is in its code and in its sequence of collectives."""
 
     device: DeviceId
     stack: tuple[str, ...] = ()
@@ -146,7 +147,7 @@ _Workers = Mapping[_Number, Sequence[StackSnapshot]]
 
 
 def diagnose(workers: Sequence[StackSnapshot]) -> Hang | None:
-    """Return the cause of a hang from all workers' snapshots, or None if they are inconclusive."""
+    """Return the cause of a hang from all workers' stack snapshots, or None if it is unclear."""
     if any(worker.rank is not None for worker in workers):
         return _among_ranks(sorted(workers, key=lambda worker: worker.rank or 0))
     waiting, absent = _operations(workers)
@@ -187,8 +188,8 @@ def diagnose(workers: Sequence[StackSnapshot]) -> Hang | None:
 def _among_ranks(ranks: Sequence[StackSnapshot]) -> Hang:
     """Diagnose a hang on Megatron's loop.
 
-    Named ranks are killed, so none is named unless the cause is clear. `others` then shows where to
-    look.
+    The ranks that the diagnosis blames are killed, so it blames none unless the cause is clear.
+    `others` then shows where to look.
     """
     ahead, lagging = _compare_groups(ranks)
     ranks = [replace(rank, recorded=lagging.get(rank.device, "")) for rank in ranks]
@@ -212,7 +213,7 @@ def _among_ranks(ranks: Sequence[StackSnapshot]) -> Hang:
 
 
 def _unless_ordered(guest: StackSnapshot, ordered: int) -> StackSnapshot:
-    """Mark a guest that awaits a step as waiting, unless rank 0 has already started that step."""
+    """Mark a reduced-TP guest rank as waiting, unless rank 0 has already started its next step."""
     if guest.next_step >= ordered:
         return replace(guest, is_waiting=True)
     remark = f"and has not started step {guest.next_step}, which rank 0 has started"
@@ -290,8 +291,8 @@ def _operations(workers: Sequence[StackSnapshot]) -> tuple[_Workers, _Workers]:
 def _in_circles(absent: _Workers) -> Collection[_Number]:
     """Return the operations that wait for each other in cycles.
 
-    Operations that wait for no other, or that no other waits for, are removed until none is left to
-    remove.
+    The search repeatedly removes each operation that waits for no other, or that no other waits
+    for.
     """
     needs = {
         number: {(worker.wait.channel, worker.wait.number) for worker in late if worker.wait}

@@ -53,7 +53,7 @@ MOST_REPEATS = 100
 
 @dataclass(frozen=True, slots=True)
 class Dropped:
-    """The notice that `count` events were not reported because of the hourly limit."""
+    """The notice that `count` hardware events were not reported because of the hourly limit."""
 
     count: int
 
@@ -94,7 +94,7 @@ class _Trouble:
 
 @dataclass(frozen=True, slots=True)
 class _Waiting:
-    """A message that is held back until `due`, when its meaning is known."""
+    """A hardware error message that is held back until `due`, when its meaning is known."""
 
     message: Message
     rule: Rule
@@ -125,8 +125,8 @@ class _Device:
 class HardwareHealth:
     """The health of a node's devices, for as long as its agent's process runs.
 
-    `life` is the number of the agent's first life in this process. All times are from one monotonic
-    clock.
+    `life` is the agent's start count when this process began, which keeps event IDs unique. All
+    times are from one monotonic clock.
     """
 
     def __init__(self, node: int, life: int, devices: Collection[DeviceId], rules: Rules) -> None:
@@ -160,7 +160,7 @@ class HardwareHealth:
         return bool(self._waiting) or any(trouble is not None for trouble in troubles)
 
     def observe(self, signals: Iterable[HardwareSignal], now: float) -> list[Outcome]:
-        """Evaluate `signals` that were read at the same moment, and messages that are due `now`."""
+        """Evaluate hardware `signals` read at one moment, and held-back ones that are due `now`."""
         outcomes: list[Outcome] = []
         signs: list[_Sign] = []
         for device in self._devices:
@@ -185,7 +185,7 @@ class HardwareHealth:
         return (trouble.id,) if trouble is not None and is_that else ()
 
     def readmit(self, device: DeviceId) -> None:
-        """Declare the device healthy again, regardless of its rule."""
+        """Declare the device healthy again, even if its error's rule demands a reset or wait."""
         self._devices[device].trouble = None
 
     # Applying the rules to signals.
@@ -227,7 +227,7 @@ class HardwareHealth:
             yield self._sign_of(message, rule, now)
 
     def _settle(self, message: Message) -> None:
-        """Drop the held-back messages that `message` explains or has caused."""
+        """Drop the held-back hardware error messages that `message` explains or has caused."""
         self._waiting = [
             waiting
             for waiting in self._waiting
@@ -319,7 +319,7 @@ class HardwareHealth:
     def _judge_together(
         self, severity: Severity, signs: dict[DeviceId, _Sign], now: float
     ) -> Iterator[Outcome]:
-        """Yield the events for signals of one severity, of which each device has at most one."""
+        """Yield failure events for simultaneous signals of one severity, at most one per device."""
         signs = {device: sign for device, sign in signs.items() if self._is_news(device, sign, now)}
         if not signs:
             return
@@ -352,7 +352,7 @@ class HardwareHealth:
                 yield from self._drop()
 
     def _fail_all(self, sign: _Sign, same_as: tuple[str, ...], now: float) -> Iterator[Outcome]:
-        """Yield the event for a signal that concerns the whole node, or no device."""
+        """Yield the failure event for a hardware signal about the whole node, or no device."""
         first = next(iter(self._devices))
         lasted = now - self._lasting.get(sign.label, -math.inf) <= LASTING_SECONDS
         self._lasting[sign.label] = now

@@ -35,7 +35,7 @@ RECENT_SPANS = 64
 
 
 class Activity(StrEnum):
-    """The activities of a training thread. AWAITING_PLAN has no deadline."""
+    """The phases that a training thread reports in heartbeats. AWAITING_PLAN has no deadline."""
 
     AWAITING_PLAN = "awaiting_plan"
     VALIDATION = "validation"
@@ -58,7 +58,7 @@ USER_CODE = (Activity.DATA, Activity.CALLBACK)
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """One uninterrupted period of an activity, which is either finished or in progress."""
+    """One uninterrupted period of a training thread's activity, either finished or in progress."""
 
     activity: Activity
     step: int
@@ -73,7 +73,7 @@ class Span:
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
-    """A report that the process `incarnation` on `device` is alive."""
+    """A report that the worker process number `incarnation` on `device` is alive."""
 
     device: DeviceId
     incarnation: int
@@ -87,7 +87,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
 
 
 class _Running(NamedTuple):
-    """The span in progress. `began` is a time on the worker's clock."""
+    """The training thread's current activity, which `began` at a time on the worker's clock."""
 
     activity: Activity
     step: int
@@ -102,7 +102,10 @@ times means that a wait is in progress."""
 
 
 def _span(running: _Running, readings: Sequence[float], until: float) -> Span:
-    """Return the span as of the time `until`. An unfinished wait is neither own time nor a wait."""
+    """Return the timing of the current activity as of the time `until`.
+
+    A wait that has not finished counts neither as the worker's own time nor as waiting time.
+    """
     waits = [end - begin for begin, end in zip(readings[::2], readings[1::2], strict=False)]
     own_until = readings[-1] if len(readings) % 2 else until
     return Span(
@@ -142,7 +145,7 @@ class ActivityLog:
         self._turn_to(_Running(activity, step, generation, cold, now))
 
     def heartbeat(self, now: float) -> Heartbeat:
-        """Return the heartbeat to send now. Each finished span is reported only once."""
+        """Return the heartbeat to send now. Each finished activity is reported only once."""
         ended = [self._finished.popleft() for _ in range(len(self._finished))]
         finished = tuple(_span(*entry) for entry in ended)
         running, growing = self._account

@@ -42,7 +42,7 @@ def pci_address(text: str) -> str | None:
 
 
 class KernelLines:
-    """A parser of kernel log lines, which must come in order because some messages have two.
+    """A parser of kernel log lines, which must come in order as some messages span two lines.
 
     `device_at` returns the device that has a given PCI address.
     """

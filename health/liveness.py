@@ -11,14 +11,14 @@ timeout setting:
     NoProgress     Heartbeats arrive, but the training thread has spent too long in one activity
                    without waiting for others.
 
-Progress deadlines are learned from the worker's finished spans (see `health.policy`). A cold span
-discards what was learned, because the batch split or the layout may have changed. Waiting for data
-and running a callback have fixed deadlines instead.
+Progress deadlines are learned from the worker's finished spans (see `health.policy`). A span in or
+right after a recovery discards what was learned, because the batch split or the layout may have
+changed. Waiting for data and running a callback have fixed deadlines instead.
 
 A waiting worker is never blamed, because another worker is blocking it, perhaps on another node. If
 all workers of a node wait too long, the node cannot know the cause. It reports `stalled`, and the
-controller decides once all nodes have done so. A guest that awaits its next step learns no
-deadline, because the deadlines of the ranks that it waits for decide.
+controller decides once all nodes have done so. A reduced-TP guest replica that awaits its next step
+learns no deadline, because the deadlines of the ranks that it waits for decide.
 
 A worker may announce a pause in which it cannot send heartbeats, for example to export a profile.
 During the pause only `Stopped` applies, and the node does not count as stalled.
@@ -57,8 +57,8 @@ class Stalled:
     """The report that all workers of a node have waited too long. This alone is not a failure.
 
     `workers` has the stack snapshots of all workers. The other fields describe the worker that has
-    waited longest in the oldest generation. That worker is a guest awaiting a step only if all
-    workers are.
+    waited longest in the oldest plan generation. A reduced-TP guest rank that awaits its next step
+    is chosen only if all workers are such ranks.
     """
 
     device: DeviceId
@@ -72,15 +72,16 @@ class Stalled:
 
     @property
     def awaits_step(self) -> bool:
-        """Whether this is a guest's wait for its next step, which may last a whole save or
-        evaluation.
+        """Whether the stalled worker is a reduced-TP guest rank that waits for its next step.
+
+        That wait may last for a whole checkpoint save or evaluation.
         """
         return self.activity is Activity.AWAITING_STEP
 
 
 @dataclass(slots=True)
 class _Worker:
-    """A monitored worker process. Its times are measured in attention (see the module)."""
+    """A monitored worker process. Its times exclude delays of the agent itself (see the module)."""
 
     incarnation: int
     heard_at: float
@@ -107,7 +108,7 @@ class _Worker:
     ) -> Deadline | None:
         """Return the deadline that `taken_seconds` exceeds, or None if it exceeds none.
 
-        The deadline is learned from the `seconds` of earlier spans of the `current` activity.
+        The deadline is learned from the `seconds` of earlier periods of the `current` activity.
         """
         if taken_seconds <= settings.progress_floor_seconds:
             # No deadline is below the floor, and computing one has to scan all spans.
@@ -130,8 +131,8 @@ class _Worker:
 class Liveness:
     """The hang detector for one node's workers. `now` is the time of any monotonic clock.
 
-    Every method that takes `now` also advances the attention. Call `expired` after passing on all
-    heartbeats that have arrived.
+    Every method that takes `now` also advances the detector's own clock, which excludes delays of
+    the agent. Call `expired` after passing on all heartbeats that have arrived.
     """
 
     def __init__(self, settings: LivenessSettings, now: float) -> None:
@@ -165,10 +166,10 @@ class Liveness:
             worker.spans.pop(heartbeat.current.activity, None)
 
     def excuse(self, device: DeviceId, incarnation: int, pause: float, now: float) -> None:
-        """Allow a process to pause for up to `pause` times `progress_initial_seconds`.
+        """Let a process send no heartbeats for up to `pause` times `progress_initial_seconds`.
 
-        A `pause` of 0 ends the pause. A heartbeat from its end still shows its whole duration, so
-        the allowance lasts until later heartbeats must have arrived.
+        A `pause` of 0 ends the pause. A heartbeat sent at the end of a pause still reports the
+        pause's whole duration. The process therefore stays excused for one more heartbeat timeout.
         """
         self._attend(now)
         if (worker := self._watched(device, incarnation)) is not None:
@@ -198,7 +199,10 @@ class Liveness:
         return tuple(beat.stack_snapshot for beat in newest if beat and beat.stack_snapshot)
 
     def expired(self, now: float, stopped: Collection[DeviceId]) -> list[Signal]:
-        """Return a signal for each newly hung process. `stopped` has the devices in state T."""
+        """Return a signal for each newly hung process.
+
+        `stopped` has the devices whose process the operating system shows as stopped (state T).
+        """
         self._attend(now)
         found = []
         for device, worker in self._workers.items():

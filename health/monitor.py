@@ -36,7 +36,7 @@ MOST_WAIT_SECONDS = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """The signals that a probe read at one moment."""
+    """The hardware signals that a probe read at one moment."""
 
     signals: tuple[HardwareSignal, ...]
 
@@ -58,13 +58,15 @@ class _Watched:
 
     @property
     def file(self) -> int | None:
-        """The file descriptor to wait on. A failing probe has none, as it may always be
-        readable."""
+        """The file descriptor to wait on for new data.
+
+        A failing probe has none, because its file may always be readable.
+        """
         return None if self.state is ProbeState.FAILING else self.probe.fileno()
 
 
 class Monitor:
-    """The reader of a node's probes. `deliver` gets the results, and readings have a timeout."""
+    """The reader of a node's hardware probes, with timeouts. `deliver` gets the results."""
 
     def __init__(
         self,
@@ -117,7 +119,10 @@ class Monitor:
                     self._deliver(Observed(signals))
 
     def close(self) -> None:
-        """Tell the thread to end after its current reading. This does not wait, as it may hang."""
+        """Tell the thread to end after its current probe reading.
+
+        This method does not wait, because the reading may hang.
+        """
         # Write first, because the thread closes the pipe once `_is_over` is set.
         os.write(self._wakes, b".")
         self._is_over = True

@@ -60,7 +60,7 @@ def look_seconds(settings: LivenessSettings) -> float:
 
 
 def overdue_seconds(settings: LivenessSettings) -> float:
-    """Return the length of a silence that a single late heartbeat cannot explain."""
+    """Return the time without heartbeats that a single late heartbeat cannot explain."""
     return 2 * settings.heartbeat_seconds
 
 

@@ -41,8 +41,7 @@ class Quarantine:
         self._records: dict[DeviceId, _Record] = {}
 
     def failed(self, device: DeviceId, severity: Severity, now: float) -> None:
-        """Record a failure of the device or its process, even if it has not returned from the
-        last."""
+        """Record a failure of the device or its process, even if the device is already down."""
         known = self._records.get(device)
         if known is None or self._is_forgiven(known, now):
             self._records[device] = _Record()

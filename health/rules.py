@@ -29,7 +29,7 @@ class Section(StrEnum):
 
 
 class Ends(StrEnum):
-    """The event that ends a problem: a time without further signals, a GPU reset, or a reboot."""
+    """The event that ends a hardware problem: a time without signals, a GPU reset, or a reboot."""
 
     QUIET = "quiet"
     RESET = "reset"

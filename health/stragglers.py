@@ -39,7 +39,7 @@ DRIFT = 0.001
 
 @dataclass(slots=True)
 class _Device:
-    """A device's estimated level, `believed`. `recent` is a moving mean of deviations from it."""
+    """A device's estimated log slowdown, `believed`, and a moving mean of deviations, `recent`."""
 
     believed: float = 0.0
     has_peers: bool = True
@@ -59,7 +59,7 @@ class Stragglers:
         self._first: dict[DeviceId, float] = {}
 
     def begin_layout(self) -> None:
-        """Discard the learned levels, because a new layout changes the work of all devices."""
+        """Discard the learned timings, because a new parallel layout changes each device's work."""
         self._first = {}
         self._devices = {}
 
@@ -69,7 +69,7 @@ class Stragglers:
         self._devices.pop(device, None)
 
     def has_peers(self, device: DeviceId) -> bool:
-        """Return whether the device's slowdown is measured against peers in the current layout."""
+        """Return whether the device is compared with others that currently do the same work."""
         return device in self._devices and self._devices[device].has_peers
 
     def ranking(self) -> dict[DeviceId, float]:
@@ -139,7 +139,7 @@ class Stragglers:
 
 
 def _judge(known: _Device, scatter: float, spread: float) -> float | None:
-    """Return a device's new estimated level, or None if the estimate stays the same."""
+    """Return a new estimate of a device's log slowdown, or None if the estimate stays the same."""
     levels, excused = known.levels, 2 * scatter
     if known.offset is None and len(levels) >= LEARNED:
         known.offset = median(levels) - known.believed

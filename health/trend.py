@@ -13,7 +13,10 @@ from everstep.health.rules import ReadingRule
 
 
 class Trend:
-    """The history of one reading under its rule. `now` is a monotonic time in seconds."""
+    """The history of one hardware reading, checked against its rule.
+
+    `now` is a monotonic time in seconds.
+    """
 
     def __init__(self, rule: ReadingRule) -> None:
         self._rule = rule
@@ -22,8 +25,7 @@ class Trend:
         self._windows = 0
 
     def add(self, value: float, now: float) -> str | None:
-        """Record a value, and return a description of the violation, or None if there is none
-        yet."""
+        """Record a value, and describe how the reading violates its rule, or return None."""
         if self._rule.rises is not None:
             return self._add_count(value, self._rule.rises, now)
         rule = self._rule

@@ -176,7 +176,7 @@ class KubeNodeWatch:
 
 
 def pod_troubles(namespace: str, selector: str | None) -> dict[int, str]:
-    """Return why pods do not work, by the number of the job's node. Raises Unreachable."""
+    """Return why the job's pods do not work, keyed by node number. Raises Unreachable."""
     found: dict[int, str] = {}
     with _asking(f"list pods in {namespace}"):
         listed = partial(_connected().list_namespaced_pod, namespace, label_selector=selector)

@@ -123,8 +123,9 @@ class Nvml:
         return {device: self.handles[pci] for device, pci in known.items() if pci in self.handles}
 
     def device_of(self, handle: Any) -> DeviceId | None:
-        """Return the device of an event's handle, without asking the driver, which may have lost
-        it.
+        """Return the device of an NVML event's handle.
+
+        This does not ask the driver, because the driver may have lost that GPU.
         """
         address = _address(handle)
         found = (device for device, known in self.devices.items() if _address(known) == address)
@@ -402,7 +403,7 @@ def _value(api: Any, answer: Any) -> float:
 
 
 def _address(handle: Any) -> int | None:
-    """Return the address of a handle, which is the same in every answer about its GPU."""
+    """Return the memory address of an NVML handle, which is the same for all handles of a GPU."""
     return cast(handle, c_void_p).value
 
 

@@ -17,7 +17,7 @@ REPEAT_SECONDS = 0.2
 
 
 class Scripted:
-    """A probe that yields each given message once, and each given reading until it is replaced."""
+    """A fake hardware probe that reports each given error once, and each reading until replaced."""
 
     name = "injected faults"
     seconds = REPEAT_SECONDS

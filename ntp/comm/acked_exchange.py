@@ -49,7 +49,7 @@ class _Batch:
 
 
 class AckedExchange:
-    """One rank's batches of messages, which finish in the order in which they were posted.
+    """One rank's acknowledged batches of point-to-point messages, finished in posting order.
 
     Messages are matched as in `ntp.comm.exchange`. A batch finishes its receives first and then its
     sends, each in the given order. `ntp.reshard.chunks` describes a deadlock-free order of batches.
@@ -99,8 +99,10 @@ class AckedExchange:
         self._batches.popleft()
 
     def settle(self) -> None:
-        """Wait until the acks of all finished batches are sent. Raises RuntimeError like
-        `finish`."""
+        """Wait until the acks of all finished batches of messages are sent.
+
+        Raises RuntimeError if a peer's connection breaks or the timeout expires.
+        """
         assert not self._batches, "finish all batches first"
         while self._acks:
             self._acks.pop(0).wait(self._timeout)

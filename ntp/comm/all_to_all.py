@@ -27,7 +27,8 @@ class AllToAll:
     """This rank's all-to-all exchanges with `peers`, which are ascending ranks of `group`.
 
     `peers` includes this rank, and every peer lists this rank among its own peers. `sums` records
-    the exchanged values. `midway` is a hook for fault injection that is called during an exchange.
+    checksums of the exchanged values. `midway` is a hook for fault injection that is called during
+    an exchange.
     """
 
     def __init__(

@@ -28,8 +28,10 @@ is 0 unless it must be the same on all members."""
 
 
 class Milestone(NamedTuple):
-    """An `event` in a GPU's stream, the `operation` before it, and the `begun` counts at that
-    time."""
+    """A CUDA `event` that shows whether the GPU has finished the queued `operation` before it.
+
+    `begun` counts the operations that had been started when the event was recorded.
+    """
 
     event: torch.cuda.Event
     gpu: int
@@ -37,7 +39,7 @@ class Milestone(NamedTuple):
     begun: dict[Communicator, dict[Channel, int]]
 
     def is_reached(self) -> bool:
-        """Return whether the GPU has finished all work before this milestone. Thread-safe."""
+        """Return whether the GPU has finished all work before this CUDA event. Thread-safe."""
         # A thread starts on GPU 0, and would create a context there.
         torch.cuda.set_device(self.gpu)
         return bool(self.event.query())
@@ -66,7 +68,7 @@ class CollectiveLog:
         return within, channel, number, name, elements
 
     def run_ahead(self, of: Operation | None, communicators: Iterable[Communicator]) -> None:
-        """Record a milestone, because the host continues without waiting for the operation `of`."""
+        """Record a CUDA event, as the host continues without waiting for the operation `of`."""
         event, begun = torch.cuda.Event(), {comm: comm.begun.copy() for comm in communicators}
         event.record()
         self.ahead.append(Milestone(event, torch.cuda.current_device(), of, begun))
@@ -84,7 +86,7 @@ class CollectiveLog:
         self.clock.begin()
 
     def reach_boundary(self) -> None:
-        """Record the end of the backward pass, which reveals a skipped last collective."""
+        """Log the end of the backward pass, so that a rank that skips its last collective shows."""
         self.clock.end()
         if self._path is not None:
             self._path.append(("", "boundary", 0))

@@ -13,7 +13,7 @@ slice of the tensor. It receives the other ranks' contributions to that slice, a
 in rank order, and replies with the sum. A small tensor is a single slice that the group's first
 rank owns. `ntp.comm.star` uses the same star topology, but blocks.
 
-The table shows the extra CPU time of all ranks for an all-reduce of 1.6 MB per slot, with 3
+The table shows the extra CPU time of all ranks for an all-reduce of 1.6 MB per TP slot, with 3
 replicas x TP4 on 2 cores. The step takes 155 ms of CPU time without the all-reduce.
 
     buckets per step             1      2      4

@@ -27,7 +27,7 @@ from torch import Tensor
 
 
 class GroupAborted(RuntimeError):
-    """A group was used without a communicator, or its result was read after an abort."""
+    """A process group was used without a communicator, or its result was read after an abort."""
 
 
 CPU: Final = torch.device("cpu")
@@ -92,7 +92,7 @@ class Communicator(ABC):
 
     @abstractmethod
     def end(self) -> None:
-        """End all operations on this rank, and eventually on the peers that wait for this rank.
+        """End this communicator's operations on this rank, and eventually on the waiting peers.
 
         `abort` calls this method. It is idempotent and never raises.
         """

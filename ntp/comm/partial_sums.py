@@ -1,4 +1,4 @@
-"""Checksums of a rank's contributions to its replica's communication during one run of a step.
+"""Checksums of the tensors that a rank sends within its replica during one run of a step.
 
 The ranks of a replica depend on each other, so one rank's wrong result reaches all of them with the
 next collective. But each rank's *input* to that collective is its own. The faulty rank is therefore
@@ -47,12 +47,12 @@ class Trace:
     """The sum of each whole tensor. This is usually empty for the first run of a step."""
 
     def first_not_finite(self) -> int | None:
-        """Return the index of the first sum that is NaN or infinite, or None."""
+        """Return the index of the first checksum that is NaN or infinite, or None."""
         sums = self.sums or self.samples
         return next((i for i, total in enumerate(sums) if not math.isfinite(total)), None)
 
     def first_difference(self, other: Trace, tolerance: float = 0.0) -> int | None:
-        """Return the index of the first sum that differs from the `other` run's, or None.
+        """Return the index of the first checksum that differs in the step's `other` run, or None.
 
         Two NaNs are equal. `tolerance` is relative, and needs traces of norms
         (`PartialSums.takes_norms`).
@@ -70,7 +70,7 @@ def _is_same(first: float, second: float, tolerance: float) -> bool:
 
 
 class PartialSums:
-    """The recorder of the current run's trace, which computes sums in `dtype`.
+    """The recorder of checksums, in `dtype`, of the tensors that a rank exchanges in a step.
 
     All recorded tensors must be contiguous, as collectives and messages require anyway.
     """
@@ -85,14 +85,14 @@ class PartialSums:
         self.begin(again=False)
 
     def begin(self, again: bool) -> None:
-        """Start the trace of a new run. `again` is true for a rerun of the step."""
+        """Start recording checksums for a new run of a step. `again` is true for a rerun."""
         self._samples: list[Tensor] = []
         self._foreign: set[int] = set()
         self._sums: list[Tensor] | None = [] if again or self.is_thorough else None
 
     # This runs dozens of times per step, with cold caches, so it avoids every unnecessary call.
     def gave(self, tensor: Tensor) -> None:
-        """Record a `tensor` that this rank sends or contributes to a collective."""
+        """Record the checksum of a `tensor` that this rank sends or contributes to a collective."""
         values = tensor.detach() if tensor.requires_grad else tensor
         shape = values.shape
         sample = values
@@ -106,12 +106,12 @@ class PartialSums:
             self._sums.append(reduce(values, dtype=self._dtype))
 
     def got(self, tensor: Tensor) -> None:
-        """Record a `tensor` received from another pipeline stage or in an all-to-all."""
+        """Record the checksum of a `tensor` from another pipeline stage or from an all-to-all."""
         self._foreign.add(len(self._samples))
         self.gave(tensor)
 
     def trace(self) -> Trace:
-        """Return the sums recorded so far. This waits for the GPU."""
+        """Return the checksums recorded so far. This waits for the GPU."""
         return Trace(
             tuple(map(float, self._samples)),
             tuple(number in self._foreign for number in range(len(self._samples))),
@@ -132,7 +132,7 @@ _Band = tuple[tuple[int, ...], tuple[int, ...]]
 
 
 def _band(shape: torch.Size) -> _Band:
-    """Return the band to sample from a large contiguous tensor, or all of it if rows are short."""
+    """Return a diagonal band of a large contiguous tensor to checksum, or all if rows are short."""
     width = shape[-1] // SAMPLED if len(shape) > 1 else 0
     if width == 0:
         return (shape.numel(),), (1,)

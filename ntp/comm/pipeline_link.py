@@ -92,7 +92,7 @@ class Neighbours:
         return (forward, backward), partial(self._wait, self._sent[first:], coming)
 
     def finish(self) -> None:
-        """Make the GPU wait for all exchanges, since a schedule never waits for its last sends."""
+        """Make the GPU wait for all exchanges, as pipeline schedules never await the last sends."""
         self._wait(self._sent, [])
 
     def _wait(self, exchanges: Sequence[SentinelExchange], coming: list[Tensor]) -> None:

@@ -6,7 +6,7 @@ waiting on the other end. `ProcessGroups.abort` may be called from any thread.
 
 Communicators are created directly, without torch's default group, so only their members take part.
 All ranks create them in the same order, with an explicit timeout, under a store prefix that
-contains the generation.
+contains the number of the plan generation.
 """
 
 from __future__ import annotations
@@ -72,8 +72,7 @@ class ProcessGroups:
 
     @property
     def replica_queues(self) -> bool:
-        """Whether the forward and backward passes queue collectives with other ranks.
-        Thread-safe."""
+        """Whether the forward and backward passes queue NCCL operations with peers. Thread-safe."""
         tensor = self.tensor.communicator
         if tensor is None or not tensor.queues:
             return False
@@ -85,13 +84,13 @@ class ProcessGroups:
         return list(self._live.values())
 
     def intact(self, key: GroupKey, members: tuple[str, ...]) -> bool:
-        """Return whether `key` has a communicator of exactly `members` that was not aborted."""
+        """Return whether group `key` has a working communicator of exactly the ranks `members`."""
         live = self._live.get(key)
         return live is not None and not live.aborted and live.members == members
 
     @contextmanager
     def launching(self) -> Iterator[None]:
-        """Report the enclosed forward and backward passes as one wait if the replica uses NCCL.
+        """On NCCL, tell hang detection that the enclosed forward and backward passes are one wait.
 
         The GPU's queue fills up after an operation whose peer hangs, and then any kernel launch
         blocks. All ranks of the replica would then appear to hang. With this context they all count

@@ -37,7 +37,7 @@ _TITLES = {
 
 
 def group_title(axis: GroupAxis) -> str:
-    """Return the name that error messages use for the groups of `axis`."""
+    """Return the name that error messages use for process groups of the kind `axis`."""
     return _TITLES.get(axis, axis)
 
 
@@ -120,7 +120,7 @@ class StableGroup(dist.ProcessGroup):
     once the proxy is registered (`ntp.model.global_state`). Operations raise GroupAborted while the
     proxy has no communicator.
 
-    If `sums` is set, it records this rank's contributions to collectives.
+    If `sums` is set, it records checksums of this rank's contributions to collectives.
     """
 
     def __init__(
@@ -193,17 +193,17 @@ class StableGroup(dist.ProcessGroup):
         return values
 
     def read_together(self, tensor: Tensor) -> Tensor:
-        """Read a result that a decision depends on, like `read`. All members must call this.
+        """Read a collective's result that a decision depends on. All ranks must call this.
 
-        Also raises GroupAborted if another member aborted the group before it had the result.
+        Like `read`, this raises GroupAborted after an abort. It also does so if another rank
+        aborted the group before that rank had the result.
         """
         values = self.read(tensor)
         self.confirm(tensor.device)
         return values
 
     def confirm(self, device: torch.device) -> None:
-        """Confirm that every member has read its result. This is the second half of
-        `read_together`.
+        """Confirm that every rank of the group has read its result, as the end of `read_together`.
 
         The members all-reduce a number that no earlier operation used, so a stale buffer cannot be
         mistaken for a confirmation.
@@ -228,7 +228,7 @@ class StableGroup(dist.ProcessGroup):
             self.read(torch.zeros(1, device=device))
 
     def catch_up(self) -> None:
-        """Wait until the GPU has reached the first milestone that the host has run ahead of."""
+        """Wait until the GPU has reached the oldest pending CUDA event of the collective log."""
         if self.collective_log.ahead:
             self._waiting(self.collective_log.ahead[0].event.synchronize)
 

@@ -80,7 +80,7 @@ def _send(group: Any, tensor: torch.Tensor, peer: int, tag: int, with_sentinel: 
 def _receive(
     group: Any, tensor: torch.Tensor, peer: int, tag: int, with_sentinel: bool
 ) -> list[Any]:
-    """Start a receive, and return its Works in the order in which to wait: the sentinel first."""
+    """Start a receive, and return its Works in waiting order, the end marker (sentinel) first."""
     works = [group.recv([tensor], peer, tag)]
     if with_sentinel:
         works.insert(0, group.recv([_sentinel()], peer, tag + SENTINEL_OFFSET))

@@ -47,11 +47,14 @@ class WorkClock:
         self._runs = False
 
     def seconds(self) -> float:
-        """Return the compute seconds of the last run, or 0 if they are unknown."""
+        """Return the compute seconds of the last forward and backward passes, or 0 if unknown."""
         return float(sum(self._timestamps[1::2]) - sum(self._timestamps[::2]))
 
     def elapsed(self) -> float:
-        """Return the seconds of the last finished run on a GPU, including waits, or 0 on a CPU."""
+        """Return the seconds of the last finished forward and backward passes, including waits.
+
+        On a CPU the result is 0.
+        """
         return 0.0
 
     def _timestamp(self) -> Any:
@@ -75,7 +78,10 @@ class CudaWorkClock(WorkClock):
         self._cycles = 0.0
 
     def seconds(self) -> float:
-        """Return the compute seconds of the last run, or 0 if the GPU has not finished it."""
+        """Return the compute seconds of the last forward and backward passes.
+
+        The result is 0 if the GPU has not finished them.
+        """
         timestamps = self._timestamps
         if not timestamps or not timestamps[-1].query():
             return 0.0
@@ -85,7 +91,10 @@ class CudaWorkClock(WorkClock):
         return float(sum(spans)) / 1e3
 
     def elapsed(self) -> float:
-        """Return the seconds of the last run, including waits. The GPU must have finished it."""
+        """Return the seconds of the last forward and backward passes, including waits.
+
+        The GPU must have finished these passes.
+        """
         return float(self._timestamps[0].elapsed_time(self._timestamps[-1])) / 1e3
 
     def _timestamp(self) -> torch.cuda.Event:

@@ -56,7 +56,7 @@ Box = tuple[tuple[Range, ...], ...]
 
 
 def axis_order(axis: Axis) -> tuple[int, Axis]:
-    """Return the sort key of an axis: the usual axes come first, then the others by name."""
+    """Return the sort key of a sharding axis: built-in axes come first, then others by name."""
     return (*USUAL_AXES, axis).index(axis), axis
 
 
@@ -75,7 +75,7 @@ class Update(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """A named tensor and its global shape, in which the atoms are a dimension of their own."""
+    """A named tensor and its global shape, with a separate dimension for sharding units (atoms)."""
 
     name: str
     axis: Axis | None
@@ -97,13 +97,13 @@ class TensorSpec:
         assert self.axis is None or not self.partial_gradient, self
 
     def local_shape(self, atoms: int) -> tuple[int, ...]:
-        """Return the shape of a shard with `atoms` atoms, or the full shape if replicated."""
+        """Return the shape of a shard of `atoms` sharding units, or the full one if replicated."""
         if self.axis is None:
             return self.shape
         return (*self.shape[: self.atom_dim], atoms, *self.shape[self.atom_dim + 1 :])
 
     def in_pieces(self, axis: Axis, pieces: int) -> TensorSpec:
-        """Return this spec with each KV group or expert split into `pieces` atoms of `axis`."""
+        """Return this spec with each KV group or expert split into `pieces` parts on `axis`."""
         cut, shape = replace(self, axis=axis, pieces=pieces), list(self.shape)
         shape[self.atom_dim] *= pieces
         shape[cut.cut_dim] //= pieces
@@ -111,7 +111,7 @@ class TensorSpec:
 
     @property
     def cut_dim(self) -> int:
-        """The dimension along which a KV group or an expert is split into `pieces` atoms."""
+        """The dimension along which a KV group or expert is split into `pieces` sharding units."""
         if self.axis != EXPERT_BLOCK:
             return self.atom_dim + 1
         return len(self.shape) - (2 if self.name.endswith("weight1") else 1)
@@ -127,7 +127,10 @@ class TensorSpec:
         return replace(self, axis=WHOLE[self.axis], shape=tuple(shape), pieces=1)
 
     def boxes(self, owned: Sequence[Range]) -> Iterator[tuple[int, Box]]:
-        """Yield the atoms `owned` as (atom count, box of the `saved` tensor), in storage order."""
+        """Yield the sharding units `owned` as (unit count, slice of the `saved` tensor) pairs.
+
+        The pairs are in storage order.
+        """
         whole: list[tuple[Range, ...]] = [(Range(0, size),) for size in self.shape]
         if self.pieces == 1:
             if self.axis is not None:
@@ -158,19 +161,19 @@ class TensorSpec:
 
     @property
     def atom_elements(self) -> int:
-        """The number of elements in one atom of this tensor, or in all of it if replicated."""
+        """The element count of one sharding unit (atom), or of the whole tensor if replicated."""
         return prod(self.local_shape(1))
 
     def elements(self, atoms: int) -> int:
-        """Return the number of elements of this tensor on a slot that owns `atoms` atoms."""
+        """Return the number of elements of this tensor on a TP rank with `atoms` sharding units."""
         return prod(self.local_shape(atoms))
 
 
 @dataclass(frozen=True, slots=True)
 class AtomCounts:
-    """The number of atoms of a model on each axis.
+    """The number of sharding units (atoms), such as KV groups, on each axis of a model.
 
-    A usual axis that the model lacks has 0. `others` lists any additional axes.
+    A built-in axis that the model lacks has 0. `others` lists any additional axes.
     """
 
     kv_groups: int
@@ -181,22 +184,22 @@ class AtomCounts:
 
     @classmethod
     def by_axis(cls, atoms: Mapping[Axis, int]) -> AtomCounts:
-        """Build the counts from a mapping of each axis to its number of atoms."""
+        """Build the counts from a mapping of each axis to its number of sharding units (atoms)."""
         return cls(**{f"{axis}s": atoms.get(axis, 0) for axis in USUAL_AXES}, others=_others(atoms))
 
     @property
     def axes(self) -> tuple[Axis, ...]:
-        """The axes on which there are atoms."""
+        """The sharding axes on which the model has at least one sharding unit (atom)."""
         return (*filter(self.of, USUAL_AXES), *dict(self.others))
 
     def of(self, axis: Axis) -> int:
-        """Return the number of atoms on `axis`."""
+        """Return the number of sharding units (atoms) on `axis`."""
         return getattr(self, f"{axis}s") if axis in USUAL_AXES else dict(self.others).get(axis, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class AtomSizes:
-    """The number of elements in one atom of each axis, summed over all tensors of a model.
+    """The elements in one sharding unit (atom) of each axis, summed over a model's tensors.
 
     ``replicated`` is the total number of elements in the replicated tensors.
     """
@@ -210,28 +213,28 @@ class AtomSizes:
 
     @property
     def axes(self) -> tuple[Axis, ...]:
-        """The axes that have a size here, including all usual axes."""
+        """The sharding axes that have a size here, including all built-in axes."""
         return (*USUAL_AXES, *dict(self.others))
 
     def of(self, axis: Axis | None) -> int:
-        """Return the elements in one atom of `axis`, or in all replicated tensors for None."""
+        """Return the elements in one sharding unit of `axis`, or the replicated ones for None."""
         if axis is None:
             return self.replicated
         return getattr(self, axis) if axis in USUAL_AXES else dict(self.others).get(axis, 0)
 
 
 def total_sizes(sizes: Iterable[AtomSizes]) -> AtomSizes:
-    """Add up the atom sizes of several parts of a model, such as its pipeline stages."""
+    """Add up the elements per sharding unit over parts of a model, such as its pipeline stages."""
     return summed((axis, part.of(axis)) for part in sizes for axis in (None, *part.axes))
 
 
 def atom_elements_by_axis(specs: tuple[TensorSpec, ...]) -> AtomSizes:
-    """Return the atom size of each axis, and the replicated size, summed over `specs`."""
+    """Count the elements of `specs` per sharding unit of each axis, and the replicated ones."""
     return summed((spec.axis, spec.atom_elements) for spec in specs)
 
 
 def summed(sizes: Iterable[tuple[Axis | None, int]]) -> AtomSizes:
-    """Add up (axis, elements) pairs by axis."""
+    """Add up (sharding axis, element count) pairs by axis."""
     total: Counter[Axis] = Counter()
     for axis, elements in sizes:
         total[axis or ""] += elements

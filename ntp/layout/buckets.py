@@ -38,7 +38,7 @@ Boxes = Mapping[str, Sequence[Box]]
 
 
 def plan_buckets(specs: Sequence[TensorSpec], tp_base: int, elements: int) -> list[Bucket]:
-    """Group the tensors of a stage into buckets, closing each bucket once it reaches `elements`.
+    """Group a pipeline stage's tensors into DDP buckets, closing each once it reaches `elements`.
 
     The embedding has a bucket of its own, so that two stages that share it get bitwise identical
     results from the reduction, whatever else they hold.
@@ -73,7 +73,7 @@ def in_backward_order(buckets: Sequence[Bucket], specs: Sequence[TensorSpec]) ->
 
 
 def parameters_of(specs: Sequence[TensorSpec]) -> list[tuple[TensorSpec, ...]]:
-    """Group tensors by the parameter that they are blocks of. Most parameters are one block."""
+    """Group tensor specs by parameter. Only a fused parameter consists of several tensors."""
     return [tuple(blocks) for _, blocks in groupby(specs, lambda spec: spec.parameter)]
 
 
@@ -84,12 +84,12 @@ def _size_at_full_degree(spec: TensorSpec, tp_base: int) -> int:
 
 
 def owned_atoms(spec: TensorSpec, shards: ShardMap, slot: int) -> tuple[Range, ...]:
-    """Return a slot's atoms of a tensor in storage order, or () for a replicated tensor."""
+    """Return a TP rank's sharding units of a tensor in storage order, or () if replicated."""
     return () if spec.axis is None else shards.owned(spec.axis, slot)
 
 
 def bucket_places(bucket: Bucket, shards: ShardMap, slot: int) -> Mapping[str, range]:
-    """Return the index range of each tensor in a slot's buffer for a bucket."""
+    """Return the index range of each tensor in a TP slot's buffer for a bucket."""
     places, start = {}, 0
     for blocks in reversed(parameters_of(bucket)):
         start += -start % PARAMETER_ALIGNMENT
@@ -102,7 +102,7 @@ def bucket_places(bucket: Bucket, shards: ShardMap, slot: int) -> Mapping[str, r
 def part_elements(
     bucket: Bucket, shards: ShardMap, slot: int, part: OptimizerShard
 ) -> Mapping[str, range]:
-    """Return the elements of each flattened local tensor that one shard of a bucket contains."""
+    """Return the elements of each flattened local tensor in one optimizer shard of a bucket."""
     places = bucket_places(bucket, shards, slot)
     size = max(span.stop for span in places.values())
     length = (size + -size % lcm(part.count, BUCKET_ALIGNMENT)) // part.count
@@ -114,14 +114,17 @@ def part_elements(
 
 
 class LocalBox(NamedTuple):
-    """A `box` of a global tensor, and the index at which it starts in a slot's local tensor."""
+    """A rectangular `box` of a global tensor, and its start index in a TP rank's local tensor."""
 
     box: Box
     local_start: tuple[int, ...]
 
 
 def local_boxes(spec: TensorSpec, owned: Sequence[Range], elements: range) -> Iterator[LocalBox]:
-    """Yield the boxes that make up `elements` of the flattened local tensor with atoms `owned`."""
+    """Yield the rectangular slices (boxes) that make up `elements` of a flattened local tensor.
+
+    The local tensor consists of the sharding units `owned`.
+    """
     shape = spec.local_shape(sum(map(len, owned)))
     for local in boxes_of(shape, elements):
         if spec.axis is None:
@@ -140,7 +143,7 @@ def local_boxes(spec: TensorSpec, owned: Sequence[Range], elements: range) -> It
 def part_boxes(
     buckets: Iterable[Bucket], shards: ShardMap, slot: int, part: OptimizerShard | None
 ) -> Boxes:
-    """Return the boxes of the global tensors that a slot holds in one shard of `buckets`.
+    """Return the slices (boxes) of global tensors in a TP rank's optimizer shard of `buckets`.
 
     If `part` is None, the result covers the whole buckets.
     """
@@ -155,19 +158,22 @@ def part_boxes(
 
 
 def atom_boxes(specs: Iterable[TensorSpec], atoms: Mapping[Axis | None, Sequence[Range]]) -> Boxes:
-    """Return the boxes of `atoms` in every tensor of their axis. None is the replicated axis."""
+    """Return the slices (boxes) that the sharding units `atoms` take in every tensor of their axis.
+
+    The axis None stands for the replicated tensors.
+    """
     runs: Mapping[Axis | None, Sequence[Range]] = {**atoms, None: [Range(0, 1)]}
     return {e.name: [atom_box(e, run) for run in runs[e.axis]] for e in specs if e.axis in atoms}
 
 
 def atom_box(spec: TensorSpec, atoms: Range) -> Box:
-    """Return the box of a range of atoms in the global tensor."""
+    """Return the slice (box) of the global tensor that a range of sharding units (atoms) takes."""
     start = tuple(atoms.start * (dim == spec.atom_dim) for dim in range(len(spec.shape)))
     return Box(start, spec.local_shape(len(atoms)))
 
 
 def common_boxes(first: Boxes, second: Boxes) -> Boxes:
-    """Return the intersection of two sets of boxes."""
+    """Return the intersection of two sets of rectangular tensor slices (boxes)."""
     return {
         name: [box for a in boxes for b in second[name] if (box := a.common(b)).size]
         for name, boxes in first.items()

@@ -1,8 +1,8 @@
 """Divides the writing of a checkpoint among ranks, for state that every replica holds.
 
 Any replica could write any of that state. Each replica writes an equal part of the tensor-parallel
-tensors, from the ranks that own these atoms at its TP degree, so all nodes write about the same
-number of bytes. Replicated tensors are small, so one rank writes each of them whole.
+tensors, from the ranks that own these sharding units (atoms) at its TP degree, so all nodes write
+about the same number of bytes. Replicated tensors are small, so one rank writes each of them whole.
 
 The checkpoint shards follow from the layout alone, so ranks need not negotiate them when they save.
 """
@@ -22,9 +22,9 @@ from everstep.ntp.layout.ranges import merged
 def checkpoint_shard(
     specs: Sequence[TensorSpec], layout: ParallelLayout, writer: SlotRef
 ) -> dict[str, list[Box]]:
-    """Return the boxes of each tensor within which `writer` saves the elements that it holds.
+    """Return the slices (boxes) of each tensor within which the rank `writer` saves what it holds.
 
-    `specs` are the tensors of one pipeline stage, and must be the same for all slots. Raises
+    `specs` are the tensors of one pipeline stage, and must be the same for all TP slots. Raises
     ValueError if the writer's replica is not in the layout.
     """
     position = layout.replicas.index(layout.replica(writer.replica))

@@ -105,7 +105,7 @@ class NonuniformTPConfig:
 def compute_uniform_tp_spares_with_parity(
     faulty_gpu_map: SlotsByRank, tp_base: int
 ) -> tuple[int, dict[RankKey, list[int]]]:
-    """Return Megatron's (tp_spares, non_active_ranks_per_dp) for a map of faulty slots.
+    """Return Megatron's (tp_spares, non_active_ranks_per_dp) for a map of faulty TP slots.
 
     The entry with the most faults sets `tp_spares`. The other entries give up healthy slots,
     highest first, until they match. A slot that is listed twice is one fault, although Megatron
@@ -126,7 +126,7 @@ def compute_uniform_tp_spares_with_parity(
 def get_active_ranks_for_dp(
     dp_rank: int, tp_base: int, config: NonuniformTPConfig, cp_rank: int = 0, pp_rank: int = 0
 ) -> list[int]:
-    """Return the active slots of one stage of a replica, in ascending order.
+    """Return the active TP slots of one stage of a replica, in ascending order.
 
     A replica or stage that the config does not reduce has all its slots. Megatron's function would
     drop the last slots there too, so it must not be called for such a replica. Raises ValueError if
@@ -144,13 +144,13 @@ def get_active_ranks_for_dp(
 def ntp_splits(
     num_shards: int, local_extent: int, tp_base: int, tp_spares: int
 ) -> tuple[list[list[int]], list[list[int]]]:
-    """Return (send_splits, recv_splits) that move a full replica's gradients to its first slots.
+    """Return (send_splits, recv_splits) that move a full-TP replica's gradients to its first slots.
 
     ``send_splits[i][j]`` is the extent along the partition dimension that slot i sends to slot j,
     and ``recv_splits[j][i]`` is the same number. Only the last `tp_spares` slots send, and only the
-    others receive. ``num_shards`` is the global number of atoms. ``local_extent`` is the extent of
-    slot 0, which has ceil(num_shards / tp_base) atoms. An atom's extent need not be contiguous: one
-    column of a fused gate/up weight counts as 2.
+    others receive. ``num_shards`` is the global number of sharding units (atoms). ``local_extent``
+    is the extent of slot 0, which has ceil(num_shards / tp_base) atoms. An atom's extent need not
+    be contiguous: one column of a fused gate/up weight counts as 2.
 
     As in everstep's layouts, the shards differ by at most one atom both before and after the
     exchange, and the lower slots have the larger ones. Every atom of a sending slot goes to one
@@ -193,12 +193,12 @@ def ntp_splits(
 def layout_from_config(
     config: NonuniformTPConfig, counts: AtomCounts, replicas: int
 ) -> ParallelLayout:
-    """Return the layout of `replicas` replicas in which the config's inactive slots are vacant.
+    """Return the layout of `replicas` replicas in which the config's inactive TP slots are vacant.
 
     A replica vacates the union of the slots in its entries, so that its stages agree. If its stages
     list different slots, its degree is below `tp_base - tp_spares`. Raises ValueError if the config
-    reduces a replica that does not exist, a replica has no slot left, or an axis has fewer atoms
-    than slots.
+    reduces a replica that does not exist, a replica has no slot left, or an axis has fewer sharding
+    units (atoms) than slots.
     """
     vacant = _by_replica(_entries(config))
     for number, slots in vacant.items():
@@ -213,24 +213,24 @@ def layout_from_config(
 def layout_from_faults(
     faulty_gpu_map: SlotsByRank, counts: AtomCounts, tp_base: int, replicas: int
 ) -> ParallelLayout:
-    """Return the layout in which only the faulty slots are vacant, with a TP degree per replica.
+    """Return the layout in which only the faulty TP slots are vacant, with a TP degree per replica.
 
     The map is the one that `compute_uniform_tp_spares_with_parity` takes, but no padding is
     applied. A slot that is faulty in one stage is vacated in all stages of its replica. A replica
     without a healthy slot is dropped. Raises ValueError if a fault's slot or replica does not
-    exist, no replica remains, or an axis has fewer atoms than slots.
+    exist, no replica remains, or an axis has fewer sharding units (atoms) than slots.
     """
     return _layout(_by_replica(_checked(faulty_gpu_map, tp_base)), counts, tp_base, replicas)
 
 
 def config_from_layout(layout: ParallelLayout) -> NonuniformTPConfig:
-    """Return the config whose inactive slots are the layout's vacant slots.
+    """Return the config whose inactive TP slots are the layout's vacant slots.
 
     The map has plain DP ranks as keys, since a slot is vacant in all stages. A config does not
-    record which slot adopted which atoms. Raises ValueError for layouts that Megatron cannot
-    express: several reduced degrees, reduced replicas that are not the lowest, or missing replicas.
-    Megatron can express inactive slots other than the last, but its data-parallel groups do not
-    account for them (see the module docstring).
+    record which slot adopted which sharding units (atoms). Raises ValueError for layouts that
+    Megatron cannot express: several reduced degrees, reduced replicas that are not the lowest, or
+    missing replicas. Megatron can express inactive slots other than the last, but its data-parallel
+    groups do not account for them (see the module docstring).
     """
     base = layout.tp_base
     numbers = [replica.replica for replica in layout.replicas]
@@ -275,7 +275,7 @@ def _check_degrees(tp_base: int, tp_spares: int) -> None:
 
 
 def _checked(slots_by_rank: SlotsByRank, tp_base: int) -> dict[RankKey, tuple[int, ...]]:
-    """Return a copy of the map with sorted, distinct slots, after checking that they exist."""
+    """Return the map of inactive TP slots, sorted and without duplicates, after validating it."""
     entries: dict[RankKey, tuple[int, ...]] = {}
     for key, slots in slots_by_rank.items():
         ranks = key if isinstance(key, tuple) else (key,)
@@ -293,7 +293,7 @@ def _checked(slots_by_rank: SlotsByRank, tp_base: int) -> dict[RankKey, tuple[in
 
 
 def _entries(config: NonuniformTPConfig) -> dict[RankKey, tuple[int, ...]]:
-    """Return the config's map of inactive slots, or the implied map if it has none."""
+    """Return the config's map of inactive TP slots, or the implied map if it has none."""
     if config.non_active_ranks_per_dp:
         return _checked(config.non_active_ranks_per_dp, config.tp_base)
     if config.tp_spares == 0:
@@ -303,7 +303,7 @@ def _entries(config: NonuniformTPConfig) -> dict[RankKey, tuple[int, ...]]:
 
 
 def _by_replica(entries: Mapping[RankKey, tuple[int, ...]]) -> dict[int, set[int]]:
-    """Return the slots of each replica that are inactive in any of its stages."""
+    """Return the TP slots of each replica that are inactive in any of its stages."""
     vacant: dict[int, set[int]] = {}
     for key, slots in entries.items():
         vacant.setdefault(key[0] if isinstance(key, tuple) else key, set()).update(slots)

@@ -7,9 +7,9 @@ the same samples, each at different positions (`EpGroups.positions`). This split
 after a failure the remaining replicas split the sequence again.
 
 *Experts* are not part of the replicas' layout. They have their own layout, in which EP groups act
-as replicas and EP ranks act as slots. The code that adopts, reduces and saves other atoms therefore
-handles experts too. An EP rank is active if its slot is, so the expert layout follows from the
-dense one, and is not stored in plans or checkpoints.
+as replicas and EP ranks act as TP slots. The code that adopts, reduces and saves other sharding
+units (atoms) therefore handles experts too. An EP rank is active if its slot is, so the expert
+layout follows from the dense one, and is not stored in plans or checkpoints.
 
 *Mirrors.* With a single EP group there would be only one copy of each expert. The active slots then
 form a ring, in which each slot also holds the state of its predecessor. After a failure the ring
@@ -58,7 +58,7 @@ class EpGroups:
     """The distance, in replicas, between neighbors in the mirror `ring`."""
 
     def ring(self, slots: Iterable[SlotRef]) -> list[SlotRef]:
-        """Sort the slots of an EP group so that each slot follows the one that it mirrors."""
+        """Sort an EP group's TP slots so that each follows the slot whose experts it backs up."""
         return sorted(slots, key=lambda ref: (ref.slot, ref.replica % self.stride, ref.replica))
 
     def positions(self, group: Sequence[ReplicaLayout], length: int) -> list[tuple[Range, ...]]:
@@ -94,8 +94,9 @@ def together(replicas: Sequence[ReplicaLayout], size: int) -> dict[int, tuple[Re
 class ExpertMap:
     """The placement of the experts in each stage, given the replicas' layout `dense`.
 
-    `layout` is the layout of EP groups and EP ranks. `held` maps each slot of a replica to the EP
-    ranks whose state it holds: first its own, and then the ones that it mirrors.
+    `layout` is the layout of EP groups and EP ranks. `held` maps each TP slot of a replica to the
+    EP ranks whose state it holds: first its own, and then the ones of which it keeps a backup copy
+    (mirror).
     """
 
     def __init__(self, ep_groups: EpGroups, dense: ParallelLayout) -> None:
@@ -125,9 +126,9 @@ class ExpertMap:
         self._shards = {group.replica: group.shards.axes[0] for group in layouts}
 
     def atoms(self, ep_rank: SlotRef) -> tuple[Range, ...]:
-        """Return the atoms of an EP rank, in storage order."""
+        """Return the experts, or expert blocks, that an EP rank owns, in storage order."""
         return self._shards[ep_rank.replica].owned[ep_rank.slot]
 
     def is_first(self, ref: SlotRef) -> bool:
-        """Return whether a slot is in the first EP group, which serves if one copy is needed."""
+        """Return whether a TP slot is in the first EP group, used where one copy suffices."""
         return self.held[ref][0].replica == self.layout.replicas[0].replica

@@ -43,7 +43,7 @@ AxisHomes = tuple[Axis, tuple[Range, ...]]
 
 @dataclass(frozen=True, slots=True)
 class AxisShards:
-    """The owners of the atoms of one axis in one replica.
+    """The TP slots that own the sharding units (atoms) of one axis in one replica.
 
     Raises ValueError unless every atom is owned exactly once.
     """
@@ -79,11 +79,14 @@ class AxisShards:
 
     @property
     def atoms(self) -> int:
-        """Number of atoms on the axis."""
+        """The number of sharding units (atoms) on the axis."""
         return self.home[-1].stop
 
     def holders(self, within: Range) -> tuple[tuple[int, Range], ...]:
-        """Split `within` by owner into ascending (slot, range) pairs, each in one owned range."""
+        """Split the sharding units `within` by owner, into ascending (TP slot, range) pairs.
+
+        Each range lies inside one of the ranges that its slot owns.
+        """
         found = [
             (slot, Range(max(piece.start, within.start), min(piece.stop, within.stop)))
             for slot, pieces in enumerate(self.owned)
@@ -103,7 +106,7 @@ def _ascend(ranges: Sequence[Range]) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ShardMap:
-    """The owners of all atoms of one replica, with one entry for each axis of the model.
+    """The TP slots that own the sharding units (atoms) of one replica, for each axis of the model.
 
     Raises ValueError if there is no axis, or if the axes disagree, repeat or are out of order.
     """
@@ -126,11 +129,11 @@ class ShardMap:
 
     @property
     def homes(self) -> tuple[AxisHomes, ...]:
-        """Each axis with the base shards of its slots."""
+        """Each sharding axis with its base shards, the ranges that the slots own at full TP."""
         return tuple((shards.axis, shards.home) for shards in self.axes)
 
     def axis(self, axis: Axis) -> AxisShards:
-        """Return the owners on one axis. Raises ValueError if the model lacks that axis."""
+        """Return the TP slots' shards on a sharding axis. Raises ValueError if it is unknown."""
         for shards in self.axes:
             if shards.axis == axis:
                 return shards
@@ -139,20 +142,26 @@ class ShardMap:
         )
 
     def owned(self, axis: Axis, slot: int) -> tuple[Range, ...]:
-        """Return a slot's ranges in storage order, or () for a vacant or unknown slot or axis."""
+        """Return a TP slot's ranges of sharding units (atoms) in storage order.
+
+        The result is () for a slot without a GPU, and for an unknown slot or axis.
+        """
         for shards in self.axes:
             if shards.axis == axis and 0 <= slot < self.tp_base:
                 return shards.owned[slot]
         return ()
 
     def local_atoms(self, axis: Axis, slot: int) -> int:
-        """Return the number of atoms of a slot, or 0 for a vacant or unknown slot or axis."""
+        """Return the number of sharding units (atoms) that a TP slot owns.
+
+        The result is 0 for a slot without a GPU, and for an unknown slot or axis.
+        """
         return sum(len(piece) for piece in self.owned(axis, slot))
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaLayout:
-    """The active slots of one replica, in ascending order, and the atoms that each slot owns.
+    """The active TP slots of one replica, in ascending order, and the shard that each owns.
 
     Raises ValueError if an active slot owns no atoms, or a vacant slot owns some.
     """
@@ -172,7 +181,7 @@ class ReplicaLayout:
 
     @property
     def degree(self) -> int:
-        """The replica's TP degree, which is its number of active slots."""
+        """The replica's TP degree, which is its number of active TP slots."""
         return len(self.active)
 
 
@@ -181,7 +190,7 @@ class ParallelLayout:
     """The layouts of all participating replicas, sorted by replica number, which may have gaps.
 
     Raises ValueError if there is no replica, a number repeats, or the replicas disagree on the base
-    shards.
+    shards (the shards at full TP).
     """
 
     tp_base: int
@@ -204,7 +213,7 @@ class ParallelLayout:
 
     @property
     def homes(self) -> tuple[AxisHomes, ...]:
-        """Each axis with the base shards of its slots, which are the same in all replicas."""
+        """Each sharding axis with its base shards (those at full TP), which all replicas share."""
         return self.replicas[0].shards.homes
 
     def replica(self, number: int) -> ReplicaLayout:
@@ -218,17 +227,17 @@ class ParallelLayout:
         )
 
     def slots(self) -> tuple[SlotRef, ...]:
-        """Return the active slots, sorted by replica and slot, which is a stage's rank order."""
+        """Return the active TP slots by replica and slot, the rank order of a pipeline stage."""
         slots = (product((replica.replica,), replica.active) for replica in self.replicas)
         return tuple(starmap(SlotRef, chain.from_iterable(slots)))
 
 
 def full_layout(counts: AtomCounts, tp_base: int, replicas: int) -> ParallelLayout:
-    """Return the layout of `replicas` full replicas, in which each slot owns its base shard.
+    """Return the layout of `replicas` replicas at full TP, where each slot owns its base shard.
 
-    Base shards are contiguous and differ by at most one atom, with the larger ones first. Raises
-    ValueError if an axis has some atoms but fewer than slots, or if there is no axis, slot or
-    replica.
+    Base shards are contiguous and differ by at most one sharding unit (atom), with the larger ones
+    first. Raises ValueError if an axis has some atoms but fewer than slots, or if there is no axis,
+    slot or replica.
     """
     if tp_base < 1 or replicas < 1:
         raise ValueError(f"tp_base {tp_base} and replicas {replicas} must both be at least 1.")
@@ -253,7 +262,7 @@ def full_layout(counts: AtomCounts, tp_base: int, replicas: int) -> ParallelLayo
 
 
 def with_active(replica: ReplicaLayout, active: tuple[int, ...]) -> ReplicaLayout:
-    """Rebalance a replica over the slots `active` (ascending), moving as few atoms as possible.
+    """Reshard a replica over the TP slots `active` (ascending), moving as little as possible.
 
     Returns `replica` itself if its active slots are unchanged. Raises ValueError if `active` is
     empty, unsorted, has a duplicate, or has a slot outside 0..tp_base-1.
@@ -271,7 +280,10 @@ def with_active(replica: ReplicaLayout, active: tuple[int, ...]) -> ReplicaLayou
 
 
 def _rebalance(shards: AxisShards, active: tuple[int, ...]) -> AxisShards:
-    """Give every active slot its base shard, and spread the orphans, moving as few as possible."""
+    """Give every active TP slot its full-TP shard, and spread the vacant slots' shards over them.
+
+    As few sharding units as possible move.
+    """
     vacant = sorted(set(range(len(shards.home))) - set(active))
     orphans = tuple(shards.home[slot] for slot in vacant)
     # The orphans that already have an active owner. A slot's first range is never an orphan.

@@ -3,10 +3,10 @@
 Creating a communicator is a collective operation, so every rank must create the same groups in the
 same order. This module fixes that order:
 
-1. The world, and the reshard group if there are donors.
+1. The world, and the reshard group if there are donors (see below).
 2. One group per pipeline stage, in which gradients are summed and shards are transferred.
 3. A tensor-parallel group per replica and stage, even if it has a single member.
-4. A pipeline group per replica and slot.
+4. A pipeline group per replica and TP slot.
 5. An expert-parallel group per stage, if the job has them (`ntp.layout.expert_parallel`).
 6. Per slot and stage, the data-parallel group of an optimizer instance, and the group of the
    replicas that hold the same shard in all instances (`ntp.layout.roles`).
@@ -37,7 +37,7 @@ from everstep.ntp.layout.roles import Holders, Roles
 
 
 class GroupAxis(StrEnum):
-    """The kind of a process group. MEETING is the reshard group, and HOME a data-parallel group."""
+    """The kind of a process group. MEETING is for resharding, and HOME is data-parallel."""
 
     WORLD = "world"
     RESHARD = "meeting"
@@ -74,7 +74,7 @@ class GroupSpec:
 
 
 class Coordinate(NamedTuple):
-    """A position in the grid of replicas, pipeline stages and tensor-parallel slots."""
+    """The position of a rank: its data-parallel replica, pipeline stage and TP slot."""
 
     replica: int
     stage: int
@@ -82,7 +82,7 @@ class Coordinate(NamedTuple):
 
     @property
     def slot_ref(self) -> SlotRef:
-        """The replica and slot without the stage, which is how layouts refer to a position."""
+        """The replica and TP slot without the pipeline stage, as layouts refer to a rank."""
         return SlotRef(self.replica, self.slot)
 
     def __str__(self) -> str:

@@ -1,4 +1,4 @@
-"""Routes tensor elements between the full replicas of Megatron's loop and a guest. Pure.
+"""Routes tensor elements between full-TP replicas and a guest on Megatron's loop. Pure.
 
 A guest is a replica that runs at a reduced TP degree. Each rank describes the elements that it
 sends or receives as blocks of the model's global tensors. A message between two ranks is the
@@ -49,7 +49,7 @@ class Box(NamedTuple):
 
 
 class Block(NamedTuple):
-    """A `box` of the tensor `name`, whose global shape in this rank's model is `whole`."""
+    """A slice (`box`) of the tensor `name`, whose global shape in this rank's model is `whole`."""
 
     name: str
     box: Box
@@ -60,7 +60,7 @@ class Block(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """A `box` to transfer, from block number `given` of the sender to `taken` of the receiver."""
+    """A tensor slice (`box`) to copy from the sender's block `given` to the receiver's `taken`."""
 
     given: int
     taken: int
@@ -68,7 +68,10 @@ class Piece(NamedTuple):
 
 
 def boxes_of(shape: Shape, elements: range) -> Iterator[Box]:
-    """Yield the boxes that make up `elements` of a flattened tensor, which may end within a row."""
+    """Yield the rectangular slices (boxes) that make up `elements` of a flattened tensor.
+
+    The elements may end within a row.
+    """
     row = prod(shape[1:])
     start, stop = max(elements.start, 0), min(elements.stop, prod(shape))
     while start < stop:
@@ -83,7 +86,7 @@ def boxes_of(shape: Shape, elements: range) -> Iterator[Box]:
 
 
 def pieces(gives: Sequence[Block], takes: Sequence[Block]) -> list[Piece]:
-    """Return the pieces that one rank sends to another, in the order of the sender's blocks."""
+    """Return the tensor slices that one rank sends to another, in the sender's block order."""
     by_name: defaultdict[str, list[int]] = defaultdict(list)
     for number, block in enumerate(takes):
         by_name[block.name].append(number)
@@ -96,7 +99,7 @@ def pieces(gives: Sequence[Block], takes: Sequence[Block]) -> list[Piece]:
 
 
 def in_messages(all_pieces: Iterable[Piece], most: int) -> list[list[Piece]]:
-    """Pack pieces into messages of at most `most` elements, unless a single row is larger."""
+    """Pack tensor slices into messages of at most `most` elements, unless one row is larger."""
     messages: list[list[Piece]] = []
     free = 0
     for piece in all_pieces:

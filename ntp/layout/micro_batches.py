@@ -28,7 +28,10 @@ def micro_batch_sizes(samples: int, most: int, stages: int, chunks: int) -> list
 
 
 def group_size(count: int, stages: int) -> int:
-    """Return the smallest group size at which every group has at least `stages` microbatches."""
+    """Return the smallest microbatch group size for the interleaved pipeline schedule.
+
+    Every group must have at least `stages` microbatches.
+    """
     allowed = (size for size in range(stages, count + 1) if not 0 < count % size < stages)
     return next(allowed, stages)
 

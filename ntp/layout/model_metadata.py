@@ -92,7 +92,7 @@ class ModelMetadata:
         return 6.0 * (self.multiplied - routers + self.attention_channels * seq_length)
 
     def by_heads(self) -> ModelMetadata:
-        """Return the metadata with query heads as atoms, if the KV groups can be split."""
+        """Return the metadata for sharding by query head, if the KV groups can be split."""
         return self if self.pieces == 1 else replace(self._cut(QUERY_HEAD, self.pieces), pieces=1)
 
     def by_blocks(self, blocks: int) -> ModelMetadata:
@@ -101,7 +101,7 @@ class ModelMetadata:
 
     @property
     def most_blocks(self) -> int:
-        """The largest number of atoms into which an expert can be split, or 0 without experts."""
+        """The largest number of blocks into which an expert can be split, or 0 without experts."""
         experts = (spec for spec in self.tensors if spec.axis == EXPERT)
         return gcd(*(t.shape[t.in_pieces(EXPERT_BLOCK, 1).cut_dim] for t in experts))
 
@@ -112,7 +112,7 @@ class ModelMetadata:
 
     @property
     def counts(self) -> AtomCounts:
-        """Number of atoms on each axis."""
+        """Number of sharding units (atoms) on each axis."""
         return AtomCounts.by_axis({t.axis: t.shape[t.atom_dim] for t in self.tensors if t.axis})
 
     @property

@@ -5,9 +5,9 @@ identifies the part of a checkpoint that one replica writes when every replica h
 (`ntp.layout.checkpoint_shards`).
 
 `atoms_of_part` computes these checkpoint shards. Tensors of the same shape, such as the same weight
-in all layers, are lined up for each base shard: first its atoms of the first tensor, then its atoms
-of the next one. Each line is split evenly, so a shard consists mostly of whole layers and has few
-chunks, whatever the number of shards.
+in all layers, are lined up for each base shard: first its sharding units (atoms) of the first
+tensor, then its atoms of the next one. Each line is split evenly, so a shard consists mostly of
+whole layers and has few chunks, whatever the number of shards.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ class OptimizerShard:
 def atoms_of_part(
     specs: Iterable[TensorSpec], homes: Iterable[AxisHomes], part: OptimizerShard
 ) -> Mapping[str, tuple[Range, ...]]:
-    """Return the atoms of each tensor-parallel tensor that belong to one shard, ascending.
+    """Return the sharding units (atoms) of each TP tensor in one checkpoint shard, ascending.
 
-    All slots must pass the same `specs`, which are the tensors of their stage, in the same order.
+    All TP slots must pass the same `specs`, which are the tensors of their stage, in the same
+    order.
     """
     lines: defaultdict[tuple[Axis, tuple[int, ...]], list[str]] = defaultdict(list)
     for spec in specs:

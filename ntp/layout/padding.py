@@ -41,7 +41,7 @@ class Sizes:
 
 
 def padded(whole: Sizes, degree: int, replicas: int = 1) -> Sizes:
-    """Return the padded sizes for a guest that has `replicas` replicas at TP `degree`."""
+    """Return padded model sizes for a reduced-TP guest of `replicas` replicas at TP `degree`."""
     copies = key_copies(whole, degree)
     groups = _round_up(whole.query_groups * copies, degree)
     # At the full TP degree, Megatron itself splits the query groups if there are too few.
@@ -69,15 +69,18 @@ def padded(whole: Sizes, degree: int, replicas: int = 1) -> Sizes:
 
 
 def padded_vocabulary(rows: int, tensor: int, degree: int) -> int:
-    """Return a guest's vocabulary size, given the `rows` of full replicas at TP degree `tensor`."""
+    """Return a reduced-TP guest replica's padded vocabulary size.
+
+    `rows` is the vocabulary size of the replicas that run at the full TP degree `tensor`.
+    """
     return _aligned(rows, tensor, degree)
 
 
 def key_copies(whole: Sizes, degree: int) -> int:
-    """Return into how many query groups a guest splits each one, copying its keys and values.
+    """Return into how many query groups a reduced-TP guest replica splits each original group.
 
-    Without the split, eight groups on seven ranks would give one rank two groups, and double the
-    time of attention.
+    The new groups have copies of the keys and values. Without the split, eight groups on seven
+    ranks would give one rank two groups, and double the time of attention.
     """
     heads = whole.heads // whole.query_groups
 

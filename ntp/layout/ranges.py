@@ -1,4 +1,4 @@
-"""Ranges of atoms, and functions that split and join them.
+"""Ranges of sharding units (atoms), and functions that split and join them.
 
 A range is half open, as in Python. The functions take and return tuples of disjoint ranges.
 "Ascending" means that the ranges are sorted by their first atom.
@@ -14,7 +14,7 @@ from operator import attrgetter
 
 @dataclass(frozen=True, slots=True, order=True)
 class Range:
-    """The atoms start..stop-1 of an axis. Raises ValueError if the range would be empty."""
+    """The sharding units (atoms) start..stop-1 of an axis. Raises ValueError if there are none."""
 
     start: int
     stop: int
@@ -27,7 +27,7 @@ class Range:
         return self.stop - self.start
 
     def contains(self, other: Range) -> bool:
-        """Return whether every atom of `other` is in this range."""
+        """Return whether the range `other` lies entirely within this range."""
         return self.start <= other.start and other.stop <= self.stop
 
 
@@ -49,7 +49,7 @@ def common(first: Iterable[Range], second: Iterable[Range]) -> tuple[Range, ...]
 
 
 def subtract(minuend: Range, taken: Iterable[Range]) -> tuple[Range, ...]:
-    """Return the atoms of `minuend` that are in no range of `taken`, ascending."""
+    """Return the parts of `minuend` that are in no range of `taken`, ascending."""
     rest: list[Range] = []
     start = minuend.start
     for hole in sorted(taken, key=by_start):
@@ -64,7 +64,7 @@ def subtract(minuend: Range, taken: Iterable[Range]) -> tuple[Range, ...]:
 
 
 def cut(tiles: Sequence[Range], atoms: Range) -> list[tuple[int, Range]]:
-    """Split `atoms` at the bounds of the contiguous `tiles`, into (tile index, range) pairs."""
+    """Split the range `atoms` at the bounds of adjacent `tiles` into (tile index, range) pairs."""
     index = bisect_right(tiles, atoms.start, key=by_start) - 1
     if atoms.stop <= tiles[index].stop:
         return [(index, atoms)]
@@ -91,7 +91,7 @@ def runs_of(ranges: Iterable[Range], size: int) -> Iterator[tuple[int, Range]]:
 
 
 def split_at(ranges: tuple[Range, ...], atoms: int) -> tuple[tuple[Range, ...], tuple[Range, ...]]:
-    """Split `ranges` into their first `atoms` atoms (fewer if there are fewer) and the rest."""
+    """Split `ranges` into their first `atoms` indexes (or all, if there are fewer) and the rest."""
     for index, piece in enumerate(ranges):
         if atoms < len(piece):
             cut = piece.start + atoms
@@ -102,7 +102,7 @@ def split_at(ranges: tuple[Range, ...], atoms: int) -> tuple[tuple[Range, ...], 
 
 
 def deal(ranges: Iterable[Range], amounts: Iterable[int]) -> Iterator[tuple[Range, ...]]:
-    """Split `ranges` into consecutive shards of `amounts` atoms, merging adjacent ranges.
+    """Split `ranges` into consecutive shards of the lengths `amounts`, merging adjacent ranges.
 
     The amounts must add up to the total length of the ranges.
     """
@@ -122,11 +122,11 @@ def deal(ranges: Iterable[Range], amounts: Iterable[int]) -> Iterator[tuple[Rang
 
 @dataclass(frozen=True, slots=True)
 class EvenParts:
-    """A split of `length` atoms into `parts` consecutive parts that differ by at most one atom.
+    """A split of `length` sharding units (atoms) into `parts` consecutive, nearly equal parts.
 
-    Part i is ``bound(i)..bound(i + 1)``, and may be empty. If the length does not divide evenly,
-    `turn` (any number) decides which parts get an extra atom. Summed over any consecutive turns,
-    the parts also differ by at most one atom.
+    The parts differ by at most one atom. Part i is ``bound(i)..bound(i + 1)``, and may be empty. If
+    the length does not divide evenly, `turn` (any number) decides which parts get an extra atom.
+    Summed over any consecutive turns, the parts also differ by at most one atom.
     """
 
     length: int
@@ -134,11 +134,11 @@ class EvenParts:
     turn: int = 0
 
     def bound(self, part: int) -> int:
-        """Return the first atom of `part`, or `length` if `part` equals `parts`."""
+        """Return the first sharding unit (atom) of `part`, or `length` if `part` equals `parts`."""
         return (part * self.length + self._phase) // self.parts
 
     def sizes(self) -> list[int]:
-        """Return the number of atoms in each part."""
+        """Return the number of sharding units (atoms) in each part."""
         return [self.bound(part + 1) - self.bound(part) for part in range(self.parts)]
 
     def part_of(self, atom: int) -> int:

@@ -1,4 +1,4 @@
-"""Decides which replicas reduce their gradients in collectives, and which are guests. Pure.
+"""Decides which replicas reduce gradients in collectives, and which send them as guests. Pure.
 
 A collective needs buffers of equal size, so only replicas with the same layout can take part. They
 form *optimizer instances*, as with Megatron's `num_distributed_optimizer_instances`: each instance
@@ -32,30 +32,37 @@ entry the optimizer is not sharded, and every replica holds all of its state."""
 
 @dataclass(frozen=True, slots=True)
 class Roles:
-    """The replicas of each optimizer instance, in shard order, and the remaining guests."""
+    """The replicas of each optimizer instance, in shard order, and the guest replicas.
+
+    An instance holds one copy of the optimizer state. A guest is in no instance, and sends its
+    gradients to one.
+    """
 
     instances: tuple[tuple[int, ...], ...]
     guests: tuple[int, ...]
 
     @classmethod
     def of(cls, layout: ParallelLayout, holders: Holders = ()) -> Roles:
-        """Assign roles to the replicas of `layout`."""
+        """Divide the replicas of `layout` into optimizer instances and leftover guests."""
         by_shard = holders or (alike_replicas(layout),)
         members = {replica for shard_holders in by_shard for replica in shard_holders}
         guests = (other.replica for other in layout.replicas if other.replica not in members)
         return cls(tuple(zip(*by_shard, strict=True)), tuple(guests))
 
     def instance_of(self, replica: int) -> tuple[int, ...]:
-        """Return the optimizer instance that contains a replica, or () for a guest."""
+        """Return the optimizer instance that contains a replica, or () if there is none."""
         return next((instance for instance in self.instances if replica in instance), ())
 
     def copies_of(self, replica: int) -> tuple[int, ...]:
-        """Return all replicas with the same optimizer shard as `replica`, or () for a guest."""
+        """Return all replicas with `replica`'s optimizer shard, or () if it is in no instance."""
         own = self.instance_of(replica)
         return tuple(instance[own.index(replica)] for instance in self.instances if own)
 
     def host_of(self, guest: int, turn: int) -> tuple[int, ...]:
-        """Return the instance with which a guest exchanges bucket `turn`. Instances take turns."""
+        """Return the optimizer instance that reduces bucket `turn` for a guest replica.
+
+        A guest is in no instance itself. The instances take turns.
+        """
         return self.instances[(self.guests.index(guest) + turn) % len(self.instances)]
 
 
@@ -76,7 +83,8 @@ def alike_replicas(layout: ParallelLayout) -> tuple[int, ...]:
 def part_of(holders: Sequence[Sequence[int]], replica: int) -> OptimizerShard | None:
     """Return the optimizer shard of a replica, or None without the distributed optimizer.
 
-    A guest gets the shard number after the last one, which has no elements.
+    A replica without optimizer state (a guest) gets the shard number after the last one, which has
+    no elements.
     """
     if not holders:
         return None

@@ -86,8 +86,8 @@ def stage_specs(
 ) -> tuple[TensorSpec, ...]:
     """Return the tensors of a stage in model order. A tied weight appears only once.
 
-    With `sequence_parallel`, a slot sees only its part of the sequence after the embeddings, so its
-    gradients of all later replicated tensors are partial.
+    With `sequence_parallel`, a TP slot sees only its part of the sequence after the embeddings, so
+    its gradients of all later replicated tensors are partial.
     """
     return tuple(
         replace(spec, partial_gradient=True)
@@ -101,11 +101,11 @@ def stage_specs(
 
 
 def stage_work(model: ModelMetadata, chunks: tuple[Chunk, ...], length: int) -> AtomSizes:
-    """Return a stage's multiplications per token and atom, for sequences of `length` tokens.
+    """Return a pipeline stage's multiplications per token and sharding unit (atom).
 
-    An embedding lookup counts as none. Tokens are assumed to be spread evenly over the experts.
-    Causal attention sees half of the sequence, and uses each channel once for the scores and once
-    for the weighted sum.
+    Sequences have `length` tokens. An embedding lookup counts as none. Tokens are assumed to be
+    spread evenly over the experts. Causal attention sees half of the sequence, and uses each
+    channel once for the scores and once for the weighted sum.
     """
     counts, has_output = model.counts, any(chunk.has_output for chunk in chunks)
     heads = KV_GROUP if counts.kv_groups else QUERY_HEAD

@@ -125,7 +125,7 @@ class CausalAttention(nn.Module):
     def _causal(
         self, query: Tensor, key: Tensor, value: Tensor, rows: Tensor | None, is_part: bool = False
     ) -> Tensor:
-        """Compute attention within one sequence, or within a document that `is_part` of one.
+        """Compute attention within one sequence, or within one document of a sequence if `is_part`.
 
         `rows` are the dropout hashes of the queries.
         """

@@ -8,7 +8,7 @@ from torch import Tensor
 
 
 def tensors_of(model: Any) -> dict[str, Tensor]:
-    """Return a chunk's parameters and persistent floating-point buffers, by their global names."""
+    """Return a model chunk's parameters and persistent floating-point buffers, by global name."""
     named = dict(model.named_parameters())
     for prefix, module in model.named_modules():
         for name, buffer in module.named_buffers(recurse=False):

@@ -1,7 +1,7 @@
 """Context parallelism (CP) in which each replica may compute any positions of a sequence.
 
 Only attention looks at other positions, so only attention communicates. For each of its KV groups,
-a slot receives the keys and values from the slot that owns the same group in each other replica.
+a TP slot receives the keys and values from the slot that owns the same group in each other replica.
 The replicas may therefore have different TP degrees. The backward pass returns the gradients along
 the same routes. Keys and values are small compared with queries, so they are gathered at once, as
 in Llama 3 (section 3.3.2), instead of being passed around a ring.
@@ -34,7 +34,7 @@ KEYS_TAG = 11
 
 
 class CpRank(NamedTuple):
-    """One slot of a context-parallel group.
+    """One rank of a context-parallel group.
 
     `positions` are the sequence positions that its `replica` computes. `groups` has the KV group of
     each of its KV heads, in storage order.
@@ -46,7 +46,7 @@ class CpRank(NamedTuple):
 
 
 class ContextParallel:
-    """One slot's communication with its CP group, whose `cp_ranks` are keyed by rank in `ep_group`.
+    """One rank's communication with its CP group, whose `cp_ranks` are keyed by rank in `ep_group`.
 
     The slot computes `length` of the `whole_length` positions, in the ranges `runs`. `padded` is
     `length` rounded up to a multiple of `multiple`.
@@ -98,7 +98,7 @@ class ContextParallel:
         )
 
     def own(self, whole: Tensor) -> Tensor:
-        """Select this replica's positions, with padding, from a ``[batch, sequence]`` tensor."""
+        """Select this CP rank's sequence positions, padded, from a ``[batch, sequence]`` tensor."""
         return whole.index_select(1, self.positions)
 
     def whole(self, own: Tensor) -> Tensor:

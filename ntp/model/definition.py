@@ -1,10 +1,10 @@
-"""A model's megatron-core configuration and layer spec, and the configuration of one slot.
+"""A model's megatron-core configuration and layer spec, and the configuration of one TP slot.
 
 megatron-core derives every local size by dividing a global size by the size of the TP group. If a
 rank's configuration has *its own local sizes times the TP degree*, the rank therefore builds
 exactly the shard that it should hold, and the ranks of one group may have different configurations.
 Transformer Engine's layers divide in the same way. So an axis is fully described by the
-configuration fields that are proportional to its number of atoms.
+configuration fields that are proportional to its number of sharding units (atoms).
 
 Configurations are always copied, because constructing a new one would derive other fields from the
 changed ones.
@@ -124,7 +124,7 @@ class Definition:
 
     @property
     def axes(self) -> dict[Axis, tuple[str, ...]]:
-        """The axes that the model may have, with their fields."""
+        """The model's possible sharding axes, with the config fields that scale with each."""
         config = self.config
         axes: dict[Axis, tuple[str, ...]] = {
             KV_GROUP: ("num_query_groups", "num_attention_heads"),
@@ -151,7 +151,7 @@ class Definition:
         return reduce(_part, name.split("."), self.config)
 
     def atoms(self, axis: Axis) -> int:
-        """Return the largest number of atoms that the fields of an axis allow."""
+        """Return the most sharding units (atoms) that the config fields of an axis allow."""
         fields, columns = self.axes[axis], int(self.config.columns_per_atom)
         most = gcd(*map(self.value, fields))
         if axis != VOCAB_ROW and not axis.endswith("_column"):
@@ -173,7 +173,7 @@ class Definition:
         return replace(self, config=config)
 
     def resized(self, atoms: Mapping[Axis, int]) -> Definition:
-        """Return a copy of the model with the given number of atoms on some axes."""
+        """Return a copy of the model with the given number of sharding units on some axes."""
         return self.changed(
             {
                 name: self.value(name) // self.atoms(axis) * count
@@ -218,7 +218,7 @@ class ModelNumerics:
 
 
 def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
-    """Return the configuration of one slot, which has no parallelism except its TP group."""
+    """Return the configuration of one TP slot, which has no parallelism except its TP group."""
     from megatron.core.tensor_parallel import layers
     from megatron.core.utils import is_te_min_version
 

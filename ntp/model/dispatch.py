@@ -1,9 +1,9 @@
-"""Dispatches tokens to the EP ranks that own atoms of their experts, and returns the results.
+"""Dispatches tokens to the EP ranks that own their experts or parts of them, and gets results.
 
-A slot tells every other slot how many rows it has for each of that slot's experts, and then sends
-the rows. The result for a row is the sum over the receiver's blocks of the expert, so any slot may
-own any atoms. The gates stay with the sender. There is no expert capacity, so nothing is padded or
-dropped.
+A TP slot tells every other slot how many rows it has for each of that slot's experts, and then
+sends the rows. The result for a row is the sum over the receiver's blocks of the expert, so any
+slot may own any sharding units (atoms). The gates stay with the sender. There is no expert
+capacity, so nothing is padded or dropped.
 
 megatron-core's dispatcher is not used, because it sends a token to only one owner of an expert, and
 uses gloo's own all-to-all (see `ntp.comm.all_to_all`).
@@ -26,12 +26,12 @@ ROWS_TAG = 12
 
 
 def experts_of(owned: Sequence[Range], blocks: int) -> list[int]:
-    """Return the distinct experts of which a slot owns atoms, in storage order."""
+    """Return the distinct experts that a rank owns in whole or in part, in storage order."""
     return list(dict.fromkeys(expert for expert, _ in runs_of(owned, blocks)))
 
 
 class Dispatch:
-    """The token dispatcher of one slot. `experts` has `experts_of` for each rank of `ep_group`."""
+    """One rank's MoE token dispatcher. `experts` lists the experts of each rank of `ep_group`."""
 
     def __init__(
         self,
@@ -49,8 +49,9 @@ class Dispatch:
     def plan(self, chosen: Tensor, experts: int) -> tuple[Tensor, list[int], Tensor]:
         """Exchange row counts with all ranks, given the `chosen` experts ``[n]`` out of `experts`.
 
-        Returns the indexes into `chosen` to send, sorted by rank and expert, the lengths of these
-        runs, and a host tensor ``[ranks, own experts]`` with the number of incoming rows.
+        Returns the indexes into `chosen` to send, sorted by rank and expert, the number of indexes
+        in each such group, and a host tensor ``[ranks, own experts]`` with the number of incoming
+        rows.
         """
         load, ranks = chosen.bincount(minlength=experts), len(self._lengths)
         heard = self.all_to_all.start(load[self._on_device], self._lengths, [self._own] * ranks)()
@@ -67,9 +68,10 @@ class Dispatch:
         heard: Tensor,
         compute: Callable[[Tensor, list[int]], Tensor],
     ) -> Callable[[], Tensor]:
-        """Start sending `rows` as planned. Return a function that finishes and returns the results.
+        """Start sending token `rows` to their experts. Return a function that awaits the outputs.
 
-        `compute` receives the rows for this slot's experts, and the number of rows of each expert.
+        `compute` receives the rows for this TP slot's experts, and the number of rows of each
+        expert.
         """
         sent = [int(lengths.sum()) for lengths in torch.tensor(runs).split(self._lengths)]
         got = heard.sum(dim=1).tolist()

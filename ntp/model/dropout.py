@@ -36,14 +36,14 @@ class Place(IntEnum):
     AFTER_MLP = 3
 
     def of(self, layer: int) -> int:
-        """Return the dropout site of this point in a global `layer`, counted from 0."""
+        """Return the ID (site) of this dropout in the global `layer`, counted from 0."""
         return layer * len(Place) + self
 
 
 def hidden_dropout(slot: Slot, config: Any, site: int, hidden: Tensor) -> Tensor:
     """Apply dropout to `hidden` states of shape ``[sequence, batch, channels]``.
 
-    With sequence parallelism, `hidden` is the slot's part of the sequence.
+    With sequence parallelism, `hidden` is the TP slot's part of the sequence.
     """
     if not (config.hidden_dropout and slot.sequences.keys):
         return hidden
@@ -60,7 +60,7 @@ def hidden_dropout(slot: Slot, config: Any, site: int, hidden: Tensor) -> Tensor
 def query_hashes(slot: Slot, site: int, query: Tensor, stop: int) -> Tensor:
     """Return the row hashes ``[queries, batch, heads, 1]`` for dropout on the attention weights.
 
-    `query` has the slot's queries, and ends before position `stop`.
+    `query` has the TP slot's queries, and ends before position `stop`.
     """
     axis, device = QUERY_HEAD if slot.all_heads else KV_GROUP, query.device
     runs, atom_heads = slot.owned[axis], query.shape[2] // slot.atoms(axis)
@@ -129,7 +129,7 @@ def _bias_dropout_add(
 
 
 def _rows(slot: Slot, site: int, positions: Tensor) -> Tensor:
-    """Return the token hashes ``[sequence, batch]`` at a site, given the hashes of `positions`."""
+    """Return the token hashes ``[sequence, batch]`` for one dropout, given those of `positions`."""
     tokens = positions.unsqueeze(-1) ^ slot.sequences.device_keys
     return _mixed(tokens.add_(site * _STRIDE % 2**32 - 2**31))
 

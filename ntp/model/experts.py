@@ -1,4 +1,4 @@
-"""Mixture-of-experts layers whose experts are distributed unevenly over the slots of a replica.
+"""Mixture-of-experts layers whose experts are distributed unevenly over the TP slots of a replica.
 
 A router (`ntp.model.router`) assigns `top_k` experts to each token. The token's output is the sum
 of their outputs, weighted by their gates, plus the output of the shared experts, which are sharded
@@ -47,9 +47,9 @@ from everstep.ntp.model.vocabulary import local_numbers
 
 
 class ExpertShard(nn.Module):
-    """One slot's shard of a mixture-of-experts layer. `config` is the slot's configuration.
+    """One TP slot's shard of a mixture-of-experts layer. `config` is the slot's configuration.
 
-    With e local atoms of f columns each, and hidden size h, the parameters are:
+    With e local sharding units (atoms) of f columns each, and hidden size h, the parameters are:
 
     - ``experts.weight1``: [e, f, h], or [e, 2, f, h] if gated, with gates before ups.
     - ``experts.weight2``: [e, h, f].
@@ -83,7 +83,8 @@ class ExpertShard(nn.Module):
     def forward(self, hidden: Tensor, **_unused: Any) -> tuple[Tensor, None]:
         """Return the layer's output, shaped like `hidden`, and None, since the biases are included.
 
-        `hidden` is ``[sequence, batch, h]``, or this slot's part of it with sequence parallelism.
+        `hidden` is ``[sequence, batch, h]``, or this TP slot's part of it with sequence
+        parallelism.
         """
         entered = self._enter(hidden)
         routed = self._own_experts if self._slot.dispatch is None else self._ep_group_experts
@@ -109,7 +110,7 @@ class ExpertShard(nn.Module):
     def _ep_group_experts(
         self, tokens: Tensor, gates: Tensor, experts: Tensor
     ) -> Callable[[], Tensor]:
-        """Return a function that computes the EP group's output for this slot's tokens."""
+        """Return a function that computes the EP group's output for this TP slot's tokens."""
         dispatch, parts = self._slot.dispatch, EvenParts(len(tokens), self._group.size())
         assert dispatch is not None
         start, stop = (parts.bound(self._group.rank() + n) * experts.shape[-1] for n in (0, 1))
@@ -125,7 +126,7 @@ class ExpertShard(nn.Module):
         runs: list[int],
         start: Callable[[Tensor], Callable[[], Tensor]],
     ) -> Callable[[], Tensor]:
-        """Call `start` on the rows of the (token, choice) `pairs`.
+        """Call `start` to run the experts on the tokens of the (token, top-k choice) `pairs`.
 
         Returns a function that sums the results, weighted by the gates.
         """
@@ -141,7 +142,7 @@ class ExpertShard(nn.Module):
         return added
 
     def _compute(self, values: Tensor, counts: list[int], sizes: Tensor | None = None) -> Tensor:
-        """Apply each local expert to its `counts` rows. `sizes` is `counts` on the GPU."""
+        """Apply each local expert to its `counts` token rows. `sizes` is `counts` on the GPU."""
         if self._slot.blocks == 1:
             return self._by_atoms(values, counts, sizes)
         rows = values.split(counts)
@@ -157,13 +158,13 @@ class ExpertShard(nn.Module):
         return torch.cat(outputs)
 
     def _by_atoms(self, values: Tensor, counts: list[int], sizes: Tensor | None = None) -> Tensor:
-        """Apply each local atom to its `counts` rows of `values`."""
+        """Apply each local expert or expert block (atom) to its `counts` rows of `values`."""
         sizes = torch.tensor(counts, device=values.device) if sizes is None else sizes
         values = _activate(self._config, self._linear(1, values, counts, sizes))
         return self._linear(2, values, counts, sizes)
 
     def _by_blocks(self, rows: Sequence[Tensor]) -> Tensor:
-        """Apply the slot's blocks of each expert to that expert's `rows`."""
+        """Apply this TP rank's column blocks of each expert to that expert's token `rows`."""
         lengths = [len(run) for _, run in self._runs]
         parts = {name: tensor.split(lengths) for name, tensor in self.experts.items()}
         outputs = [torch.zeros_like(tensor) for tensor in rows]
@@ -197,7 +198,7 @@ class ExpertShard(nn.Module):
         return values
 
     def _enter(self, hidden: Tensor) -> Tensor:
-        """Return all tokens of the replica. Backward sums their gradients over the slots."""
+        """Return all tokens of the replica. Backward sums their gradients over the TP slots."""
         from megatron.core.tensor_parallel.mappings import (
             copy_to_tensor_model_parallel_region,
             gather_from_sequence_parallel_region,
@@ -208,7 +209,7 @@ class ExpertShard(nn.Module):
         return copy_to_tensor_model_parallel_region(hidden, group=self._group)  # type: ignore[no-any-return]
 
     def _leave(self, output: Tensor) -> Tensor:
-        """Sum the output over the slots, and scatter it if sequence parallelism is on."""
+        """Sum the output over the TP slots, and scatter it if sequence parallelism is on."""
         from megatron.core.tensor_parallel.mappings import (
             reduce_from_tensor_model_parallel_region,
             reduce_scatter_to_sequence_parallel_region,

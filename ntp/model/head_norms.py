@@ -1,6 +1,6 @@
 """RMSNorm of queries and keys across all heads of a token, as in OLMo 2 and MiniMax-M2.
 
-Each slot has only some heads, so the mean square is summed over the tensor-parallel group: one
+Each TP slot has only some heads, so the mean square is summed over the tensor-parallel group: one
 number per token and norm, in forward and in backward.
 
 The weights are replicated, and a slot's gradient covers only its own heads. Sharded weights would
@@ -21,7 +21,7 @@ from everstep.ntp.model.split_kv_groups import SplitKvGroups
 
 
 def normalize_across_heads(attention: nn.Module, whole: Any, slot: Slot) -> None:
-    """Replace the QK norms of a slot's `attention`. `whole` is the unsharded configuration."""
+    """Replace the QK norms of a TP slot's `attention`. `whole` is the unsharded configuration."""
     heads, groups = whole.num_attention_heads, whole.num_query_groups
     owned = slot.owned[QUERY_HEAD if slot.all_heads else KV_GROUP]
     atoms = [atom for run in owned for atom in range(run.start, run.stop)]
@@ -37,7 +37,7 @@ def normalize_across_heads(attention: nn.Module, whole: Any, slot: Slot) -> None
 
 
 class _NormAcrossHeads(nn.Module):
-    """An RMSNorm across `heads` heads, of which this slot has the ones in `own`.
+    """An RMSNorm across `heads` heads, of which this TP slot has the ones in `own`.
 
     Each local head is weighted with `fraction` in the mean.
     """
@@ -65,7 +65,7 @@ class _NormAcrossHeads(nn.Module):
 
 
 class _Summed(torch.autograd.Function):
-    """An all-reduce whose gradient is all-reduced too, since slots apply it to other heads."""
+    """An all-reduce whose gradient is all-reduced too, as every TP rank uses the sum."""
 
     @staticmethod
     def forward(ctx: Any, part: Tensor, group: Any) -> Tensor:

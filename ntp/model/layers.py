@@ -1,10 +1,10 @@
 """Builds models with uneven tensor-parallel shards from unchanged megatron-core layers.
 
-`build_chunk` builds one slot's shard of one pipeline stage or virtual stage. The result is a
+`build_chunk` builds one TP slot's shard of one pipeline stage or virtual stage. The result is a
 GPTModel with only that stage's layers, which keep their global layer numbers.
 `ntp.model.definition` explains how megatron-core builds uneven shards. Modules that must know which
-atoms the slot owns, and not only how many, are replaced. `ntp.model.vocabulary` replaces the
-embedding and the cross-entropy, and `ntp.model.megatron_layers` lists the others.
+sharding units (atoms) the slot owns, and not only how many, are replaced. `ntp.model.vocabulary`
+replaces the embedding and the cross-entropy, and `ntp.model.megatron_layers` lists the others.
 `ntp.model.binding` names the parameters, so that they can be bound to their values.
 """
 
@@ -60,7 +60,7 @@ from everstep.ntp.model.vocabulary import (
 def build_chunk(
     model: Definition, numerics: ModelNumerics, slot: Slot, chunk: Chunk | None = None
 ) -> nn.Module:
-    """Build a slot's shard of `chunk`, or of the whole model if `chunk` is None.
+    """Build a TP slot's shard of `chunk`, or of the whole model if `chunk` is None.
 
     Before use, the parameters must be bound to their values, which also moves them to the GPU.
 
@@ -130,7 +130,7 @@ def _layer(
 ) -> nn.Module:
     """Build layer `number` (counted from 0), or a copy of it as the MTP layer at `mtp_depth`.
 
-    `whole` is the configuration of the unsharded model, and `local` is the slot's.
+    `whole` is the configuration of the unsharded model, and `local` is the TP slot's.
     """
     from megatron.core.transformer.spec_utils import build_module
 
@@ -187,7 +187,7 @@ def _recomputed(forward: Callable[..., Any], slot: Slot, *given: Any, **named: A
 
 
 def _own_rows(embedding: Any, rows: Tensor, slot: Slot) -> None:
-    """Restrict megatron-core's embedding to the token ids that the slot owns."""
+    """Restrict megatron-core's embedding to the token ids that the TP slot owns."""
     embedding.word_embeddings = VocabularyShard(
         embedding.word_embeddings.weight, rows, slot.group, embedding.reduce_scatter_embeddings
     )
@@ -217,7 +217,7 @@ def _gpt_model_class() -> Any:
     from megatron.core.models.gpt import GPTModel
 
     class UnevenGPTModel(GPTModel):  # type: ignore[misc]
-        """GPTModel whose loss finds the target among the rows that this slot owns."""
+        """GPTModel whose loss finds the target among the rows that this TP slot owns."""
 
         slot: Slot
         chunk: Chunk

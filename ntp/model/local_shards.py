@@ -1,4 +1,4 @@
-"""One slot's tensors as views into flat buffers.
+"""One TP slot's tensors as views into flat buffers.
 
 The master parameters of a slot are stored in one flat tensor, and so is each optimizer moment. A
 buffer begins with the tensor-parallel tensors in the order of their specs, and ends with the
@@ -42,8 +42,8 @@ ALIGNMENT = 8
 class BufferPlacement:
     """The location of one tensor in a flat buffer.
 
-    `shape` is the shape of the slot's local tensor. The buffer holds the range `elements` of that
-    flattened tensor, starting at `offset`.
+    `shape` is the shape of the TP slot's local tensor. The buffer holds the range `elements` of
+    that flattened tensor, starting at `offset`.
     """
 
     spec: TensorSpec
@@ -58,7 +58,7 @@ class BufferPlacement:
 
 
 class StateBlock(NamedTuple):
-    """A view of the `values` in one `box` of the global tensor that `spec` describes."""
+    """A view of the `values` in one rectangular slice (`box`) of the global tensor `spec`."""
 
     spec: TensorSpec
     box: Box
@@ -70,7 +70,7 @@ BlockPlace = tuple[TensorSpec, Box, list[int], int]
 
 
 def block_places(placement: BufferPlacement, owned: Sequence[Range]) -> Iterator[BlockPlace]:
-    """Yield the locations of a tensor's boxes in a buffer, for a slot with the atoms `owned`."""
+    """Yield where a tensor's slices lie in the flat buffer of a rank with the shard `owned`."""
     shape = placement.shape
     strides = [prod(shape[dim + 1 :]) for dim in range(len(shape))]
     origin = placement.offset - placement.elements.start
@@ -88,7 +88,7 @@ def blocks_at(flat: torch.Tensor, places: Iterable[BlockPlace]) -> list[StateBlo
 
 
 def common_views(kinds: Sequence[Sequence[StateBlock]], theirs: Boxes) -> list[torch.Tensor]:
-    """Return views of the intersection of local blocks with another rank's boxes.
+    """Return views of the overlap between local tensor blocks and another rank's slices (boxes).
 
     Both ranks get the same order. `kinds` lists the blocks of several buffers, whose views are
     concatenated. Each kind has either all blocks of the first kind, or only the ones that are not
@@ -114,7 +114,7 @@ def _common_places(
 
 
 class LocalShards:
-    """The map from atoms to locations in one slot's flat buffers.
+    """The map from a TP rank's shards of the model's tensors to locations in its flat buffers.
 
     A buffer has ``total`` elements, or ``elements`` without padding. Its first ``sharded`` elements
     hold the tensor-parallel tensors, and the rest hold the replicated ones. `part` is the optimizer
@@ -153,13 +153,13 @@ class LocalShards:
 
     @property
     def kinds(self) -> tuple[LocalShards, ...]:
-        """The maps of the master parameters and of the two Adam moments."""
+        """The buffer maps of the master parameters and of the two Adam moments."""
         moments = self._without_frozen or self
         return self, moments, moments
 
     @cached_property
     def _without_frozen(self) -> LocalShards | None:
-        """The map without frozen tensors, or None if no tensor is frozen.
+        """This buffer map without frozen tensors, or None if no tensor is frozen.
 
         Frozen tensors have their own buckets, so the shards of the other tensors do not change.
         """
@@ -174,11 +174,11 @@ class LocalShards:
         return make(self.total, dtype=dtype, device=device)
 
     def atoms(self, spec: TensorSpec) -> tuple[Range, ...]:
-        """Return the slot's atoms of a tensor in storage order, or () for a replicated tensor."""
+        """Return the rank's sharding units of a tensor in storage order, or () if replicated."""
         return owned_atoms(spec, self._shards, self.slot)
 
     def blocks(self, flat: torch.Tensor) -> list[StateBlock]:
-        """Return views that cover each element of `flat` once, with their global boxes."""
+        """Return views that cover `flat` once, each with its slice (box) of the global tensor."""
         return blocks_at(flat, self._places)
 
     @cached_property
@@ -188,11 +188,11 @@ class LocalShards:
         ]
 
     def tensor(self, flat: torch.Tensor, placement: BufferPlacement) -> torch.Tensor:
-        """Return a view of one tensor in `flat`, in its local shape with an atom dimension."""
+        """Return a view of one local tensor in `flat`, with a dimension for its sharding units."""
         return flat[placement.offset : placement.stop].view(placement.shape)
 
     def is_like(self, other: LocalShards) -> bool:
-        """Return whether another map of the same tensors stores the same elements at each index."""
+        """Return whether another buffer map of these tensors gives each element the same index."""
         specs = (placement.spec for placement in self.placements)
         return (self.part, self.placements) == (other.part, other.placements) and all(
             self.atoms(spec) == other.atoms(spec) for spec in specs

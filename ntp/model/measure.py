@@ -1,11 +1,12 @@
 """Finds the tensors of a model, and how they are sharded, by building the model.
 
 *Sharding.* The model is built on the meta device, once unchanged, and once for each axis with one
-more atom. A tensor that grows belongs to that axis, and the growth is the size of an atom. Growth
-does not reveal that a parameter fuses several blocks, such as gates and ups. That is read from its
-``partition_sizes`` or ``partition_stride``, or from the way in which megatron-core saves it.
+more sharding unit (atom). A tensor that grows belongs to that axis, and the growth is the size of
+an atom. Growth does not reveal that a parameter fuses several blocks, such as gates and ups. That
+is read from its ``partition_sizes`` or ``partition_stride``, or from the way in which megatron-core
+saves it.
 
-*Partial gradients.* A scaled-down copy runs forward and backward as one of two slots. All of its
+*Partial gradients.* A scaled-down copy runs forward and backward as one of two TP slots. All of its
 sharded weights are NaN, and its fake process group returns finite numbers for every all-reduce. A
 replicated tensor therefore gets a NaN gradient if that gradient depends on the slot's own atoms
 with no all-reduce in between.
@@ -71,7 +72,7 @@ class _Built(NamedTuple):
 
 
 def whole_slot(model: Definition, ranks: int = 1) -> Slot:
-    """Return a slot that owns all atoms, in a fake TP group of size `ranks`."""
+    """Return a TP rank that owns the whole model, in a fake TP group of size `ranks`."""
     return Slot({axis: (Range(0, model.atoms(axis)),) for axis in model.axes}, FakeGroup(ranks))
 
 
@@ -126,7 +127,7 @@ def _own_modules(model: nn.Module) -> tuple[str, ...]:
 
 
 def _other_mixers(model: nn.Module) -> tuple[str, ...]:
-    """Return the classes of the attention and MLP modules that may mix positions in unknown ways.
+    """Return the attention and MLP classes that may mix sequence positions in unknown ways.
 
     These are all classes except megatron-core's attention and MLP, and everstep's replacements.
     """
@@ -140,7 +141,7 @@ def _other_mixers(model: nn.Module) -> tuple[str, ...]:
 
 
 def _pieces(model: Definition, specs: Sequence[TensorSpec]) -> int:
-    """Return the number of atoms into which `ntp.model.split_kv_groups` can split a KV group."""
+    """Return the number of parts into which `ntp.model.split_kv_groups` can split a KV group."""
     heads, groups = model.config.num_attention_heads, model.config.num_query_groups
     attention = [spec for spec in specs if spec.axis == KV_GROUP]
     if not attention or heads == groups or len(model.axes[KV_GROUP]) != 2:
@@ -270,7 +271,7 @@ def _cut(model: Definition, name: str, axis: Axis, base: _Built, grown: _Built) 
 
 
 def _check_division(model: Definition, base: Mapping[str, _Built], cuts: Mapping[str, Any]) -> None:
-    """Check that a slot that owns all atoms builds the same shapes at TP degrees 1 and 2."""
+    """Check that a rank that owns the whole model builds the same shapes at TP degrees 1 and 2."""
     for name, tensor in tensors_of(_on_meta(model, whole_slot(model, 2))).items():
         shape, wanted = tuple(tensor.shape), base[name].shape
         if shape != wanted:
@@ -282,7 +283,7 @@ def _check_division(model: Definition, base: Mapping[str, _Built], cuts: Mapping
 
 
 def _unnamed(model: Definition, name: str, shape: tuple[int, ...]) -> str:
-    """Return the remedy for a tensor that grows with configuration fields that are on no axis."""
+    """Return advice for a tensor that grows with config fields that no sharding axis lists."""
     named = {"num_layers", "hidden_size"}.union(*model.axes.values())
     found = []
     for field, value in vars(model.config).items():
@@ -334,7 +335,7 @@ def _with_own_values(small: Definition) -> set[str]:
 
 
 def _partial(small: Definition, numerics: ModelNumerics, cuts: Mapping[str, Any]) -> set[str]:
-    """Return the names of the replicated tensors whose gradients are partial."""
+    """Return the names of the replicated tensors whose gradients must be summed over TP ranks."""
     model = build_chunk(small, numerics, whole_slot(small, 2)).double()
     tensors = tensors_of(model)
     for name, tensor in tensors.items():

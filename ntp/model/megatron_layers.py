@@ -3,7 +3,7 @@
 | megatron-core's module | replacement | reason |
 | norms | `Norm` | They reject sequence parallelism, although norms work per position. |
 | DotProductAttention | `ntp.model.attention` | It keeps all scores, and rejects MLA. |
-| MoELayer | `ntp.model.experts` | It needs the same number of experts on each slot. |
+| MoELayer | `ntp.model.experts` | It needs the same number of experts on each TP slot. |
 | MLA down projections | `ntp.model.latent` | They are sharded evenly. |
 
 A hybrid model is built as a GPT whose layers have either a mixer or an MLP, as in HybridModel.
@@ -36,7 +36,7 @@ HYBRID_LAYERS: Final = {
 
 
 def layer_specs(spec: Any, config: Any, slot: Slot) -> tuple[list[Any], Any]:
-    """Return the specs of all layers and of the final norm, for a slot with `config`.
+    """Return the specs of all layers and of the final norm, for a TP slot with `config`.
 
     `spec` is a `Definition.spec`. Raises ModelRefused.
     """
@@ -64,7 +64,7 @@ def layer_specs(spec: Any, config: Any, slot: Slot) -> tuple[list[Any], Any]:
 
 
 def with_split_kv_groups(spec: Any, split_kv_groups: SplitKvGroups, place: str = "") -> Any:
-    """Return a copy of a layer spec for a slot that owns query heads instead of KV groups."""
+    """Return a copy of a layer spec for a TP rank that owns query heads instead of KV groups."""
     if place == "linear_qkv":
         return builder(partial(split_kv_groups.projection, spec))
     return _with_parts(spec, lambda part, name: with_split_kv_groups(part, split_kv_groups, name))
@@ -225,7 +225,7 @@ def _ours(spec: Any, slot: Slot, place: str = "") -> Any:
 
 
 def _with_parts(spec: Any, changed: Callable[[Any, str], Any]) -> Any:
-    """Return a copy of a spec in which each part is replaced with ``changed(part, name)``."""
+    """Return a copy of a spec with each submodule spec replaced by ``changed(part, name)``."""
     if isinstance(spec, partial):
         return partial(spec, **{name: changed(part, name) for name, part in spec.keywords.items()})
     if is_dataclass(spec) and not isinstance(spec, type):

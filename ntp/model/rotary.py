@@ -1,4 +1,4 @@
-"""Adapts rotary position embeddings (RoPE) to a slot's positions and to other rotary bases."""
+"""Adapts rotary position embeddings (RoPE) to a rank's sequence positions and to other bases."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ stage changes it."""
 
 
 def rotate_own_positions(model: nn.Module, slot: Slot) -> None:
-    """Add hooks that build RoPE tables for the whole sequence and select the slot's positions.
+    """Add hooks that build RoPE tables for the whole sequence and select this CP rank's part.
 
     In a packed sequence, a token's position is counted within its document.
     """

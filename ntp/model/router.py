@@ -33,7 +33,7 @@ from everstep.ntp.model.slot import Slot
 
 
 class Router(nn.Module):
-    """A top-k router that is replicated on each slot.
+    """A top-k router that is replicated on each TP slot.
 
     Its parameters are ``weight`` [experts, h], and ``bias`` if linear layers have biases.
     """
@@ -161,7 +161,7 @@ class Router(nn.Module):
 
 
 def follow_counts(update: Update, values: Tensor, counts: Tensor, bias_rate: float) -> None:
-    """Update a router's buffer from the `counts` of tokens per expert in a step."""
+    """Update a router's expert bias or token fractions from a step's token `counts` per expert."""
     counts = counts.double()
     if update is Update.EXPERT_SHARES:
         values.copy_(counts / counts.sum().clamp(min=1))

@@ -13,13 +13,19 @@ from torch import Tensor
 
 
 def take_rows(matrix: Tensor, rows: Tensor, runs: list[int]) -> Tensor:
-    """Select `rows` of `matrix`, with a deterministic backward pass. `runs` are the run lengths."""
+    """Select `rows` of `matrix`, with a deterministic backward pass.
+
+    `rows` consists of segments without duplicates, whose lengths are `runs`.
+    """
     taken: Tensor = _TakeRows.apply(matrix, rows, runs)  # type: ignore[no-untyped-call]
     return taken
 
 
 def add_rows(total: Tensor, rows: Tensor, values: Tensor, runs: list[int]) -> Tensor:
-    """Add `values` to `rows` of `total` in place, run by run, and return `total`."""
+    """Add `values` to `rows` of `total` in place and deterministically, and return `total`.
+
+    The rows are added in segments without duplicates, whose lengths are `runs`.
+    """
     for row, run_values in zip(rows.split(runs), values.split(runs), strict=True):
         total.index_add_(0, row, run_values)
     return total

@@ -31,7 +31,7 @@ class Packing:
     """The loss mask: 1 where the label of a position has a loss, and 0 elsewhere."""
 
     def padded(self, padding: int) -> Packing:
-        """Append `padding` positions, which join the last document and have no loss."""
+        """Append `padding` tokens without loss to the last document of each sequence."""
         if not padding:
             return self
         positions, learned = (

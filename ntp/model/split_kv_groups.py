@@ -1,11 +1,12 @@
-"""Attention that is sharded by query head, so that a KV group may span several slots.
+"""Attention that is sharded by query head, so that a KV group may span several TP slots.
 
-A group's rows in the QKV projection are split into equal parts, one per atom, regardless of where
-queries end and keys begin. Every weight therefore has one owner, as on any other axis, and gradient
-synchronization, norms, digests and the optimizer need no special case. Each slot computes its own
-rows. An all-reduce assembles the outputs of the split groups, from which a slot takes its own
-queries and the group's keys and values. In the backward pass, the same all-reduce sums their
-gradients. Unsplit groups are not communicated: at TP7 with eight groups, only one group is.
+A group's rows in the QKV projection are split into equal parts, one per sharding unit (atom),
+regardless of where queries end and keys begin. Every weight therefore has one owner, as on any
+other axis, and gradient synchronization, norms, digests and the optimizer need no special case.
+Each slot computes its own rows. An all-reduce assembles the outputs of the split groups, from which
+a slot takes its own queries and the group's keys and values. In the backward pass, the same
+all-reduce sums their gradients. Unsplit groups are not communicated: at TP7 with eight groups, only
+one group is.
 
 Attention kernels expect groups of equal size. A slot with 8 heads of one group and 2 of another
 passes them five groups of 2 heads, four of which have the same keys and values.
@@ -33,7 +34,7 @@ Run = tuple[int, Range]
 
 @dataclass(frozen=True, slots=True)
 class SplitKvGroups:
-    """One slot's part of the KV groups, when query heads are the atoms."""
+    """One TP rank's part of the KV groups, when attention is sharded by query head."""
 
     runs: tuple[Run, ...]
     """The slot's atoms by KV group, in storage order."""
@@ -47,7 +48,7 @@ class SplitKvGroups:
 
     @classmethod
     def of(cls, config: Any, slot: Slot) -> SplitKvGroups:
-        """Describe a slot that owns query heads. `config` is the unsharded configuration."""
+        """Describe a TP slot that owns query heads. `config` is the unsharded configuration."""
         atoms = sum(map(len, slot.all_heads))
         pieces = atoms // config.num_query_groups
         cut = sorted({group for group, run in runs_of(slot.all_heads, pieces) if len(run) < pieces})
@@ -56,17 +57,17 @@ class SplitKvGroups:
 
     @property
     def atoms(self) -> int:
-        """The number of atoms that the slot owns."""
+        """The number of sharding units (atoms) of query heads that this TP rank owns."""
         return sum(len(run) for _, run in self.runs)
 
     @property
     def together(self) -> int:
-        """The number of atoms in each of the equal groups that the attention kernel sees."""
+        """The number of sharding units (atoms) per query group, as the attention kernel sees it."""
         return gcd(*(len(run) for _, run in self.runs))
 
     @property
     def fields(self) -> dict[str, int]:
-        """The numbers of heads and query groups for the slot's configuration."""
+        """The numbers of heads and query groups for the TP slot's configuration."""
         total = self.atoms * self.group.size()
         return {
             "num_attention_heads": total * self.heads,
@@ -74,7 +75,7 @@ class SplitKvGroups:
         }
 
     def projection(self, spec: Any, inputs: int, outputs: int, **options: Any) -> nn.Module:
-        """Build a `linear_qkv` that holds the slot's rows and returns the requested `outputs`."""
+        """Build a `linear_qkv` that holds this rank's rows and returns the requested `outputs`."""
         from megatron.core.transformer.spec_utils import ModuleSpec, build_module
 
         degree, shared = self.group.size(), 2 * options["config"].kv_channels
@@ -87,7 +88,7 @@ class SplitKvGroups:
         return linear
 
     def _own(self, computed: Tensor, shared: int) -> Tensor:
-        """Turn the slot's projection output into the queries, keys and values of its heads.
+        """Turn the TP slot's projection output into the queries, keys and values of its heads.
 
         `computed` is ``[sequence, batch, rows]``. `shared` is the number of channels of a group's
         keys and values.
@@ -107,7 +108,7 @@ class SplitKvGroups:
         return torch.cat(found, dim=-1)
 
     def places(self, computed: Tensor, pool: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield each local run of a split group as a pair of views, into `computed` and `pool`.
+        """Yield each local part of a split KV group as a pair of views, into `computed` and `pool`.
 
         `pool` holds all split groups, as ``[sequence, batch, groups, pieces, rows]``.
         """
@@ -118,10 +119,10 @@ class SplitKvGroups:
 
 
 class _Pooled(torch.autograd.Function):
-    """The all-reduce that assembles the split KV groups. It returns the slot's rows and the pool.
+    """The all-reduce that assembles the KV groups that span several TP ranks.
 
-    The rows pass through, so that the backward pass gets here even on a slot that has no part of a
-    split group.
+    It returns this rank's rows of the QKV output, and the assembled groups. The rows pass through,
+    so that the backward pass gets here even on a rank that has no part of a split group.
     """
 
     @staticmethod

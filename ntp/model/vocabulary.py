@@ -1,7 +1,8 @@
 """Embedding and cross-entropy over an unevenly sharded vocabulary.
 
-Both need to know which token ids a slot owns, and not only how many. After a failure these ids are
-not contiguous, so a table maps each token id to its local row, or to -1 if another slot owns it.
+Both need to know which token ids a TP slot owns, and not only how many. After a failure these ids
+are not contiguous, so a table maps each token id to its local row, or to -1 if another slot owns
+it.
 
 The cross-entropy uses two all-reduces: one for the maximum, and one for both the target logit and
 the sum of exponentials. This follows Shoeybi et al., "Megatron-LM" (2019), section 3.
@@ -25,7 +26,7 @@ of padding, and a slot that has only padding would be blamed for a numerical fau
 
 
 class VocabularyShard(nn.Module):
-    """The embedding of the token ids that one slot owns, summed over the TP group.
+    """The embedding of the token ids that one TP slot owns, summed over the TP group.
 
     `rows` maps a token id to its local row of `weight`, or to -1 if another slot owns it. With
     `sequence_parallel`, each slot gets the sum only for its part of the sequence.
@@ -101,9 +102,9 @@ class VocabularyCrossEntropy(torch.autograd.Function):
 
 
 def local_numbers(owned: Sequence[Range], total: int, per_atom: int = 1) -> Tensor:
-    """Return a slot's local index for each of `total` items, or -1 for items that it does not own.
+    """Return a TP slot's local index for each of `total` items, or -1 if it lacks the item.
 
-    An atom has `per_atom` items.
+    A sharding unit (atom) has `per_atom` items.
     """
     numbers = torch.full((total,), -1, dtype=torch.long, device="cpu")
     mine = torch.cat(
@@ -116,7 +117,7 @@ def local_numbers(owned: Sequence[Range], total: int, per_atom: int = 1) -> Tens
 def split_padding(rows: Tensor, token_ids: int | None) -> tuple[Tensor, Tensor | None]:
     """Split the `local_numbers` of a vocabulary into the real token ids and local padding rows.
 
-    The second result is None if the slot has no padding.
+    The second result is None if the TP slot has no padding.
     """
     if token_ids is None:
         return rows, None

@@ -1,4 +1,4 @@
-"""Window sizes for operations that scan all of a slot's state.
+"""Window sizes for operations that scan all of a TP slot's state.
 
 Intermediate results take only the memory of one window, whatever the size of the state. A CPU is
 fastest when a window fits in its cache. A GPU is fastest when each kernel runs for longer than it
@@ -18,7 +18,7 @@ LAUNCHED = 1 << 24
 
 
 def window_on(device: torch.device) -> int:
-    """Return the number of elements in a window on `device`."""
+    """Return how many elements to process at a time on `device` when scanning large tensors."""
     return CACHED if device.type == "cpu" else LAUNCHED
 
 

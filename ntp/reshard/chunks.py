@@ -62,7 +62,7 @@ class TransferLimits:
 
 @dataclass(frozen=True, slots=True)
 class Piece(Generic[T]):
-    """A piece of state of `nbytes` bytes. `item` is the caller's handle to it."""
+    """A part of one tensor to transfer, of `nbytes` bytes. `item` is the caller's handle to it."""
 
     item: T
     nbytes: int
@@ -70,7 +70,7 @@ class Piece(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Segment(Generic[T]):
-    """Bytes start..stop-1 of a piece."""
+    """Bytes start..stop-1 of a `Piece`, which is a part of one tensor to transfer."""
 
     item: T
     start: int
@@ -87,9 +87,10 @@ StateChunk = tuple[Segment[T], ...]
 
 
 def cut(pieces: Iterable[Piece[T]], limits: TransferLimits) -> Iterator[StateChunk[T]]:
-    """Yield the chunks of one stream. Every byte of every piece is in exactly one chunk.
+    """Split the tensor pieces that one rank sends to another into messages (chunks).
 
-    Pieces are consumed lazily, so the whole stream is never in memory.
+    Every byte of every piece is in exactly one chunk. Pieces are consumed lazily, so they are never
+    all in memory.
     """
     packed: list[Segment[T]] = []
     free = limits.chunk_bytes
@@ -113,14 +114,17 @@ def cut(pieces: Iterable[Piece[T]], limits: TransferLimits) -> Iterator[StateChu
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """The sending and the receiving rank of a stream."""
+    """The sending and the receiving rank of a stream of resharding messages."""
 
     sender: int
     receiver: int
 
 
 def in_turn(streams: Mapping[Route, Iterable[T]], size: int) -> Iterator[tuple[Route, T]]:
-    """Yield the items of one rank's streams in the global order. `size` is the number of ranks."""
+    """Yield the items of one rank's message streams in the deadlock-free order of all ranks.
+
+    `size` is the number of ranks.
+    """
 
     def turn(route: Route) -> tuple[int, int]:
         return (route.receiver - route.sender) % size, route.sender
@@ -137,21 +141,21 @@ def in_turn(streams: Mapping[Route, Iterable[T]], size: int) -> Iterator[tuple[R
 
 @dataclass(frozen=True, slots=True)
 class Post(Generic[T]):
-    """The instruction to post all chunks of a window."""
+    """The instruction to start the sends and receives of one batch (window) of messages."""
 
     window: tuple[T, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """The instruction to finish the oldest unfinished window."""
+    """The instruction to wait for the oldest unfinished batch (window) of messages."""
 
 
 def windows(chunks: Iterable[T], in_flight: int) -> Iterator[Post[T] | Wait]:
-    """Yield the instructions that post and finish each of a rank's chunks exactly once.
+    """Yield the instructions that start and finish a rank's messages, in batches (windows).
 
-    If `in_flight` allows, there are two windows, so that one is in transit while the other is
-    packed or unpacked.
+    Each message is in exactly one window. If `in_flight` allows, there are two windows, so that one
+    is in transit while the other is packed or unpacked.
     """
     width = max(1, in_flight // 2)
     unfinished = 0

@@ -1,8 +1,8 @@
-"""The conversion of a slot's buffers to its next layout, without a second copy of its state.
+"""The conversion of a TP slot's buffers to its next layout, without a second copy of its state.
 
 A slot's current state must stay intact until all ranks have received what they lack. If another
 rank is lost before then, recovery starts from the current layout. The slot therefore receives only
-the atoms that it gains, into small separate buffers.
+the sharding units (atoms) that it gains, into small separate buffers.
 
 Once the next layout takes effect, `LayoutChange.complete` converts one kind of state at a time. It
 fills a new buffer with the kept and the gained atoms, and frees both sources before it converts the
@@ -34,9 +34,10 @@ FlatState = tuple[LocalShards, list[torch.Tensor]]
 
 
 class LayoutChange:
-    """The change from the `present` state to the `following` one, which has no buffers yet.
+    """The change of a rank's weights and optimizer state from one parallel layout to the next.
 
-    For each kind of state, `gained` has the blocks into which the gained boxes are received.
+    The `present` state has buffers, and the `following` one has none yet. For each kind of state,
+    `gained` has the blocks that receive the elements that this rank lacks.
     """
 
     def __init__(self, present: FlatState, following: FlatState, gained: Sequence[Boxes]) -> None:
@@ -52,8 +53,7 @@ class LayoutChange:
             self.gained.append([StateBlock(s, box, e.view(box.shape)) for (s, box), e in places])
 
     def complete(self) -> None:
-        """Allocate and fill the buffers of the following state, and free those of the present
-        one."""
+        """Allocate and fill the state buffers of the new layout, and free those of the old one."""
         (present, olds), (following, news) = self._present, self._following
         kinds = zip(present.kinds, following.kinds, olds, self._buffers, self.gained, strict=False)
         for old_map, new_map, old, received, gained in kinds:

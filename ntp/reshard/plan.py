@@ -1,4 +1,4 @@
-"""The planning of a change of layout as moves of atom ranges between slots.
+"""The planning of a change of layout as moves of sharding units (atoms) between TP slots.
 
 A slot whose process survived the failure keeps the atoms that it owns in both layouts. Its other
 atoms, and all atoms of a new process, must come from a process that still has them. Only these
@@ -32,7 +32,7 @@ from everstep.ntp.reshard.senders import (
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """A transfer of `atoms` of `axis` from `source` to `target`.
+    """A transfer of the sharding units `atoms` of `axis` from the TP slot `source` to `target`.
 
     If axis and atoms are both None, the move covers all replicated tensors. Raises ValueError if
     only one of them is None.
@@ -49,14 +49,14 @@ class Move:
 
 
 def move_order(move: Move) -> tuple[int, int, str, int, int, int]:
-    """Return a move's sort key: target, axis, start and source, with replicated tensors first."""
+    """Return a shard transfer's sort key: target, axis, start, source. Replicated tensors lead."""
     start = move.atoms.start if move.atoms else 0
     return (*move.target, move.axis or "", start, *move.source)
 
 
 @dataclass(frozen=True, slots=True)
 class ReshardPlan:
-    """The moves of a reshard, sorted by `move_order`.
+    """The shard transfers (moves) of a change of layout, sorted by `move_order`.
 
     Raises ValueError if the moves are in another order or one is repeated.
     """
@@ -78,7 +78,7 @@ def _elements(axis: Axis | None, atoms: Range | None, sizes: AtomSizes) -> int:
 
 
 def owned_by(layout: ParallelLayout, axis: Axis, slot: SlotRef) -> tuple[Range, ...]:
-    """Return the ranges that `slot` owns in storage order, or () if it or its replica is absent."""
+    """Return the shard ranges of a TP `slot` in storage order, or () if the layout lacks it."""
     for replica in layout.replicas:
         if replica.replica == slot.replica:
             return replica.shards.owned(axis, slot.slot)
@@ -86,7 +86,7 @@ def owned_by(layout: ParallelLayout, axis: Axis, slot: SlotRef) -> tuple[Range, 
 
 
 class ReshardPlanner:
-    """The planner of one change of layout, for the surviving slots of each pipeline stage.
+    """The planner of one change of layout, for the surviving TP slots of each pipeline stage.
 
     `sizes` weights the axes when the sent elements are balanced. Most replicas have the same
     surviving slots in all stages, so their needs and their own slots' sends are computed only once.
@@ -98,10 +98,10 @@ class ReshardPlanner:
         self._known: dict[tuple[int, frozenset[int]], tuple[list[Send], list[Need]]] = {}
 
     def plan(self, living: Living) -> ReshardPlan:
-        """Return the moves that turn the surviving state of the source layout into the target.
+        """Return the shard transfers that turn what survives of the source layout into the target.
 
-        For every replica of the source, `living` has the slots whose process is alive and has its
-        state. Any other slot of the target starts empty. Raises NoHolder if state is lost, and
+        For every replica of the source, `living` has the TP slots whose process is alive and has
+        its state. Any other slot of the target starts empty. Raises NoHolder if state is lost, and
         ValueError if the layouts and `living` do not match.
         """
         _check_living(self._source, self._target, living)
@@ -129,7 +129,7 @@ class ReshardPlanner:
     def _own_part(
         self, replica: ReplicaLayout, alive: frozenset[int]
     ) -> tuple[list[Send], list[Need]]:
-        """Return the sends within the replica, and the needs that other replicas must serve."""
+        """Return a replica's internal shard transfers, and what it must get from other replicas."""
         before = self._replicas.get(replica.replica)
         needs = list(_needs(self._source, before, replica, alive))
         return (
@@ -158,7 +158,7 @@ def _check_living(source: ParallelLayout, target: ParallelLayout, living: Living
 
 
 def _stays(before: ReplicaLayout | None, after: ReplicaLayout, alive: frozenset[int]) -> bool:
-    """Return whether all slots of a replica already have the atoms that they will own."""
+    """Return whether all TP slots of a replica already have their shards of the new layout."""
     return before is not None and before.shards == after.shards and alive.issuperset(after.active)
 
 
@@ -168,7 +168,7 @@ def _needs(
     after: ReplicaLayout,
     alive: frozenset[int],
 ) -> Iterator[Need]:
-    """Yield the atoms that each slot of a replica lacks, split at the bounds of base shards."""
+    """Yield the shard ranges that a replica's TP slots lack, split at full-TP shard bounds."""
     shards_before = (before or source.replicas[0]).shards.axes
     for slot in after.active:
         target = SlotRef(after.replica, slot)
@@ -188,8 +188,10 @@ def _needs(
 def _replicated(
     fresh: Sequence[SlotRef], moves: Iterable[Move], living: Living, sizes: AtomSizes
 ) -> Iterator[Move]:
-    """Yield a move of the replicated tensors to each new slot, from the least busy nearby
-    holder."""
+    """Yield a transfer of the replicated tensors to each TP slot that has a new process.
+
+    The sender is the least busy surviving slot, in the same replica if possible.
+    """
     sent = Counter[SlotRef]()
     for move in moves if fresh else ():
         sent[move.source] += _elements(move.axis, move.atoms, sizes)

@@ -1,4 +1,4 @@
-"""The execution of a reshard, in which ranks send state to its new holders.
+"""The execution of a reshard, in which ranks send state to the ranks that will own it.
 
 `ntp.reshard.chunks` orders the chunks and shows why that order cannot deadlock. This module maps
 chunks to tensors. A chunk that is contiguous on this rank is sent from, or received into, the flat
@@ -9,7 +9,7 @@ memory.
 
 State is moved as bytes, so buffers may have different dtypes and chunks may end anywhere.
 
-`ntp.reshard.layout_change` handles the state that a slot keeps.
+`ntp.reshard.layout_change` handles the state that a TP slot keeps.
 """
 
 from __future__ import annotations
@@ -46,9 +46,10 @@ States = Mapping[int, Sequence[Sequence[StateBlock]]]
 
 
 class BoxMove(NamedTuple):
-    """A transfer of `boxes` from `source` to `target`, each a rank and the number of a state.
+    """A transfer of tensor slices (`boxes`) from `source` to `target`.
 
-    Each box lies inside one block at both ends.
+    Each end is a rank and the index of one of that rank's states. Each box lies inside one block at
+    both ends.
     """
 
     source: tuple[int, int]
@@ -64,7 +65,7 @@ def reshard(
     device: torch.device,
     limits: TransferLimits,
 ) -> None:
-    """Run the `moves` from and to this rank.
+    """Run the shard transfers (`moves`) from and to this rank.
 
     Any two ranks must list the moves between them in the same order, and all ranks must have the
     same `limits` and dtypes. Raises RuntimeError if a peer is lost. `targets` are then undefined
@@ -119,7 +120,7 @@ def _blocks(view: torch.Tensor, start: int, stop: int) -> Iterator[torch.Tensor]
 
 @dataclass(frozen=True, slots=True)
 class _ChunkTransfer:
-    """This rank's end of a chunk's transfer.
+    """This rank's end of one resharding message (chunk).
 
     `carrier` is the tensor that is sent or received. It is a part of `staging`, or the state itself
     if `staging` is None.
@@ -130,12 +131,12 @@ class _ChunkTransfer:
     staging: torch.Tensor | None
 
     def pack(self) -> None:
-        """Fill the staging buffer from the state."""
+        """Copy the weights or optimizer state to send into the staging buffer."""
         for block, part in self._parts():
             part.copy_(block)
 
     def unpack(self) -> None:
-        """Fill the state from the staging buffer."""
+        """Copy the received weights or optimizer state out of the staging buffer."""
         for block, part in self._parts():
             block.copy_(part)
 
@@ -150,7 +151,7 @@ class _ChunkTransfer:
 
 
 class _Transfers:
-    """One rank's unfinished windows, oldest first, and its staging buffers."""
+    """A rank's unfinished batches of resharding messages, oldest first, and staging buffers."""
 
     def __init__(self, exchange: AckedExchange, rank: int, device: torch.device) -> None:
         self._exchange = exchange
@@ -161,7 +162,7 @@ class _Transfers:
         self._staging: list[torch.Tensor] = []
 
     def post(self, window: Iterable[tuple[Route, StateChunk[torch.Tensor]]]) -> None:
-        """Start the sends and receives of a window of chunks."""
+        """Start the sends and receives of one batch (window) of resharding messages."""
         sent, received = [], []
         sends, receives = [], []
         for route, chunk in window:
@@ -177,7 +178,7 @@ class _Transfers:
         self._windows.append((sent, received))
 
     def wait(self) -> None:
-        """Wait for the oldest window, and unpack its received chunks."""
+        """Wait for the oldest batch (window) of messages, and unpack the received ones."""
         self._exchange.finish()
         sent, received = self._windows.popleft()
         for transfer in received:

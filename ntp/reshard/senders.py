@@ -1,12 +1,12 @@
-"""The choice of senders for the atoms that slots lack after a change of layout.
+"""The choice of senders for the sharding units (atoms) that TP slots lack after a change of layout.
 
 Replicas are bitwise equal, so any surviving holder can send, and the only choice is who sends how
 much. A reshard takes as long as the slot that sends or receives the most, and each slot must
 receive exactly what it lacks. No slot should therefore send more than the busiest receiver gets.
 Below that limit, more senders only mean more messages.
 
-Base shard h (`home` in the code) is the range of atoms that slot h owns in a full replica. A need
-is served by the first of these that applies:
+Base shard h (`home` in the code) is the range of atoms that slot h owns in a replica at full TP. A
+need is served by the first of these that applies:
 
 1. Slots of the same replica, which share its scale-up domain and its fast links. They hold the base
    shard of a slot that returns. Each sends at most as much as the replica's busiest receiver gets.
@@ -38,13 +38,13 @@ Living = Mapping[int, frozenset[int]]
 
 
 def atom_name(axis: Axis) -> str:
-    """Return the name of one atom of `axis` for messages, such as "KV group"."""
+    """Return the name of one sharding unit of `axis` for error messages, such as "KV group"."""
     words = {"kv": "KV", "mlp": "MLP", "vocab": "vocabulary"}
     return " ".join(words.get(word, word) for word in axis.split("_"))
 
 
 def atoms_name(axis: Axis | None, atoms: Range | None) -> str:
-    """Return the name of a range of atoms for messages. None stands for the replicated tensors."""
+    """Return a name for a range of sharding units. None stands for the replicated tensors."""
     if axis is None or atoms is None:
         return "the replicated tensors"
     last = atoms.stop - 1
@@ -56,7 +56,7 @@ def atoms_name(axis: Axis | None, atoms: Range | None) -> str:
 
 
 class NoHolder(ValueError):
-    """No surviving process holds some state that a target slot needs."""
+    """No surviving process holds a shard that a TP slot of the new layout needs."""
 
     def __init__(self, axis: Axis | None, atoms: Range | None) -> None:
         super().__init__(f"No surviving worker holds {atoms_name(axis, atoms)}.")
@@ -65,7 +65,10 @@ class NoHolder(ValueError):
 
 
 class Need(NamedTuple):
-    """The `atoms` that `target` lacks, within one base shard and one range that it will own."""
+    """The sharding units (`atoms`) that the TP slot `target` lacks for the new layout.
+
+    They lie within one full-TP shard, and within one range that the slot will own.
+    """
 
     target: SlotRef
     axis: Axis
@@ -78,7 +81,7 @@ Send = tuple[Need, Range, SlotRef]
 
 
 def balanced_counts(amount: int, unit: int, loads: Sequence[int]) -> tuple[int, ...]:
-    """Distribute `amount` atoms of `unit` elements over senders that already have `loads`.
+    """Spread `amount` sharding units of `unit` elements over senders that already have `loads`.
 
     Returns the number of atoms for each sender, by water-filling: the loads that get atoms end
     within one atom of each other. Ties go to the earlier sender. The result is exact, and the cost
@@ -105,10 +108,10 @@ def balanced_counts(amount: int, unit: int, loads: Sequence[int]) -> tuple[int, 
 def sends_from_others(
     needs: Sequence[Need], source: ParallelLayout, living: Living, sizes: AtomSizes
 ) -> list[Send]:
-    """Assign each atom of `needs` to a surviving slot of `source`, in another replica if possible.
+    """Choose a surviving sender for all missing shards (`needs`), in another replica if possible.
 
-    `needs` are those that `sends_within_replica` left over, replica by replica. Raises NoHolder if
-    no slot has some of the atoms.
+    The senders are TP slots of the layout `source`. `needs` are those that `sends_within_replica`
+    left over, replica by replica. Raises NoHolder if no slot has a part of them.
     """
     sends: list[Send] = []
     by_home: dict[int, list[Need]] = defaultdict(list)
@@ -137,10 +140,10 @@ def _elements(need: Need, sizes: AtomSizes) -> int:
 def sends_within_replica(
     needs: Sequence[Need], replica: ReplicaLayout, alive: frozenset[int], sizes: AtomSizes
 ) -> tuple[list[Send], list[Need]]:
-    """Assign the needs of one replica to its own `alive` slots, as far as possible.
+    """Choose senders for a replica's missing shards among its own `alive` TP slots, if possible.
 
-    `replica` is the replica's source layout. Returns the sends of its slots, and the needs that
-    other replicas must serve.
+    `replica` is the replica's source layout. Returns the sends of its slots, and the missing shards
+    that other replicas must send.
     """
     active = frozenset(replica.active)
     near: list[tuple[Need, int, Range]] = []
@@ -177,7 +180,7 @@ def sends_within_replica(
 def _in_even_parts(
     needs: Sequence[Need], senders: Sequence[SlotRef], sizes: AtomSizes
 ) -> Iterator[Send]:
-    """Lay the needs on a line, and cut that line into an equal part for each sender."""
+    """Concatenate the missing shard ranges, and cut them into an equal part for each sender."""
     units = {axis: sizes.of(axis) for axis in {need.axis for need in needs}}
     total = sum((atoms.stop - atoms.start) * units[axis] for _, axis, atoms, _ in needs)
     index = begin = 0
@@ -205,7 +208,10 @@ def _from_adopters(
     sizes: AtomSizes,
     sent: Counter[SlotRef],
 ) -> Iterator[Send]:
-    """Spread the needs over all slots that have their atoms, balancing and updating `sent`."""
+    """Spread the missing shard ranges over all TP slots that hold them, and update `sent`.
+
+    The amounts that the slots send are kept balanced.
+    """
     for need in needs:
         stock = [
             (SlotRef(number, slot), atoms)

@@ -3,7 +3,8 @@
 `ntp.layout.roles` defines which replicas take part in which collective. The sync is a generator of
 five steps, and data moves between the steps:
 
-1. Guests send their gradients to their hosts, and each optimizer instance starts a reduce-scatter.
+1. Guests (replicas in no optimizer instance) send their gradients to an instance, and each
+   optimizer instance starts a reduce-scatter.
 2. Each rank adds the received gradients to its shard, and starts the all-reduce across instances.
 3. The contributions to the all-reduce are added up.
 4. The complete sums are sent to guests that have an optimizer, and to the mirrors of experts.
@@ -54,7 +55,7 @@ class BucketSync:
     """Gradients of replicated tensors that another slot of the replica contributes."""
 
     def steps(self, sent: list[SentinelExchange]) -> Iterator[None]:
-        """Run the five steps of the sync. Each raises RuntimeError if a peer's connection breaks.
+        """Run the five steps of the gradient sync, raising RuntimeError if a connection breaks.
 
         After the last step this rank has its sums, but other ranks may not have received all that
         it sent. The exchanges that may be unfinished are appended to `sent`.
@@ -91,9 +92,10 @@ class BucketSync:
             to_hosts.send()
 
     def _send_sums(self, given: list[Message], taken: list[Message]) -> SentinelExchange:
-        """Start sending the sums to guests and mirrors.
+        """Start sending the reduced gradients to guest replicas and to experts' backups (mirrors).
 
-        A segment's sum arrives only after the whole segment was sent, so it may reuse that buffer.
+        A guest gets the reduced gradients only after it has sent all of its own, so it receives
+        them into the same buffer.
         """
         sends, receives = list(self.mirrors), list(self.mirrored)
         if self.bucket.part is None:

@@ -60,7 +60,7 @@ class Bundle:
 
 @dataclass(frozen=True, slots=True)
 class Peers:
-    """The replicas of a `layout` and their `roles`, as seen from the slot `own`.
+    """The replicas of a `layout` and their `roles`, as seen from the TP slot `own`.
 
     `ranks` maps each slot to its rank in the pipeline stage's group.
     """
@@ -72,14 +72,15 @@ class Peers:
 
     @property
     def is_guest(self) -> bool:
-        """Whether this rank's replica is in no optimizer instance."""
+        """Whether this rank's replica is a guest, outside the data-parallel collectives."""
         return self.own.replica in self.roles.guests
 
     def bundles(self, bucket: DdpBucket, buffer: Tensor, turn: int) -> list[Bundle]:
-        """Return this rank's messages for one of a bucket's buffers.
+        """Return this rank's point-to-point messages for a bucket's gradients or parameters.
 
-        A guest has a message for each rank of its host that holds some of the guest's elements. A
-        rank of a host has the matching messages for its guests.
+        A guest replica is outside the data-parallel collectives. Each of its ranks has a message
+        for each rank of the hosting optimizer instance that holds some of the same elements. The
+        hosting ranks have the matching messages.
         """
         others = list(self._others(turn))
         own = list(bucket.blocks(buffer, None if self.is_guest else bucket.part)) if others else []

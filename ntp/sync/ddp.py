@@ -1,4 +1,4 @@
-"""A wrapper of megatron-core's DistributedDataParallel (DDP) for one bucket of a slot's tensors.
+"""A wrapper of megatron-core's DistributedDataParallel (DDP) for one bucket of a TP slot's tensors.
 
 DDP owns the bucket's parameter and gradient buffers, accumulates gradients in them, and decides
 when to reduce-scatter and all-gather each shard. It calls those collectives on a data-parallel
@@ -36,11 +36,12 @@ from everstep.ntp.reshard.layout_change import free
 
 
 class DdpBucket:
-    """A DDP for the model's `tensors` that `specs` name. A mirror of experts has no such tensors.
+    """A DDP for the model's `tensors` that `specs` name.
 
-    `part` is the optimizer shard that this rank updates, or None for the whole bucket. `gradients`
-    and `parameters` are DDP's buffers, which start as zeros. `own_gradients` is the shard's slice
-    of `gradients`. For a bucket of frozen tensors, both gradient tensors are empty.
+    A backup copy (mirror) of experts has no such tensors. `part` is the optimizer shard that this
+    rank updates, or None for the whole bucket. `gradients` and `parameters` are DDP's buffers,
+    which start as zeros. `own_gradients` is the shard's slice of `gradients`. For a bucket of
+    frozen tensors, both gradient tensors are empty.
     """
 
     def __init__(
@@ -98,7 +99,10 @@ class DdpBucket:
         return self.gradients[self.places[name].start : self.places[name].stop]
 
     def blocks(self, buffer: Tensor, part: OptimizerShard | None) -> Iterator[StateBlock]:
-        """Yield views of an optimizer shard of `gradients` or `parameters`, or of all for None."""
+        """Yield views of one optimizer shard of `gradients` or `parameters`.
+
+        If the shard is None, the views cover the whole bucket.
+        """
         held = part_elements(self.specs, self.shards, self.slot, part or OptimizerShard(0, 1))
         for spec in self.specs:
             owned, elements = owned_atoms(spec, self.shards, self.slot), held[spec.name]
@@ -198,7 +202,10 @@ def _wrap(parameters: list[Tensor], group: dist.ProcessGroup, device: torch.devi
 
 @cache
 def _sums_of_tokens() -> Any:
-    """Return a configuration under which DDP scales no gradients. The commit vote counts tokens."""
+    """Return a configuration under which DDP sums gradients without scaling them.
+
+    They are divided by the token count later, once the commit vote has all-reduced that count.
+    """
     from megatron.core.transformer import TransformerConfig
 
     return TransformerConfig(

@@ -26,12 +26,12 @@ backward pass runs to its end, and `finish` raises the error.
 `finish` cannot deadlock. Every rank first launches all buckets in the same order, and each step
 waits only for earlier steps of other ranks.
 
-A slot's gradients are *unmixed* until gradients of other replicas are added to them. An abandoned
-step can be resumed from unmixed gradients. On gloo a bucket's first step only sends, and receives
-into separate buffers, so gradients stay unmixed until `finish`. (A slot that does not contribute
-its replicated gradients zeroes them, but those are never used.) On NCCL a launched bucket may be
-reduced at any time. A step is therefore *held* once it is known to be abandoned, which means that
-the hooks launch no more buckets.
+A TP slot's gradients are *unmixed* until gradients of other replicas are added to them. An
+abandoned step can be resumed from unmixed gradients. On gloo a bucket's first step only sends, and
+receives into separate buffers, so gradients stay unmixed until `finish`. (A slot that does not
+contribute its replicated gradients zeroes them, but those are never used.) On NCCL a launched
+bucket may be reduced at any time. A step is therefore *held* once it is known to be abandoned,
+which means that the hooks launch no more buckets.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ class GradientSync:
         self._end()
 
     def forget(self) -> None:
-        """Discard a `held` step that has launched no bucket. The groups stay usable."""
+        """Discard a step that was stopped before it reduced any bucket. The groups stay usable."""
         assert self._step is not None and not self._step.launched, "a bucket was already launched"
         if self._gather is not None:
             self._gather.finish()

@@ -1,7 +1,7 @@
-"""The transfer of weights to guests on Megatron's loop, and of their gradients back.
+"""Sends weights to reduced-TP guest replicas on Megatron's loop, and their gradients back.
 
-The full replicas' ranks and the guests' ranks of a pipeline stage share one NCCL communicator, on
-which they only send and receive. NCCL has no tags, so messages are posted in a planned order:
+The full-TP replicas' ranks and the guests' ranks of a pipeline stage share one NCCL communicator,
+on which they only send and receive. NCCL has no tags, so messages are posted in a planned order:
 
 - A rank of a full replica posts all messages of one direction in one batch, and continues to train.
   With CUDA_DEVICE_MAX_CONNECTIONS=1, a second batch would block the GPU's only queue.
@@ -38,7 +38,7 @@ class Held(NamedTuple):
 
 
 class Route(NamedTuple):
-    """A message of a `flow` to or from `peer`, with the `views` whose values it carries."""
+    """A message of weights or gradients (a `flow`) to or from `peer`, made of tensor `views`."""
 
     flow: str
     peer: int
@@ -52,7 +52,7 @@ class Route(NamedTuple):
 
 
 class Packed(NamedTuple):
-    """A route's `message` buffer, with `pairs` of each view and its part of that buffer."""
+    """The buffer of one `message`, with `pairs` of each tensor view and its part of that buffer."""
 
     flow: str
     message: Message
@@ -60,7 +60,7 @@ class Packed(NamedTuple):
 
     @classmethod
     def of(cls, route: Route, buffer: Tensor) -> Packed:
-        """Lay the route out at the start of a buffer of bytes."""
+        """Lay out the tensor views of one message (a route) at the start of a byte buffer."""
         *starts, size = route.offsets
         parts = (
             buffer[start : start + view.nbytes].view(view.dtype).view(view.shape)
@@ -78,8 +78,10 @@ class Packed(NamedTuple):
 def routes(
     flow: str, own: Sequence[Held], peers: Mapping[int, Sequence[Block]], gives: bool
 ) -> list[Route]:
-    """Return the messages in which a rank sends (`gives`) or receives its `own` blocks of a
-    flow."""
+    """Return the messages in which a rank sends (`gives`) or receives its `own` tensor blocks.
+
+    The blocks belong to one flow of weights or gradients.
+    """
     blocks, found = [held.block for held in own], []
     for peer, theirs in peers.items():
         shared = pieces(blocks, theirs) if gives else pieces(theirs, blocks)
@@ -91,13 +93,15 @@ def routes(
 
 
 def in_planned_order(*flows: Iterable[Route]) -> list[Route]:
-    """Sort the messages of flows that are sent together by peer, and then by flow."""
+    """Sort messages that are sent together by peer, and then by what they carry (their flow)."""
     return sorted(chain(*flows), key=attrgetter("peer"))
 
 
 class Link:
-    """A pipeline stage's communicator. All `size` ranks create it together, each with its
-    `peers`."""
+    """The communicator between a pipeline stage's full-TP ranks and its reduced-TP guest ranks.
+
+    All `size` ranks create it together, each with its `peers`.
+    """
 
     def __init__(self, store: dist.Store, rank: int, size: int, peers: Iterable[int]) -> None:
         options = dist.ProcessGroupNCCL.Options()
@@ -113,12 +117,15 @@ class Link:
             self.post(sends, receives).wait()
 
     def post(self, sends: Sequence[Message] = (), receives: Sequence[Message] = ()) -> Any:
-        """Start a batch after the work on the current stream, and return the Work to wait for."""
+        """Start a batch of messages after the current stream's work, and return its Work."""
         return post_batch(self._group, sends, receives)
 
 
 class AllAtOnce:
-    """The transfer of flows in one batch, on a rank of a full replica. It never blocks the host."""
+    """A full-TP rank's exchange of weights or gradients with reduced-TP guests, in one batch.
+
+    It never blocks the host.
+    """
 
     def __init__(self, link: Link, all_routes: Sequence[Route]) -> None:
         self._link = link
@@ -127,7 +134,7 @@ class AllAtOnce:
         self._work: Any = None
 
     def send(self) -> None:
-        """Start sending a copy of the current values."""
+        """Start sending a copy of the tensors' current values to the reduced-TP guest replicas."""
         self.wait()
         for packed in self._packed:
             packed.pack()
@@ -138,9 +145,10 @@ class AllAtOnce:
         self._work = self._link.post(receives=self._messages) if self._messages else None
 
     def add(self, flow: str, factor: Tensor | None = None) -> None:
-        """Add a flow's received values, times `factor`, to the views. This may be repeated.
+        """Add the values received from reduced-TP guests, times `factor`, to the local tensors.
 
-        All copies of an element add the same numbers in the same order, so they stay bitwise equal.
+        This may be repeated. All copies of an element add the same numbers in the same order, so
+        they stay bitwise equal.
         """
         self.wait()
         pairs = (pair for packed in self._packed if packed.flow == flow for pair in packed.pairs)
@@ -151,26 +159,29 @@ class AllAtOnce:
                 view.addcmul_(part, factor)
 
     def wait(self) -> None:
-        """Make the current stream wait for the batch that was started last."""
+        """Make the current CUDA stream wait for the batch of messages that was started last."""
         if self._work is not None:
             self._work.wait()
             self._work = None
 
 
 class OneByOne:
-    """The transfer of flows on a guest's rank, one message at a time through one `buffer`."""
+    """A reduced-TP guest rank's exchange of weights or gradients, one message at a time.
+
+    All messages pass through one `buffer`.
+    """
 
     def __init__(self, link: Link, all_routes: Sequence[Route], buffer: Tensor) -> None:
         self._link, self._packed = link, [Packed.of(route, buffer) for route in all_routes]
 
     def send(self) -> None:
-        """Send the views' values, one message at a time."""
+        """Send the values of the local tensor views, one message at a time."""
         for packed in self._packed:
             packed.pack()
             self._link.post(sends=[packed.message]).wait()
 
     def receive(self) -> None:
-        """Overwrite the views with the received values, one message at a time."""
+        """Overwrite the local tensor views with the received values, one message at a time."""
         for packed in self._packed:
             self._link.post(receives=[packed.message]).wait()
             for view, part in packed.pairs:

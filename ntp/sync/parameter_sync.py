@@ -1,13 +1,14 @@
 """The distributed optimizer's parameter all-gather, overlapped with the forward pass.
 
 All buckets start at the beginning of a step, in forward order, and each layer waits for its own
-buckets. Guests receive their parameters from the ranks that updated them. A rank holds only copies
-of the other optimizer shards' parameters, so an interrupted all-gather is simply repeated under the
-next plan. Frozen parameters are gathered once, in the first step of a plan.
+buckets. Replicas without optimizer state (guests) receive their parameters from the ranks that
+updated them. A rank holds only copies of the other optimizer shards' parameters, so an interrupted
+all-gather is simply repeated under the next plan. Frozen parameters are gathered once, in the first
+step of a plan.
 
 An aborted NCCL operation raises no error, and may pass corrupt values to ranks that have not been
-aborted yet. Gradients computed from such values must not be kept for the next generation. Each rank
-therefore contributes to an ack once it has seen its all-gather finish before any abort. A rank
+aborted yet. Gradients computed from such values must not be kept for the next plan generation. Each
+rank therefore contributes to an ack once it has seen its all-gather finish before any abort. A rank
 keeps its gradients only if all ranks did so. No rank waits for the ack unless it is told to stop.
 """
 
@@ -52,7 +53,11 @@ class ParameterSync:
         self._hooks = [hook for chunk in chunks for hook in self._hook(chunk)]
 
     def start(self) -> None:
-        """Start a step's all-gather. The commit vote must show that all ranks finished the last."""
+        """Start a step's parameter all-gather.
+
+        Call this only after a commit vote has shown that all ranks finished the previous
+        all-gather.
+        """
         while self._sent:
             self._sent.pop().send()
         self._bundles = self._bundles or [
@@ -69,8 +74,10 @@ class ParameterSync:
                 bucket.start_gather(partial(self._gather, bundles))
 
     def finish(self) -> None:
-        """Wait for all buckets. Call this before the step's gradient sync uses the stage's
-        group."""
+        """Wait for the parameter all-gather of all buckets.
+
+        Call this before the step's gradient sync uses the pipeline stage's process group.
+        """
         self._join()
         self._confirm(at_the_latest=True)
 
@@ -156,8 +163,10 @@ class ParameterSync:
             self._confirm(at_the_latest=False)
 
     def _confirm(self, at_the_latest: bool) -> None:
-        """Contribute to the ack if the all-gather has finished, or regardless if
-        `at_the_latest`."""
+        """Start the all-reduce (ack) that tells all ranks whether this rank's all-gather succeeded.
+
+        Unless `at_the_latest` is true, nothing happens while the all-gather is still running.
+        """
         if self._ack is not None or not self._stage.queues:
             return
         device = self._buckets[0].parameters.device

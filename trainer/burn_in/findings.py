@@ -26,7 +26,10 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of a check of `device`. `speed` is for comparisons, and `detail` has its unit."""
+    """The result of a burn-in check of `device`. `detail` has the unit of `speed`.
+
+    The speed serves to compare devices.
+    """
 
     check: str
     device: str
@@ -36,13 +39,12 @@ class Finding:
 
     @property
     def is_comparable(self) -> bool:
-        """Whether the speed is meaningful. A CPU's is not, because other processes share the
-        CPU."""
+        """Whether the measured speed is meaningful, which it is not on a CPU shared with others."""
         return self.outcome is Outcome.HEALTHY and self.speed is not None and self.device != "cpu"
 
 
 def compared(findings: Sequence[Finding], before: Mapping[str, Sequence[float]]) -> list[Finding]:
-    """Return the findings, with slow devices marked.
+    """Return the burn-in results, with slow devices marked.
 
     A device is slow if it took `SLOWER` times as long as the median of the node's other devices, or
     of its own earlier checks. `before` has the earlier speeds by `speed_key`.

@@ -4,7 +4,7 @@ The bits of each element are multiplied by odd pseudo-random numbers, one for ea
 the *global* tensor, and the results are added modulo 2**64 (multilinear hashing; Lemire and Kaser
 2014, "Strongly universal string hashing is fast", with products in place of single numbers). The
 sum does not depend on which rank holds which element. So the chunks of a checkpoint have the same
-digest as the slots of a replica (`trainer.step.weights_digest`), at any layout.
+digest as the TP slots of a replica (`trainer.step.weights_digest`), at any layout.
 
 A change in one 32-bit word always changes the sum. Changes in several words cancel out with a
 probability of at most about 2**-27. The worst case is a change of signs at the corners of a
@@ -46,11 +46,11 @@ its row and the key of its column."""
 def chunk_keys(
     spec: TensorSpec, owned: Sequence[Range], values: torch.Tensor, first: int = 0
 ) -> list[Table]:
-    """Return the hash keys of `values`, which are float32 or float64.
+    """Return the multipliers (hash keys) for the digest of `values`, in float32 or float64.
 
-    `values` are the elements from `first` on of the flattened local tensor of a slot that owns the
-    atoms `owned`, in this order. One table spans all ranges of atoms, so that a reduced-TP replica
-    launches no more kernels than a full replica.
+    `values` are a TP rank's flattened local tensor from element `first` on. That tensor consists of
+    the sharding units `owned`, in this order. One table spans all their ranges, so that a
+    reduced-TP replica launches no more kernels than a replica at full TP.
     """
     dim, words = spec.atom_dim, values.itemsize // torch.int32.itemsize
     keys_along = cache(partial(_keys_along, spec.name, len(spec.shape), words))
@@ -71,7 +71,7 @@ def chunk_keys(
 
 
 def box_digest(name: str, box: Box, values: torch.Tensor) -> int:
-    """Return the contribution of a box of a saved tensor to the model's digest, modulo 2**64."""
+    """Return the contribution of a slice (box) of a saved tensor to the digest, modulo 2**64."""
     words = values.itemsize // torch.int32.itemsize
     along = [
         _keys_along(name, len(box.shape), words, dim, (Range(at, at + size),))
@@ -81,7 +81,10 @@ def box_digest(name: str, box: Box, values: torch.Tensor) -> int:
 
 
 def _keys_along(name: str, dims: int, words: int, dim: int, ranges: tuple[Range, ...]) -> Numbers:
-    """Return the keys of `ranges` in one dimension. The last has `words` keys per index."""
+    """Return the hash keys of `ranges` in one tensor dimension.
+
+    The last dimension has `words` keys per index.
+    """
     per_index = words if dim == dims - 1 else 1
     indexes = [
         np.arange(run.start * per_index, run.stop * per_index, dtype=np.uint64) for run in ranges
@@ -90,7 +93,7 @@ def _keys_along(name: str, dims: int, words: int, dim: int, ranges: tuple[Range,
 
 
 def _table(along: Sequence[Numbers], device: torch.device) -> Table:
-    """Combine the keys `along` each dimension into row keys and column keys."""
+    """Combine the hash keys `along` each tensor dimension into row keys and column keys."""
     rows, columns = np.ones(1, np.uint64), along[-1]
     for keys in reversed(along[:-1]):
         if len(columns) < LEAST_COLUMNS:

@@ -1,10 +1,11 @@
-"""Writes a slot's state to checkpoint files, and reads it back.
+"""Writes a TP slot's state to checkpoint files, and reads it back.
 
 A checkpoint shard is one file of consecutive chunks of global tensors. Each chunk has torch.save's
 format without the zip container, so `torch.distributed.checkpoint` can read it. A chunk has at most
-`CHUNK_BYTES` (unless it lies within one atom), and is read whole and verified before it is used.
-This bounds the memory for writing and reading, and the wasted reads when a slot needs only part of
-a chunk. A chunk may be any box of its tensor, since an optimizer shard may end within a row.
+`CHUNK_BYTES` (unless it lies within one sharding unit), and is read whole and verified before it is
+used. This bounds the memory for writing and reading, and the wasted reads when a slot needs only
+part of a chunk. A chunk may be any box of its tensor, since an optimizer shard may end within a
+row.
 
 The zip container's CRC32 would double the CPU time of writing, and reading does not need it.
 """
@@ -38,9 +39,10 @@ CHUNK_BYTES = 4 << 20
 
 
 class StateChunk(NamedTuple):
-    """One kind of state of a `box` of a parameter, whose `spec` is a `TensorSpec.saved`.
+    """The master weights, or one Adam moment, of a rectangular slice (`box`) of a parameter.
 
-    `values` has the shape of the box. It may be a view, with any strides.
+    `spec` is the parameter's `TensorSpec.saved`. `values` has the shape of the box. It may be a
+    view, with any strides.
     """
 
     kind: StateKind
@@ -55,14 +57,14 @@ class StateChunk(NamedTuple):
 
 
 def held_chunks(shards: LocalShards, persistent: Sequence[torch.Tensor]) -> list[StateChunk]:
-    """Return views of a slot's whole state, which it must read to resume from a checkpoint."""
+    """Return views of a TP slot's whole state, which it must read to resume from a checkpoint."""
     return of_each_kind(list(as_saved(shards.blocks(persistent[0]))), shards, persistent)
 
 
 def of_each_kind(
     blocks: Sequence[StateBlock], shards: LocalShards, persistent: Sequence[torch.Tensor]
 ) -> list[StateChunk]:
-    """Return chunks for these blocks of the master weights, and then for each Adam moment.
+    """Return checkpoint chunks for these blocks of the master weights, then of each Adam moment.
 
     Frozen blocks have no moments. `persistent` are the flat tensors of a `ShardState`, and `shards`
     is their map.
@@ -81,7 +83,8 @@ def of_each_kind(
 def as_saved(blocks: Iterable[StateBlock], is_bounded: bool = False) -> Iterator[StateBlock]:
     """Convert local blocks to blocks of the saved tensors, which have whole KV groups and experts.
 
-    With `is_bounded`, each block has at most `CHUNK_BYTES`, or lies within one atom.
+    With `is_bounded`, each block has at most `CHUNK_BYTES`, or lies within one sharding unit
+    (atom).
     """
     for block in blocks:
         spec, box, values = block

@@ -38,10 +38,10 @@ PLAIN_SCALE_FIELDS = 3
 
 
 class SlotState(NamedTuple):
-    """The state of a slot: the map of its elements, and one flat tensor for each kind of state.
+    """A TP rank's master weights and Adam moments as flat tensors, with a map of their elements.
 
-    For an optimizer shard, `holders` are the plan's holders of all shards. For experts, `ep_group`
-    is the layout of the expert-parallel groups and this slot's position in it.
+    For an optimizer shard, `holders` lists the replicas that hold each shard. For experts,
+    `ep_group` is the layout of the expert-parallel groups and this rank's position in it.
     """
 
     shards: LocalShards
@@ -52,7 +52,10 @@ class SlotState(NamedTuple):
     def written(
         self, layout: ParallelLayout, slot: SlotRef, copies: frozenset[str]
     ) -> list[StateChunk]:
-        """Return the chunks that `slot` writes. An earlier stage writes the tensors in `copies`."""
+        """Return the checkpoint chunks that the TP `slot` writes.
+
+        The tied weights in `copies` are skipped, because an earlier pipeline stage writes them.
+        """
         part, flat = self.shards.part, self.persistent[0]
         specs = [placement.spec for placement in self.shards.placements]
         everywhere = [spec for spec in specs if part is None or spec.axis is None]
@@ -102,8 +105,7 @@ class SavedJob:
     def share_of(
         self, layout: ParallelLayout, place: Coordinate, states: Sequence[SlotState]
     ) -> tuple[CheckpointShard, tuple[StateChunk, ...]]:
-        """Return the checkpoint shard of the slot at `place`, and views of its chunks in
-        `states`."""
+        """Return the checkpoint shard of the rank at `place`, and views of it in `states`."""
         model, parallel = model_metadata(self.config), self.config.parallel
         model_chunks = stage_chunks(
             model.layers, parallel.pipeline, place.stage, parallel.virtual_pipeline

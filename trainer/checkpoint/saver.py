@@ -66,7 +66,7 @@ SHARED = frozenset({Tier.SHARED})
 
 @dataclass(slots=True)
 class _Save:
-    """One save to `tiers`, which has blocked the training thread for `stall_seconds`.
+    """One checkpoint save to the storage `tiers`, which has blocked training for `stall_seconds`.
 
     On a GPU, the copy waits for the CUDA event `after`.
     """
@@ -112,9 +112,10 @@ class _Tasks:
 
 
 class Saver:
-    """The saver of `member`'s part of the state of `job`, which sends its results to `report`.
+    """The asynchronous saver of the worker `member`'s shard of the checkpoints of `job`.
 
-    Only the training thread may call the methods, except for `finalize`.
+    The saver sends its results to `report`. Only the training thread may call the methods, except
+    for `finalize`.
     """
 
     def __init__(
@@ -152,13 +153,13 @@ class Saver:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the writer has yet to finish or abandon the shard of an earlier save."""
+        """Whether the writer process has yet to finish or abandon the shard of an earlier save."""
         return self._begun > self._ended
 
     def prepare(
         self, layout: ParallelLayout, place: Coordinate, states: Sequence[SlotState]
     ) -> None:
-        """Prepare to save `states`, which belong to `place` in `layout`, until the next `drop`.
+        """Prepare to save the training `states` of the rank at `place` in `layout`, until `drop`.
 
         Further calls before that `drop` do nothing.
         """
@@ -168,7 +169,7 @@ class Saver:
             self._copies.put(partial(self._prepare, layout, place, states, self._number))
 
     def save(self, checkpoint: CheckpointId, tiers: frozenset[Tier] = SHARED) -> None:
-        """Start to copy the state and write it to `tiers`.
+        """Start to copy this rank's training state and write it to the storage `tiers`.
 
         The state must not change until `wait_for_copy` has returned.
         """
@@ -277,8 +278,10 @@ class Saver:
             written = result if isinstance(result, Written) else None
 
     def _write_for(self, tier: Tier, save: _Save, written: Written | None) -> Written | NotWritten:
-        """Have the shard written to a tier, or copied there if it is `written` on the local
-        disk."""
+        """Have the writer process write the checkpoint shard to a storage tier.
+
+        If the shard is already `written` on the local disk, the writer copies it from there.
+        """
         assert self._staging is not None
         checkpoint, shard = save.checkpoint, self._staging.share
         folder = self._folder(tier, checkpoint)

@@ -52,7 +52,7 @@ def is_dropped(memory: int, number: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointShard:
-    """The chunks that a slot writes to `file` in every checkpoint of a layout."""
+    """The tensor chunks that a rank writes to `file` in every checkpoint of one parallel layout."""
 
     file: str
     dtype: torch.dtype
@@ -60,7 +60,7 @@ class CheckpointShard:
 
     @property
     def saved(self) -> list[tuple[StateKind, TensorSpec, Box]]:
-        """All chunks, ordered by kind of state. Frozen chunks have no Adam moments."""
+        """All chunks: the master weights, then each Adam moment. Frozen chunks have no moments."""
         return [
             (kind, spec, box)
             for kind in StateKind
@@ -124,7 +124,7 @@ class Staging:
             self._stream.synchronize()
 
     def forget_state(self) -> None:
-        """Release the references to the state, so that nothing is left to copy."""
+        """Release the references to the training state's tensors, leaving nothing to copy."""
         self.parts = []
 
     def close(self) -> None:
@@ -136,7 +136,7 @@ class Staging:
 
 
 def _grouped(staged: Iterable[StateChunk], state: Iterable[StateChunk]) -> Iterator[Copies]:
-    """Group matching chunks into copies of about `COPY_BYTES`.
+    """Group pairs of source and staging chunks into batched copies of about `COPY_BYTES`.
 
     One call for each chunk would often take longer than the copy itself.
     """

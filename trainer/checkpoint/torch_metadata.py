@@ -5,7 +5,7 @@ without any everstep code. The classes that locate chunks are private to torch, 
 torch 2.13. The file is a pickle, which this code writes but never reads.
 
 torch's own save function is not used, because it begins with collectives in which a lost rank
-blocks all others. safetensors is not used, because it allows one entry per name in a file, and a
+blocks all others. safetensors is not used, because it allows one entry per name in a file, and a TP
 slot may have two chunks of a tensor.
 """
 
@@ -45,7 +45,7 @@ from everstep.elastic.checkpoint.manifest import (
 
 
 def finalize(folder: str, manifest: Manifest) -> Manifest:
-    """Turn a directory with the shards of all slots into a checkpoint, and return its manifest.
+    """Turn a directory with the shards of all TP slots into a checkpoint, and return its manifest.
 
     `manifest` describes what was saved, and its files and versions are filled in here. Only the
     indexes of the shards are read. Raises DamagedCheckpoint unless the shards hold each element of

@@ -48,9 +48,10 @@ NICENESS = 10
 
 @dataclass(frozen=True, slots=True)
 class WriteShard:
-    """An order to write a shard from staging memory to `folder`, unless save `number` is dropped.
+    """An order to write a checkpoint shard from staging memory to `folder`.
 
-    An injected `fault` fires halfway through.
+    The order is void if the worker abandons save `number`. An injected `fault` fires halfway
+    through.
     """
 
     number: int
@@ -70,7 +71,7 @@ class WriteManifest:
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """The result of an order whose files are on disk.
+    """The writer process's reply that a checkpoint shard or manifest is on disk.
 
     `size` is the size of the shard, or of the whole checkpoint, in bytes. `weights_digest` is the
     digest of the master weights in the shard.
@@ -99,7 +100,7 @@ class CopyShard:
 
 @dataclass(frozen=True, slots=True)
 class NotWritten:
-    """The result of an order that failed."""
+    """The writer process's reply that it could not write a checkpoint shard or manifest."""
 
     reason: str
 
@@ -139,7 +140,7 @@ class Writer:
         theirs.close()
 
     def carry_out(self, order: Order, timeout_seconds: float) -> Written | NotWritten:
-        """Send an order to the writer, and wait for its result. A dropped save is not written."""
+        """Send the writer process an order, and await its result. Abandoned saves are skipped."""
         if self.pid is not None and os.waitpid(self.pid, os.WNOHANG)[0]:
             self.pid = None
         try:
@@ -203,7 +204,7 @@ class Writer:
 
 
 def main(connection: int, memory: int, worker: int) -> NoReturn:
-    """Run the worker's orders until the process `worker` ends."""
+    """Run the checkpoint writer process, which serves orders until the process `worker` ends."""
     status = 1
     try:
         if end_with(worker):

@@ -1,8 +1,8 @@
 """Chooses the GPU that a worker uses on its host.
 
-This module does no I/O. A host with a GPU for every device of the cluster runs all nodes, as
-`everstep run` does on one machine. A host with fewer GPUs is one node of the cluster, and a host
-without GPUs runs its workers on CPUs.
+This module does no I/O. A host with a GPU for every device of the cluster runs the workers of all
+nodes, as `everstep run` does on one machine. A host with fewer GPUs is one node of the cluster, and
+a host without GPUs runs its workers on CPUs.
 """
 
 from __future__ import annotations

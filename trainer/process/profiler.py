@@ -44,7 +44,7 @@ OTHER_PROFILER = (
 
 
 class Profiler:
-    """The profiler of one worker process, which serves the requests that arrive over `link`."""
+    """The profiler of one worker process, which serves `everstep profile` requests from `link`."""
 
     def __init__(self, spec: WorkerSpec, link: AgentLink, has_gpu: bool) -> None:
         self._spec, self._link, self._has_gpu = spec, link, has_gpu

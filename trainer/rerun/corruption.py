@@ -1,6 +1,6 @@
 """Locates silent data corruption by comparing the state digests of all ranks.
 
-This module does no I/O. Replicated tensors must have the same digest in every slot of a pipeline
+This module does no I/O. Replicated tensors must have the same digest in every TP slot of a pipeline
 stage, and the sharded tensors of a stage must add up to the same digest in every replica. The
 majority is taken to be right. In a corrupt replica, the corrupt slot is found by comparison with a
 healthy replica of the same layout. Without such a replica, all its slots count as corrupt.
@@ -77,7 +77,7 @@ def find_corruption(
 
 
 def _minority(values: Mapping[Holder, int]) -> frozenset[Holder] | None:
-    """Return the holders that disagree with the most common value, or None if there is a tie."""
+    """Return the ranks or replicas whose digest differs from the most common, or None for a tie."""
     ranking = Counter(values.values()).most_common(2)
     if len(ranking) > 1 and ranking[0][1] == ranking[1][1]:
         return None

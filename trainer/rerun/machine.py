@@ -17,7 +17,7 @@ because the other replicas have the same weights. The states are:
     RERUNNING_AGAIN_FROM_CHECKPOINT  There are no other GPUs, so the cause is undecided.
 
 A job with one replica leaves the step to the controller, which moves the suspect ranks to other
-GPUs if there are any. The next generation then begins in one of the last two states
+GPUs if there are any. The next plan generation then begins in one of the last two states
 (`elastic.protocol.plan.PendingRerun`). So does a job that is restarted after it ended on an
 undecided step.
 
@@ -49,7 +49,7 @@ class RerunMode(StrEnum):
 
 
 class RerunState(StrEnum):
-    """The state of the current step."""
+    """The states of the rerun state machine, named as in megatron-core's RerunStateMachine."""
 
     NOT_RUNNING_YET = "not_running_yet"
     INITIAL_RUN = "initial_run"
@@ -71,7 +71,7 @@ class RerunValidationStatus(StrEnum):
 
 
 class Next(Enum):
-    """The action that a rank takes next for the current step."""
+    """The action that a rank takes after a run of a step, such as committing or rerunning it."""
 
     COMMIT = auto()
     """Apply the update."""
@@ -109,7 +109,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Ruling:
-    """The next action, the outcome of the last run, and the diagnosis if there is one yet."""
+    """The decision after a run of a step: the next action, the run's outcome, and any diagnosis."""
 
     next: Next
     status: RerunValidationStatus | None = None
@@ -117,11 +117,11 @@ class Ruling:
 
 
 class RerunMachine:
-    """The rerun decisions for the steps of one generation that has `replicas` replicas.
+    """The state machine that decides on reruns of suspect steps in one plan generation.
 
-    `pending_rerun` is a rerun that an earlier generation left open. `patience` is the number of
-    consecutive finite spikes before a rollback. `rounding` is the relative difference that two
-    layouts may cause, and 0 if all replicas have the same layout.
+    The job has `replicas` replicas. `pending_rerun` is a rerun that an earlier generation left
+    open. `patience` is the number of consecutive finite spikes before a rollback. `rounding` is the
+    relative difference that two layouts may cause, and 0 if all replicas have the same layout.
     """
 
     def __init__(
@@ -186,8 +186,8 @@ class RerunMachine:
         """Decide the next action from the `result` of a commit vote and its `anomaly`, if any.
 
         `in_a_row` counts the consecutive anomalous steps, including this one. `is_whole` is false
-        if the result includes kept gradients of an interrupted attempt. No rerun can reproduce such
-        a result bitwise, so the next run counts as the first.
+        if the result includes gradients computed before a failure interrupted the step. No rerun
+        can reproduce such a result bitwise, so the next run counts as the first.
         """
         match self.state:
             case RerunState.INITIAL_RUN:
@@ -295,7 +295,7 @@ class RerunMachine:
         anomaly: AnomalyKind | None,
         in_a_row: int,
     ) -> Ruling:
-        """Diagnose a step that was rerun in a new generation."""
+        """Diagnose a suspect step that was rerun after a recovery, on other GPUs if possible."""
         self._pending_rerun, self._holds_gradients = None, True
         self._result, self._kind, self._in_a_row = result, anomaly or pending_rerun.kind, in_a_row
         if anomaly is not None and pending_rerun.has_moved:

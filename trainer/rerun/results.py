@@ -28,7 +28,10 @@ class LocalBatchResult:
 
 @dataclass(frozen=True, slots=True)
 class StepResult:
-    """The result of a step, which all ranks know after the commit vote."""
+    """The outcome of a step, such as its loss and gradient norm, as all ranks know it.
+
+    The ranks learn it from the commit vote, the all-reduce that ends the step.
+    """
 
     losses: tuple[float, ...]
     """The mean loss of each replica's local batch."""
@@ -57,7 +60,7 @@ class StepResult:
 
     @property
     def is_applicable(self) -> bool:
-        """Whether the update can be applied."""
+        """Whether the step's optimizer update can be applied."""
         return self.sums_agree and math.isfinite(self.loss) and math.isfinite(self.grad_norm)
 
     def difference(self, other: StepResult) -> float:
@@ -127,7 +130,7 @@ def arbitrate(
 
 
 def _larger(first: LocalBatchResult, second: LocalBatchResult) -> int | None:
-    """Return the index (0 or 1) of the larger result, or None if neither exceeds the other more."""
+    """Return which of two results (0 or 1) has the larger loss or gradient norm. None is a tie."""
     ratio = _excess(first, second), _excess(second, first)
     return None if ratio[0] == ratio[1] else int(ratio[1] > ratio[0])
 

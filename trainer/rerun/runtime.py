@@ -33,7 +33,7 @@ gradient norm average their rounding errors."""
 
 
 class Reruns:
-    """The reruns of one generation, on the rank at coordinate `place`.
+    """The driver of suspect steps' reruns in one plan generation, on the rank at `place`.
 
     `sums` records what this rank sends in the current run. `patience` is the number of consecutive
     spikes before a rollback. `rounding` is the relative difference that another layout may cause in
@@ -187,7 +187,7 @@ class Reruns:
         return found or whole_ep_group
 
     def _first_difference(self, other: Trace) -> tuple[int | None, bool]:
-        """Return where this rank first differs from another run, and whether by a wide margin.
+        """Return where this rank's checksums first differ between two runs, and whether by much.
 
         An error within the tolerance spreads to all ranks and grows. Any rank may then be the first
         to exceed the tolerance, and will do so narrowly.
@@ -196,7 +196,7 @@ class Reruns:
         return first, first == self._own.first_difference(other, CLEARLY * self._trace_tolerance)
 
     def _culprit(self, first: int | None, is_clear: bool = True) -> tuple[Member, ...]:
-        """Return the worker that was wrong first, if it can be identified.
+        """Return the worker that first sent a wrong tensor, if it can be identified.
 
         `first` is the sequence number of this rank's first wrong tensor. A difference that is not
         clear is treated like one that came from another pipeline stage.
@@ -217,7 +217,7 @@ class Reruns:
         return tuple(member for coordinate, member in self._plan.placement if coordinate == culprit)
 
     def _trace_of(self, ep_group: int) -> Trace:
-        """Fetch the trace of this rank's counterpart in `ep_group`, for the batch that it reran."""
+        """Fetch the tensor checksums of the rank in `ep_group` whose work this rank reran."""
         mine = self._elsewhere
         length = torch.tensor([len(mine.sums)], device=self._device)
         dist.all_reduce(length, dist.ReduceOp.MAX, group=self._groups.world)

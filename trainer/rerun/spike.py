@@ -58,8 +58,8 @@ class Bounds:
 class SpikeDetector:
     """A spike detector that observes steps in order. `in_a_row` counts consecutive recent spikes.
 
-    Two detectors that have observed the same steps since they first had bounds give the same
-    answers, whenever each of them started.
+    Two detectors may start at different steps. They agree if they have observed the same steps
+    since they first had bounds.
     """
 
     def __init__(self, settings: SpikeConfig) -> None:

@@ -45,7 +45,7 @@ COPIED, EXPERTS, GATHERED = 0x94D049BB133111EB, 0xD6E8FEB86659FD93, 0xA0761D6478
 
 
 class StateCheck:
-    """The corruption checks of one generation, on the rank at coordinate `place`.
+    """The checks for silent data corruption in one plan generation, on the rank at `place`.
 
     `every` is the number of steps between state checks, or None for no checks. `states` has the
     replica's state, and then this rank's copies of experts. Unless they are None, `gradients` are
@@ -81,7 +81,7 @@ class StateCheck:
         """Whether the last vote showed that the all-reduced gradients differ between replicas."""
 
     def is_due(self, step: int) -> bool:
-        """Return whether the state is compared in the commit vote of `step`."""
+        """Return whether the replicas' weights and Adam moments are compared in `step`."""
         return self._every is not None and step > 0 and step % self._every == 0
 
     def has_digests(self, step: int) -> bool:
@@ -89,11 +89,14 @@ class StateCheck:
         return self._gradients is not None or self.is_due(step)
 
     def updated(self, step: int) -> None:
-        """Digest the state after the update of `step`, if the next step checks it."""
+        """Digest the weights and moments after `step`, if the next step compares them."""
         self._after = self._digests() if self.is_due(step + 1) else None
 
     def claim(self, step: int) -> list[float]:
-        """Return this rank's check values for the vote of `step`, after its last use of state."""
+        """Return this rank's corruption checksums for the all-reduce that commits `step`.
+
+        Call this after the step's last use of the weights and optimizer state.
+        """
         is_due = self.is_due(step)
         self._before = self._digests() if is_due else ()
         self._computed_with = (
@@ -108,7 +111,7 @@ class StateCheck:
         return [*limbs(state % MODULUS), *limbs(gradients % MODULUS), float(is_altered)]
 
     def _of_experts(self) -> int:
-        """Return this rank's term of a sum that is zero if all copies of the experts agree."""
+        """Return this rank's term of a checksum that is zero if all copies of the experts agree."""
         experts, copies, total = self._plan.experts, self._before[1:], 0
         for copy, digests in enumerate(copies):
             assert experts is not None
@@ -118,9 +121,9 @@ class StateCheck:
         return total * EXPERTS
 
     def _balance(self, digests: Digests, holders: Holders) -> int:
-        """Return this rank's term of a sum that is zero if all copies of the state agree.
+        """Return this rank's term of a checksum that is zero if all replicas' states agree.
 
-        The `holders` of each optimizer shard must agree on that shard, and all slots on the
+        The `holders` of each optimizer shard must agree on that shard, and all TP slots on the
         replicated tensors. The first holder subtracts what all the others add.
         """
         if not digests:
@@ -140,7 +143,7 @@ class StateCheck:
         )
 
     def hear(self, claims: list[float]) -> None:
-        """Evaluate the check values that the commit vote has summed over all ranks."""
+        """Evaluate the corruption checksums that the commit vote has summed over all ranks."""
         state, gradients, altered = claims[:LIMBS], claims[LIMBS:-1], claims[-1]
         self.is_violated = altered > 0 or joined(state) != 0
         self.sums_differ = joined(gradients) != 0
@@ -159,7 +162,7 @@ class StateCheck:
         return _together(self._compare(self._reduced, self._holders, False))
 
     def _compare(self, here: Digests, holders: Holders, is_altered_here: bool) -> list[Corruption]:
-        """Compare replicated tensors among all ranks, and each shard among its holders."""
+        """Compare the digests of replicated tensors on all ranks, and of each shard's copies."""
         digests, altered = self._gathered(here, is_altered_here)
         shards = {layout.replica: layout.shards for layout in self._plan.layout.replicas}
         replicated = {p: tuple((0, whole) for _, whole in pairs) for p, pairs in digests.items()}
@@ -192,7 +195,7 @@ class StateCheck:
     def _gathered(
         self, digests_here: Digests, is_altered_here: bool
     ) -> tuple[dict[Coordinate, Digests], set[Coordinate]]:
-        """Gather the digests of all ranks, and the ranks whose state changed without an update."""
+        """Gather all ranks' digests, and the ranks whose state changed between optimizer steps."""
         coordinates = [coordinate for coordinate, _ in self._plan.placement]
         flat = [part for number in chain(*digests_here) for part in limbs(number)]
         table = torch.zeros(

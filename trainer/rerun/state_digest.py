@@ -1,4 +1,4 @@
-"""A fast bitwise digest of a slot's parameters and Adam moments.
+"""A fast bitwise digest of a TP slot's parameters and Adam moments.
 
 The digest is the sum of the elements' bits as integers, which wraps around at their width. So the
 digests of a replica's slots have the same sum at any layout, a flipped bit always changes the sum,
@@ -23,19 +23,19 @@ to 2**37 limbs is exact."""
 
 
 class Compared(NamedTuple):
-    """One kind of a slot's values, split into its own atoms and the replicated tensors."""
+    """A rank's parameters, gradients or Adam moment, split into TP-sharded and replicated parts."""
 
     own: Sequence[Tensor]
     replicated: Sequence[Tensor]
 
     @classmethod
     def of(cls, flat: Tensor, sharded: int) -> Compared:
-        """Split a flat tensor whose first `sharded` elements are the slot's own atoms."""
+        """Split a flat tensor whose first `sharded` elements belong to TP-sharded tensors."""
         return cls([flat[:sharded]], [flat[sharded:]])
 
 
 def state_digest(kinds: Sequence[Compared]) -> tuple[tuple[int, int], ...]:
-    """Return the digests of the slot's own atoms and of replicated tensors, for each kind."""
+    """Return the digests of the TP-sharded and of the replicated part of each of `kinds`."""
     parts = [part for kind in kinds for part in kind]
     found = iter(torch.stack([_sum(tensor.detach()) for part in parts for tensor in part]).tolist())
     sums = [sum(islice(found, len(part))) % MODULUS for part in parts]

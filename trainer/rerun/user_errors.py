@@ -67,11 +67,11 @@ class Attempt:
 
     @property
     def failed(self) -> frozenset[Coordinate]:
-        """The ranks on which anything failed."""
+        """The ranks on which user code failed in any way."""
         return self.raised | self.differing
 
     def first_group(self, plan: Plan) -> BatchGroup:
-        """Return the first group that failed, whose samples all groups compute in the retry."""
+        """Return the first group of ranks whose batch failed. All groups retry that batch."""
         groups = batch_groups(plan)
         return next((group for group in groups if self.failed & {*group.places}), groups[0])
 
@@ -87,7 +87,10 @@ class Attempt:
 def judge(
     plan: Plan, step: int, first: Attempt, second: Attempt, round_: int
 ) -> tuple[Finding, tuple[Member, ...]]:
-    """Return the diagnosis of two attempts, and the workers to replace. `round_` starts at 1."""
+    """Diagnose a user code error from two runs of a step, and name the workers to replace.
+
+    `round_` starts at 1.
+    """
     if second.failed_everywhere(plan):
         how = "again on another replica" if len(batch_groups(plan)) > 1 else "twice"
         return _halt(f"step {step} failed {how}", second), ()
@@ -104,7 +107,7 @@ def judge(
 
 
 def callback_warning(step: int, what: str) -> Finding:
-    """Return the finding that the callback has failed on the first rank."""
+    """Return the diagnosis that the script's `on_step` callback has failed on the first rank."""
     return _finding(Diagnosis.UNDECIDED, Remedy.CONTINUE, f"after step {step}, {what}")
 
 

@@ -15,10 +15,10 @@ from everstep.trainer.step.train_state import TrainState
 
 
 class AnomalyReports:
-    """The anomaly reports of a worker whose training state `current` returns.
+    """A worker's reports of anomalies, such as NaNs and loss spikes, to the controller.
 
-    All ranks must make the same calls, because collectives find the suspects. `count` is the number
-    of reports in the current step.
+    `current` returns the worker's training state. All ranks must make the same calls, because
+    collectives find the suspects. `count` is the number of reports in the current step.
     """
 
     def __init__(
@@ -29,7 +29,7 @@ class AnomalyReports:
         self.count = 0
 
     def continues_after(self, anomaly: Anomaly) -> bool:
-        """Report an anomaly and return whether the step continues, or the controller must act."""
+        """Report an anomaly. Return whether the step continues without the controller."""
         if anomaly.needs_controller:
             self._worker.give_up_step(anomaly)
         else:
@@ -59,7 +59,10 @@ class AnomalyReports:
         return self.of(finding, suspects, self._config.rerun.rollback_steps)
 
     def of_corruption(self) -> Anomaly:
-        """Build the report of state that changed without an update or differs between replicas."""
+        """Build the report of weights or optimizer state that were silently corrupted.
+
+        Such state changed outside an optimizer step, or differs between replicas.
+        """
         plan, policy = self._current().plan, self._config.sdc.on_tie
         corruption = self._current().check.find()
         wrong = tuple(
@@ -78,7 +81,7 @@ class AnomalyReports:
         return self.of(finding, wrong, self._config.sdc.every_steps or 0)
 
     def of(self, finding: Finding, suspects: tuple[Member, ...], steps_back: int = 0) -> Anomaly:
-        """Build the report of a finding whose cause may be up to `steps_back` steps old."""
+        """Build the report of an anomaly whose cause may be up to `steps_back` steps old."""
         machine = self._worker.machine
         step = machine.session.step
         self.count += 1

@@ -1,4 +1,4 @@
-"""Connects a rank's DDP buckets with the other replicas, according to their roles in the plan."""
+"""Connects a rank's DDP buckets with the other data-parallel replicas, as the plan specifies."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def connect(
     specs: Sequence[TensorSpec],
     is_tied: bool,
 ) -> GradientSync:
-    """Build the gradient sync of the dense state and the expert copies `held` at `place`.
+    """Build the gradient sync of the dense tensors and the experts `held` by the rank at `place`.
 
     `specs` are all tensors of the pipeline stage. `is_tied` is true if another stage holds the
     embedding too.
@@ -84,7 +84,7 @@ def _tensor_parallel(
 def _replicated(bucket: DdpBucket, groups: ProcessGroups, is_first_slot: bool) -> BucketSync:
     """Build the sync of a bucket of replicated tensors.
 
-    All ranks of the stage reduce the bucket together, so that all get the same bits. One slot of
+    All ranks of the stage reduce the bucket together, so that all get the same bits. One TP slot of
     each replica contributes a complete gradient, and every slot contributes a partial gradient.
     """
     names = (spec.name for spec in bucket.specs if not is_first_slot and not spec.partial_gradient)
@@ -97,8 +97,8 @@ def _experts(
 ) -> list[BucketSync]:
     """Build the syncs of the expert buckets, in which EP groups act as the replicas.
 
-    A mirror receives the reduced gradients before it votes, so it can apply the update even if the
-    expert's owner has died.
+    A rank with an expert's backup copy (mirror) receives the reduced gradients before the commit
+    vote, so it can run the optimizer step even if the expert's owner has died.
     """
     experts, ranks = plan.experts, plan.stage_ranks()
     assert experts is not None

@@ -1,7 +1,7 @@
-"""The initial weights of a run, which are loaded or derived from the seed, tensor name and index.
+"""A run's initial weights, which are either loaded or generated from seed, name and index.
 
 Each element is drawn from its own counter, which is its index in the *global* tensor (Salmon et al.
-2011, "Parallel random numbers: as easy as 1, 2, 3"). So a slot draws only the elements that it
+2011, "Parallel random numbers: as easy as 1, 2, 3"). So a TP slot draws only the elements that it
 holds, on its own device, and every layout, stage and replica gets the same values.
 
 The values must be bitwise equal between a vectorized loop and its tail, and between CPUs and GPUs,
@@ -120,7 +120,7 @@ def own_values(model: Definition, specs: Sequence[TensorSpec], seed: int) -> dic
 
 
 def _counters(spec: TensorSpec, box: Box, seed: int) -> tuple[Tensor, Tensor]:
-    """Return the generator states for a box of a tensor, as row terms and column terms.
+    """Return the random generator's states for a slice (box) of a tensor, by row and by column.
 
     An element's state is the sum of its row's term, ``[rows, 1]``, and its column's, ``[columns]``.
     """
@@ -133,7 +133,7 @@ def _counters(spec: TensorSpec, box: Box, seed: int) -> tuple[Tensor, Tensor]:
 
 
 def _draw(target: Tensor, rows: Tensor, columns: Tensor, quantiles: Tensor, scale: float) -> None:
-    """Fill a contiguous tensor with the normal numbers of these counters, times `scale`."""
+    """Fill a contiguous tensor with normal random numbers for these RNG counters, times `scale`."""
     most = max(1, window_on(target.device) // len(columns))
     scratch = rows.new_empty(2, min(most, len(rows)) * len(columns))
     for window, window_rows in zip(

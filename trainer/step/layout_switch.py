@@ -1,4 +1,4 @@
-"""The model and the state of one slot, and their switch from one layout to the next.
+"""The model and the state of one TP slot, and their switch from one layout to the next.
 
 If a plan changes this slot's layout, the slot receives the missing state into separate buffers. The
 current state stays valid until every worker has received its own and the runtime calls `promote`.
@@ -73,7 +73,7 @@ DTYPES = {
 
 
 class LayoutSwitch:
-    """A slot's state under the current plan, and the state received for the next plan.
+    """A rank's model and optimizer state under the current plan, and the shards for the next.
 
     `token` is the job's authentication token. `spikes` observes the recent steps, and `sums`
     records what this rank sends in the current run of a step.
@@ -130,7 +130,7 @@ class LayoutSwitch:
 
     @property
     def current(self) -> TrainState:
-        """The state that steps run on."""
+        """The model and optimizer state that training steps currently use."""
         assert self._current is not None, "No plan has been adopted yet."
         return self._current
 
@@ -139,12 +139,12 @@ class LayoutSwitch:
         return self._config.train.dtype == "float16"
 
     def donate(self, plan: Plan, place: Coordinate) -> None:
-        """Send the state that other ranks need from this worker, which `plan` does not use."""
+        """Send this worker's shards to the ranks that need them, when `plan` gives it no work."""
         self._resharding.exchange(plan, self._had, None)
         self._agree_on_loss_scale(self.loss_scale)
 
     def reshard(self, plan: Plan, place: Coordinate) -> None:
-        """Receive the state that this slot needs for `plan`. The current state stays valid."""
+        """Receive the shards that this rank needs for `plan`. Its current shards stay valid."""
         if plan.state_source is StateSource.PEERS:
             self._next = self._from_peers(plan, place)
             return
@@ -207,8 +207,7 @@ class LayoutSwitch:
         )
 
     def _agree_on_loss_scale(self, known: LossScale | None) -> LossScale:
-        """Agree on the loss scale, which only some ranks know. The whole reshard group calls
-        this."""
+        """Agree on the loss scale, which only some ranks know. All resharding ranks call this."""
         if not self._has_loss_scale:
             return self.loss_scale
         fields = torch.tensor(known or NO_SCALE, dtype=torch.float64)
@@ -218,7 +217,7 @@ class LayoutSwitch:
         return LossScale.of(agreed) if agreed[0] else initial_scale(self._config.train)
 
     def promote(self) -> None:
-        """Switch to the most recently received state."""
+        """Switch to the weights and optimizer state that were received for the new layout."""
         following, self._next = self._next, None
         assert following is not None, "A plan is promoted only after its state was received."
         plan, place = following.plan, following.place
@@ -240,7 +239,7 @@ class LayoutSwitch:
     def _promoted(
         self, following: NextState, had: Sequence[Optimizer], keeps_model: bool
     ) -> tuple[Optimizer, ...]:
-        """Build the optimizers of the next state, reusing the memory of those this worker `had`."""
+        """Build the new layout's optimizers, reusing the memory of those that this worker `had`."""
         masters = [state.master for state in following.states if state.persistent]
         stay = {n for n, e in enumerate(had) if any(e.state.master is it for it in masters)}
         for number, optimizer in enumerate(had):
@@ -272,11 +271,11 @@ class LayoutSwitch:
         return tuple(held)
 
     def discard(self) -> None:
-        """Drop the most recently received state, if there is any."""
+        """Drop the shards that were received for a new layout, if there are any."""
         self._next = None
 
     def release(self) -> None:
-        """Drop all state, because the job continues without this worker."""
+        """Drop the model and optimizer state, because the job continues without this worker."""
         self._next = None
         if self._current is not None:
             clear_method_caches(self._current.chunks)
@@ -369,7 +368,7 @@ class LayoutSwitch:
     def _states_of(
         self, plan: Plan, place: Coordinate, buffers: Sequence[Tensor] | None
     ) -> list[ShardState]:
-        """Create the dense state of the rank at `place`, and one state for each expert copy."""
+        """Create the dense optimizer state of the rank at `place`, and one per copy of experts."""
         parallel, chunks = self._config.parallel, self._chunks_of(place.stage)
         specs = stage_specs(self._model, chunks, parallel.sequence_parallel)
         expert_axes = (EXPERT, EXPERT_BLOCK) if parallel.shares_experts else ()

@@ -40,7 +40,7 @@ from everstep.trainer.step.voting import Voting, local_batch_results
 
 
 class StepLoop:
-    """The loop that runs the training steps of the current generation."""
+    """The loop that runs the training steps of the current plan generation."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class StepLoop:
         worker.attach(training, at=self._faults.fire)
 
     def run(self, collect_garbage: Callable[[int], None], profiler: Profiler | None = None) -> None:
-        """Run steps until the last one, or until a vote shows that a pause was requested."""
+        """Run steps until the last one, or until the ranks agree on a requested pause."""
         machine, rank = self._worker.machine, self._worker.groups.world.rank()
         try:
             while not machine.awaits_plan:
@@ -119,7 +119,7 @@ class StepLoop:
                 worker.repeat_step()
 
     def _attempt(self, again: bool) -> None:
-        """Compute the step, and commit it or leave it to the controller.
+        """Compute the step, and commit it, or report an anomaly that the controller must handle.
 
         Raises UserCodeFailed on all ranks if user code failed on any rank.
         """
@@ -243,7 +243,10 @@ class StepLoop:
         )
 
     def _compute_unsynced(self, batches: Sequence[LocalBatch]) -> Tensor:
-        """Compute local batches without a gradient all-reduce, and return `Voting.numbers`."""
+        """Compute local batches without a gradient all-reduce, for their loss and gradient norm.
+
+        Returns `Voting.numbers`.
+        """
         worker, current = self._worker, self.training.current
         self._compute(batches, again=True)
         numbers = self._voting.numbers()
@@ -279,6 +282,6 @@ class StepLoop:
         self._user_code.record(self.training.task.failure(self.training.current.passes, thorough))
 
     def _report(self, ruling: Ruling) -> None:
-        """Report the diagnosis of a step that continues, if the ruling has one."""
+        """Report a rerun's diagnosis, if any, to the controller while the step continues."""
         if ruling.finding is not None:
             self._worker.report(self._reports.of_rerun(ruling.finding))

@@ -43,7 +43,10 @@ class LossScale(NamedTuple):
 
     @property
     def record(self) -> tuple[float, ...]:
-        """The fields to save in a manifest. Formats before 4 have only the first three."""
+        """The loss scaler's fields to save in a checkpoint's manifest.
+
+        Checkpoint formats before 4 have only the first three fields.
+        """
         return tuple(self) if self.overflows else self[:3]
 
     def factor(self, train: TrainConfig) -> float:

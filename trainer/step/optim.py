@@ -1,4 +1,4 @@
-"""Connects the state of a slot with megatron-core's DDP and its Adam optimizer.
+"""Connects the state of a TP slot with megatron-core's DDP and its Adam optimizer.
 
 On a GPU the optimizer is Transformer Engine's fused Adam, or else torch's. On a CPU it is torch's
 unfused Adam, because the fused kernel rounds the last few elements of a tensor differently there,
@@ -65,9 +65,9 @@ def adam_settings(train: TrainConfig) -> AdamSettings:
 class Optimizer:
     """The optimizer of one `state`, which copies the updated parameters to the model's `tensors`.
 
-    The model computes in `dtype`. A mirror of experts has no tensors, because nothing computes with
-    it. `before` is the previous optimizer of the same tensors: its gradients are kept, and it is
-    closed.
+    The model computes in `dtype`. A backup copy (mirror) of experts has no tensors, because nothing
+    computes with it. `before` is the previous optimizer of the same tensors: its gradients are
+    kept, and it is closed.
     """
 
     def __init__(
@@ -103,7 +103,7 @@ class Optimizer:
         self.publish()
 
     def gradient(self, name: str) -> Tensor:
-        """Return the flattened gradient of the slot's whole local tensor `name`."""
+        """Return the flattened gradient of the TP slot's whole local tensor `name`."""
         return self._bucket_of[name].gradient(name)
 
     def update(

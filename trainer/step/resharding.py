@@ -29,7 +29,7 @@ from everstep.trainer.step.shard_state import ShardState
 
 
 class StageStates(NamedTuple):
-    """The `states` that a worker holds, or will hold, in a pipeline `stage`."""
+    """The weights and optimizer `states` that a worker holds or will hold in a pipeline `stage`."""
 
     stage: int
     states: Sequence[ShardState]
@@ -37,7 +37,10 @@ class StageStates(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Resharding:
-    """The exchange of one worker's state, which has `dtype`, within the transfer `limits`."""
+    """The resharding of one worker's weights and optimizer state, within the transfer `limits`.
+
+    The state has the type `dtype`.
+    """
 
     groups: ProcessGroups
     limits: TransferLimits
@@ -47,7 +50,7 @@ class Resharding:
     def exchange(
         self, plan: Plan, had: StageStates | None, wanted: StageStates | None
     ) -> list[LayoutChange]:
-        """Send what other ranks need from `had`, and receive what `wanted` lacks.
+        """Send other ranks shards of the old states `had`, and receive what the new `wanted` lack.
 
         A wanted state without buffers gets new ones, or the old ones if nothing changes. If it
         keeps only some of its old elements, it gets its buffers from one of the returned changes.
@@ -74,9 +77,9 @@ class Resharding:
     def _prepare(
         self, state: ShardState, before: Sequence[ShardState], gained: Sequence[Boxes]
     ) -> LayoutChange | None:
-        """Give `state` its buffers, or return the change that derives them from `before`.
+        """Give the new layout's `state` its buffers, or return a LayoutChange that will build them.
 
-        `before` has the previous state, or is empty.
+        `before` has the state in the previous layout, from which the change starts, or is empty.
         """
         if state.persistent:
             return None
@@ -93,7 +96,10 @@ class Resharding:
 
 
 def _moves(plan: Plan, stage: int, me: int, states: Sequence[ShardState]) -> Iterator[BoxMove]:
-    """Yield a stage's moves from and to the rank `me`, which has or will have `states` there."""
+    """Yield a pipeline stage's shard transfers from and to the rank `me`.
+
+    `states` are the states that this rank has or will have in the stage.
+    """
     dense = states[0]
     if planned := plan.moves_of(stage).moves:
         ranks = plan.reshard_ranks(stage)

@@ -1,17 +1,18 @@
-"""Reads a slot's state from a checkpoint, while all other ranks wait.
+"""Reads a TP slot's state from a checkpoint, while all other ranks wait.
 
-Workers to which the plan moves nothing read their whole state directly into its buffers. With the
-distributed optimizer, all workers do. Each worker reads in a thread, because storage may answer
-late or never, and meanwhile repeats a small all-reduce with all ranks. So no single wait lasts as
-long as the read, and slow storage is not mistaken for a hang. Once all readers are done, the other
-workers get their state through the plan's moves, as joining workers do (`trainer.step.resharding`).
+Workers that the plan does not supply from their peers read their whole state directly into its
+buffers. With the distributed optimizer, all workers do. Each worker reads in a thread, because
+storage may answer late or never, and meanwhile repeats a small all-reduce with all ranks. So no
+single wait lasts as long as the read, and slow storage is not mistaken for a hang. Once all readers
+are done, the other workers get their state through the plan's moves, as joining workers do
+(`trainer.step.resharding`).
 
 In its last all-reduce, a reader also contributes the digest of what it read. The sum must equal the
 digest of the saved weights. Checksums show that each chunk is intact, and the digest shows that
 each chunk was loaded into the right position.
 
 A rank that finds the checkpoint unusable rejects it. The other ranks need not be told, because they
-wait for that rank until the controller announces the next generation.
+wait for that rank until the controller announces the next plan generation.
 
 An agent that serves a node-local checkpoint may end while its disk is intact, which counts as a
 lost peer. The restarted agent has a new address, which the next plan names. If that plan names the
@@ -78,7 +79,7 @@ class Restoring:
         states: Sequence[ShardState],
         experts: Sequence[ShardState] = (),
     ) -> Manifest | None:
-        """Fill `states` from the plan's checkpoint if this worker is a reader, and wait for all.
+        """Fill `states` from the plan's checkpoint if this worker reads it, and await all ranks.
 
         The first EP group also reads its `experts`. Returns the manifest if this worker has read
         it.
@@ -136,7 +137,7 @@ class Restoring:
                 return f"{total % 2**64:016x}"
 
     def _wait(self, reading: _Reading) -> bool:
-        """Wait for one round, and return whether this rank has finished reading.
+        """Wait up to `ROUND_SECONDS`, and return whether this rank has finished reading.
 
         Raises CheckpointUnusable if the read failed, and DistNetworkError if an agent was lost.
         """
@@ -236,10 +237,10 @@ class _Reading(threading.Thread):
         self.manifest = manifest
 
     def _counted_digest(self) -> int:
-        """Return the digest of the elements that this rank counts, so that each counts once.
+        """Return this rank's part of the loaded weights' digest, in which each element counts once.
 
         The owner of an optimizer shard counts that shard. Without the distributed optimizer, the
-        first replica counts all sharded tensors. The first slot of the first replica counts the
+        first replica counts all sharded tensors. The first TP slot of the first replica counts the
         replicated tensors.
         """
         plan, place = self._plan, self._place

@@ -1,4 +1,4 @@
-"""The state of one slot that must survive a failure: master parameters and Adam's two moments.
+"""The state of one TP slot that must survive a failure: master parameters and Adam's two moments.
 
 There is no other state, because the learning rate, the data and the initial values are functions of
 the seed and the step. The state has the optimizer's precision, float32 or float64, and lives in
@@ -25,10 +25,10 @@ def state_dtype(model_dtype: torch.dtype) -> torch.dtype:
 
 
 class ShardState:
-    """The flat state tensors of one slot in one layout, which are zero unless they are given.
+    """One TP rank's master parameters and Adam moments in one layout, as flat tensors.
 
-    `persistent` has the master parameters and the two moments, or is empty until resharding adds
-    them. `shards.kinds` has the map of each tensor.
+    The tensors are zero unless they are given. `persistent` has the master parameters and the two
+    moments, or is empty until resharding adds them. `shards.kinds` has the map of each tensor.
 
     `copies` names the tensors that another pipeline stage also holds, and counts in norms and
     digests. With a `part`, this state is one shard of the distributed optimizer.
@@ -61,21 +61,21 @@ class ShardState:
 
     @property
     def blocks(self) -> list[list[StateBlock]]:
-        """Views of all elements, for each kind of state."""
+        """Views of all elements of the master parameters, and of each Adam moment."""
         return [shards.blocks(flat) for shards, flat in self.kinds]
 
     @property
     def kinds(self) -> list[tuple[LocalShards, torch.Tensor]]:
-        """Each of the `persistent` tensors with its map."""
+        """The flat master parameters and Adam moments, each with the map of its elements."""
         return list(zip(self.shards.kinds, self.persistent, strict=False))
 
     @property
     def flat(self) -> FlatState:
-        """The map of the slot's elements, and the `persistent` tensors."""
+        """The map of this rank's elements, and the flat master parameters and Adam moments."""
         return self.shards, self.persistent
 
     def local_part(self, spec: TensorSpec, whole: torch.Tensor) -> torch.Tensor:
-        """Return this slot's part of a saved global tensor, in local order."""
+        """Return this TP slot's part of a saved global tensor, in local order."""
         if spec.axis is None:
             return whole
         dim = spec.atom_dim

@@ -122,7 +122,10 @@ class StepData:
     def _guarded(
         self, samples: Samples, first: Samples, is_validation: bool = False
     ) -> GuardedSamples:
-        """Wrap `samples` against read errors. `first` is that data as opened at the start."""
+        """Wrap `samples` so that a failed read returns placeholders.
+
+        The placeholders come from `first`, which is the data that was opened at the start.
+        """
         return GuardedSamples(
             ReadAhead(samples, self._thread, self._retry_seconds),
             lambda: self._task.placeholder(first, self._stage.train.seq_length),
@@ -138,8 +141,7 @@ class StepData:
         step: int = 0,
         bad_samples: Callable[[int, Collection[int]], Mapping[int, float]] = lambda *_: {},
     ) -> ReplicaBatch:
-        """Return this replica's microbatches, given the local batches of its EP group's CP
-        groups."""
+        """Return this replica's microbatches, given a local batch per CP group of its EP group."""
         local_batch, stages, chunks = (
             ep_group[current.group],
             current.plan.stages,

@@ -19,7 +19,7 @@ from everstep.trainer.step.train_state import TrainState
 
 
 class StepFaults:
-    """The injected faults of `hook`, for a worker whose training state `current` returns.
+    """The trigger of the faults that `hook` injects. `current` returns the training state.
 
     `run` counts the runs of the current step. There are several if the step is rerun.
     """
@@ -32,7 +32,7 @@ class StepFaults:
         self._worker, self._clock, self._current = worker, clock, current
 
     def begin_step(self) -> None:
-        """Arm the faults for the first run of a step, and fire those of the gather phase."""
+        """Arm injected faults for a step's first run, and fire the parameter all-gather's."""
         self._arm()
         self.run = 1
         self.fire(FaultPhase.GATHER)
@@ -73,7 +73,7 @@ class StepFaults:
         return self.hook.take(kinds, machine.coordinate, step, self._clock.now())
 
     def _had_predecessor(self, plan: Plan, step: int) -> bool:
-        """Return whether another worker held this position in `step`, and so got its faults."""
+        """Return whether another worker ran `step` in this rank's place, and got its faults."""
         redone = plan.redone and step == plan.resume_step
         return redone and plan.has_new_position(self._worker.machine.member)
 

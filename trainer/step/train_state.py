@@ -1,4 +1,4 @@
-"""The training state of one slot under the current plan, and the state received for the next."""
+"""The training state of one TP slot under the current plan, and the state received for the next."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from everstep.trainer.step.shard_state import ShardState
 
 @dataclass(slots=True)
 class Totals:
-    """The sums that accompany the current step's gradients, and are kept or dropped with them.
+    """The current step's loss sum and metrics, which are kept or dropped with its gradients.
 
     `loss_sum` is the sum of the token losses, on the ranks that compute them. `counts` has the
     script's counters.
@@ -42,7 +42,7 @@ class Totals:
 
 @dataclass(frozen=True)
 class TrainState:
-    """Everything that one slot trains with under one plan.
+    """Everything that one TP slot trains with under one plan.
 
     This is the model, the optimizers, the gradient sync, and the checks for numerical faults.
     """
@@ -63,7 +63,7 @@ class TrainState:
 
     @property
     def state(self) -> ShardState:
-        """The state of the replica's dense tensors."""
+        """The master parameters and Adam moments of this rank's dense (non-expert) tensors."""
         return self.held[0].state
 
     @cached_property
@@ -81,7 +81,7 @@ class TrainState:
 
     @cached_property
     def leads(self) -> bool:
-        """Whether this is the first of the slots in its stage that compute the same samples."""
+        """Whether this is the first rank of its pipeline stage that computes its samples."""
         first = self.plan.context_groups(self.ep_group)[self.group][0]
         return self.place.slot_ref == (first.replica, first.active[0])
 
@@ -96,11 +96,11 @@ class TrainState:
 
     @cached_property
     def data_train(self) -> TrainConfig:
-        """The training settings, with the start of each stage converted to a data step."""
+        """The training settings, with each training stage's start adjusted for skipped batches."""
         return in_data_steps(self.train, self.plan.left_out)
 
     def samples_in(self, share: LocalBatch, step: int) -> LocalBatch:
-        """Map a local batch from the plan's batch positions to the samples of `step`."""
+        """Map a local batch from positions in the plan's global batch to the samples of `step`."""
         # With train.batch_tolerance, the plan has fewer positions than a full batch has samples.
         positions = 0 if self.train.batch_tolerance else self._batch_positions
         return thinned(share, self.data_train, data_step(step, self.plan.left_out), positions)
@@ -124,7 +124,7 @@ class TrainState:
     def counted_gradients(self) -> list[Tensor]:
         """The gradients that this rank adds to the global norm, so that each element counts once.
 
-        The owner of an optimizer shard counts that shard, the first slot of the first replica
+        The owner of an optimizer shard counts that shard, the first TP slot of the first replica
         counts the replicated tensors, and the first EP group counts the experts.
         """
         plan, place, part = self.plan, self.place, self.state.part
@@ -159,7 +159,7 @@ class TrainState:
 
 @dataclass(frozen=True, slots=True)
 class NextState:
-    """The received state that becomes the TrainState of `plan`.
+    """The shards received in resharding, which become the TrainState of `plan`.
 
     `states` are in the order of `TrainState.held`, and some get their buffers from `changes`.
     `chunks` have no parameters yet, unless they are the chunks of the current state.

@@ -1,4 +1,4 @@
-"""The model that one worker trains: a megatron-core GPT with the state of the worker's slot.
+"""The model that one worker trains: a megatron-core GPT with the state of the worker's TP slot.
 
 This module resets and applies a step's gradients, and saves the state. `trainer.step.layout_switch`
 carries the state from plan to plan, and `trainer.step.loop` runs the steps on it.
@@ -107,8 +107,10 @@ class Training(LayoutSwitch):
         self._prepare_to_save()
 
     def _learn(self, step: int, fields: Vote) -> None:
-        """Pass a step to the spike detector, except during warm-up, when losses behave
-        otherwise."""
+        """Pass a step's loss and gradient norm to the spike detector, except during warm-up.
+
+        Losses behave differently during warm-up.
+        """
         origin, rates = schedule_at(self.current.train, step)
         updates = step - (origin or self.loss_scale.overflows)
         if not fields.is_finite or updates < rates.warmup_steps:
@@ -179,17 +181,17 @@ class Training(LayoutSwitch):
         )
 
     def promote(self) -> None:
-        """Switch to the most recently received state, and abandon any save of the current state."""
+        """Switch to the shards received for the new layout, and abandon any save in progress."""
         self.drop_save()
         super().promote()
 
     @property
     def is_writing(self) -> bool:
-        """Whether this slot's shard of an earlier checkpoint is still being written."""
+        """Whether this TP slot's shard of an earlier checkpoint is still being written."""
         return self._saver is not None and self._saver.is_busy
 
     def save(self, checkpoint: CheckpointId, tiers: frozenset[Tier]) -> None:
-        """Start to write the current state to `tiers`, as this slot's shard of `checkpoint`."""
+        """Start to write this rank's shard of `checkpoint` to the storage `tiers`."""
         assert self._saver is not None, "Checkpoints are off."
         self._prepare_to_save()
         if self._has_loss_scale:
@@ -225,7 +227,7 @@ class Training(LayoutSwitch):
             self._current.sync.abandon()
 
     def begin_gradients(self, step: int) -> None:
-        """Start `step` with the gradients that the plan keeps for it, or else with zeros."""
+        """Start `step` with zero gradients, or with those kept from before a failure."""
         plan, place = self.current.plan, self.current.place
         if step != plan.resume_step or not plan.kept_from(place.replica):
             self.current.clear_gradients()
@@ -236,8 +238,9 @@ class Training(LayoutSwitch):
     def sum_tied_gradients(self) -> None:
         """Sum the gradients of a tied weight between the two pipeline stages that hold it.
 
-        This exchange is within one replica, so it comes before the boundary. After the boundary, a
-        stage could wait for a stage that has stopped because another replica was lost.
+        This exchange is within one replica, so it comes before the point after backward at which
+        ranks stop for a failure. Later, a stage could wait for a stage that has stopped because
+        another replica was lost.
         """
         tied = self._tied_gradient()
         if tied is not None:

@@ -1,4 +1,4 @@
-"""Validates a requested update while the worker continues to train.
+"""Validates an `everstep update` request while the worker continues to train.
 
 The check runs in a subprocess, so that a crash or a hang in it does not affect the worker.
 """
@@ -26,13 +26,16 @@ CHECK: Final = "everstep.trainer.inspection.stage_update"
 def begin_check(
     payload: Payload, member: Member, send: Callable[[UpdateChecked], None], order: CheckUpdate
 ) -> None:
-    """Start the check in the background if the order is for `member`, and `send` its result."""
+    """Start validating an `everstep update` in the background, and `send` the result.
+
+    Nothing happens unless the controller's `order` is addressed to this worker, `member`.
+    """
     if order.member == member:
         Thread(target=lambda: send(checked(payload, order)), name="update", daemon=True).start()
 
 
 def checked(payload: Payload, order: CheckUpdate) -> UpdateChecked:
-    """Run the check in a subprocess and return its result, even if the subprocess fails."""
+    """Validate an `everstep update` in a subprocess. Return a result even if that process fails."""
     command = (
         f"import sys; sys.path[:] = {sys.path!r}; "
         f"from everstep.elastic.linux.system_calls import end_with; end_with({os.getpid()}); "

@@ -54,8 +54,10 @@ class UserCode:
         return self._problem is not None
 
     def record(self, failure: UserError | None, remedy: str = "") -> None:
-        """Record `failure` if it is the attempt's first. The default remedy is to skip its
-        batch."""
+        """Record a user code `failure`, if it is the first in this run of the step.
+
+        The default remedy is to skip the failing batch.
+        """
         if failure is None or self._problem is not None:
             return
         steps = ",".join(map(str, sorted({*self._left_out, *failure.data_steps})))
@@ -73,7 +75,7 @@ class UserCode:
         self._digest = (self._digest + sum(batch.digests)) % 2**32
 
     def balance(self, current: TrainState) -> float:
-        """Return this rank's term of a sum that is 0 if all ranks sharing a batch read the same.
+        """Return this rank's term of a checksum that is 0 if ranks sharing a batch read equal data.
 
         The first rank of each group adds its digest once for each peer, and each peer subtracts its
         own.
@@ -85,7 +87,7 @@ class UserCode:
         return (ranks - 1) * self._digest
 
     def compare(self, current: TrainState, has_bad_ids: bool = False) -> Attempt:
-        """Gather the failures of all ranks in this attempt. All ranks must call this together."""
+        """Gather all ranks' user code errors in this run of the step. All ranks must call this."""
         plan = current.plan
         coordinates = [coordinate for coordinate, _ in plan.placement]
         own = [self.has_failed or has_bad_ids, self._is_unreadable, self._digest]
@@ -111,7 +113,7 @@ class UserCode:
         )
 
     def _broadcast(self, problem: tuple[str, str] | None) -> tuple[str, str]:
-        """Broadcast the description and remedy from the one rank that passes a `problem`."""
+        """Broadcast an error's description and remedy from the one rank that passes a `problem`."""
         encoded = list(msgspec.json.encode(problem)) if problem else []
         length = int(self._sum(torch.tensor([float(len(encoded))])))
         if not length:

@@ -33,8 +33,8 @@ class Validation:
         """Evaluate this replica's slices of the validation samples, if validation is due.
 
         Validation may take many times as long as a step, so it can be interrupted between two
-        slices. With a `suspect`, every replica evaluates that group's samples, and checks them for
-        token IDs outside the vocabulary.
+        slices. If `suspect` names a group of ranks whose user code failed, every replica evaluates
+        that group's samples, and checks them for token IDs outside the vocabulary.
         """
         worker, valid, current = self.worker, self.data.valid, self.training.current
         self.totals, self.tokens = Totals(), 0.0

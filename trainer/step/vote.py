@@ -14,7 +14,10 @@ from everstep.trainer.rerun.spike import Bounds
 
 
 class Vote(NamedTuple):
-    """The fields of the commit vote. Each field is a sum over all ranks."""
+    """The fields of the commit vote, the all-reduce that ends a step.
+
+    Each field is a sum over all ranks.
+    """
 
     square_norm: float
     """The squared norm of the gradient of the summed token losses."""
@@ -50,12 +53,15 @@ class Vote(NamedTuple):
 
     @classmethod
     def of(cls, numbers: Sequence[float]) -> Vote:
-        """Build a vote from its numbers, ignoring the sums of a script's metrics that follow."""
+        """Build a commit vote from its all-reduced numbers, ignoring the script's metrics."""
         return cls(*numbers[: len(cls._fields)])
 
     @property
     def bounds(self) -> Bounds | None:
-        """The spike bounds of the step, or None if no rank knows enough steps."""
+        """The loss and gradient norm above which the step is a spike.
+
+        The value is None if no rank has seen enough steps.
+        """
         if not self.informed:
             return None
         return Bounds(self.loss_bounds / self.informed, self.norm_bounds / self.informed)
@@ -77,7 +83,7 @@ class Vote(NamedTuple):
 
     @property
     def saves(self) -> frozenset[Tier]:
-        """The tiers for which a checkpoint was requested."""
+        """The storage tiers (shared or node-local) for which a checkpoint was requested."""
         asked = {Tier.SHARED: self.save, Tier.LOCAL: self.save_locally}
         return frozenset(tier for tier, ranks in asked.items() if ranks)
 

@@ -31,7 +31,7 @@ from everstep.trainer.step.vote import Vote
 
 @dataclass(slots=True)
 class Voting:
-    """One rank's side of the commit vote."""
+    """One rank's side of the commit vote, the all-reduce that ends a step."""
 
     worker: Worker
     training: Training
@@ -50,7 +50,7 @@ class Voting:
     def hold(
         self, batch: ReplicaBatch, numbers: Tensor | None
     ) -> tuple[Vote, tuple[LocalBatchResult, ...]]:
-        """Run the commit vote, and return it with the result of each EP group.
+        """Run the all-reduce that commits a step, and return it with each EP group's result.
 
         The results are the sums of `numbers`. Without `numbers`, they have only the losses.
         """
@@ -85,7 +85,7 @@ class Voting:
         return vote, local_batch_results(results.view(-1, 2))
 
     def numbers(self, with_norm: bool = True) -> Tensor:
-        """Return this rank's contribution to the results of the EP groups, ``[ep_groups, 2]``.
+        """Return this rank's terms of each EP group's loss and gradient norm, ``[ep_groups, 2]``.
 
         A result is the mean loss of the last run, and the squared norm of that loss's gradient in
         the TP-sharded tensors.
@@ -115,7 +115,10 @@ class Voting:
         self.prepared()
 
     def _fields(self, batch: ReplicaBatch) -> Vote:
-        """Return the vote fields known on the host. One rank per CP group reports the batch."""
+        """Return the commit vote's fields that are known on the CPU.
+
+        One rank per CP group reports the batch.
+        """
         current, spikes = self.training.current, self.training.spikes
         machine, bounds = self.worker.machine, spikes.bounds
         has_batch = current.leads and current.place.stage == 0
@@ -141,7 +144,10 @@ class Voting:
         )
 
     def _packed(self, own: list[float], numbers: Tensor | None) -> Tensor:
-        """Upload the host's fields and add the GPU's values there, so that the host never waits."""
+        """Build this rank's input to the commit vote on the GPU, without waiting for the GPU.
+
+        The CPU's fields are uploaded, and the values computed on the GPU are added there.
+        """
         current, counted = self.training.current, self.training.task.counted
         host = torch.tensor(own + [0.0] * 2 * counted, dtype=torch.float64)
         host = host.pin_memory() if self.device.type == "cuda" else host
@@ -161,5 +167,5 @@ class Voting:
 
 
 def local_batch_results(numbers: Tensor) -> tuple[LocalBatchResult, ...]:
-    """Convert `Voting.numbers`, summed over all ranks, to one result for each EP group."""
+    """Convert the all-reduced `Voting.numbers` to a loss and gradient norm for each EP group."""
     return tuple(LocalBatchResult(loss, math.sqrt(square)) for loss, square in numbers.tolist())

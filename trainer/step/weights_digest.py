@@ -1,7 +1,7 @@
 """A digest of the model's weights that is independent of the layout.
 
-The digests of a replica's slots, or of all optimizer shards, have the same sum at any layout. Two
-copies of the weights are bitwise equal exactly if their digests are equal, up to the small
+The digests of a replica's TP slots, or of all optimizer shards, have the same sum at any layout.
+Two copies of the weights are bitwise equal exactly if their digests are equal, up to the small
 probability that `trainer.checkpoint.chunk_digest` gives.
 """
 
@@ -41,7 +41,7 @@ class WeightsDigest:
 
 
 def _keys(state: ShardState) -> list[tuple[BufferPlacement, list[Table]]]:
-    """Compute the hash keys of all tensors that this slot holds a part of and counts."""
+    """Compute the hash keys of all tensors whose local shards count toward the weights digest."""
     keys = []
     for placement in state.shards.placements:
         spec, values = placement.spec, state.master[placement.offset : placement.stop]
