@@ -217,7 +217,10 @@ class Reruns:
         return tuple(member for coordinate, member in self._plan.placement if coordinate == culprit)
 
     def _trace_of(self, ep_group: int) -> Trace:
-        """Fetch the tensor checksums of the rank in `ep_group` whose work this rank reran."""
+        """Fetch the tensor checksums of this rank's counterpart in the EP group `ep_group`.
+
+        The checksums are from the counterpart's rerun of the previous EP group's local batch.
+        """
         mine = self._elsewhere
         length = torch.tensor([len(mine.sums)], device=self._device)
         dist.all_reduce(length, dist.ReduceOp.MAX, group=self._groups.world)
