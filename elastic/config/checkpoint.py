@@ -122,7 +122,7 @@ class CheckpointConfig(Settings):
 
     @property
     def steps_between_saves(self) -> dict[Tier, int]:
-        """The save interval of each checkpoint tier that has an interval in steps."""
+        """The save interval in steps of each tier (shared or node-local) that has one."""
         every: dict[Tier, int | None] = {Tier.SHARED: self.every_steps}
         if self.local.directory is not None:
             every[Tier.LOCAL] = self.local.every_steps

@@ -166,7 +166,7 @@ class ParallelConfig(Settings):
 
     @property
     def shares_experts(self) -> bool:
-        """Whether the experts are spread across several replicas."""
+        """Whether expert parallelism spreads the experts across several data-parallel replicas."""
         return self.expert > self.tensor
 
     @property
@@ -181,12 +181,15 @@ class ParallelConfig(Settings):
 
     @property
     def most_replicas(self) -> int:
-        """`max_replicas`, or its default."""
+        """The most replicas that the job may grow to: `max_replicas`, or its default."""
         return self.max_replicas or self.replicas
 
 
 def nodes_for(cluster: ClusterConfig, parallel: ParallelConfig, replicas: int = 0) -> int:
-    """Return the number of nodes for `replicas` and the spares. 0 means the largest size."""
+    """Return the number of nodes that `replicas` replicas and the spare GPUs need.
+
+    If `replicas` is 0, the job's largest allowed number of replicas is used.
+    """
     further = (replicas or parallel.most_replicas) - parallel.replicas
     return cluster.nodes_with(further * parallel.tensor * parallel.pipeline)
 
@@ -209,7 +212,7 @@ def check_cluster(cluster: ClusterConfig, parallel: ParallelConfig) -> None:
 
 
 def _remedy(cluster: ClusterConfig, parallel: ParallelConfig, needed: int) -> str:
-    """List the changes of a single setting that would make the GPU counts agree, simplest first."""
+    """List one-setting changes that fit the job's GPU count to the cluster, simplest first."""
     choices: list[str] = []
     if needed % cluster.nodes == 0:
         choices.append(f"cluster.devices_per_node to {needed // cluster.nodes}")

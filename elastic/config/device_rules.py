@@ -1,7 +1,8 @@
 """Loads the rules for hardware errors: health/rules.yaml, and the user's overrides.
 
-A user's row replaces the whole built-in row. XIDs and recovery actions may be new ones, because
-drivers keep adding them. All other names must be known, because no probe reports anything else.
+A user's rule replaces the whole built-in rule for the same error. The user may add XIDs and
+recovery actions, because drivers keep adding them. All other names must be known, because no health
+probe reports anything else.
 """
 
 from __future__ import annotations
@@ -39,11 +40,11 @@ CHOICES = {
 
 
 class RulesRefused(ValueError):
-    """A rules file is invalid. The message has one line per problem."""
+    """A file of rules for hardware errors is invalid. The message has one line per problem."""
 
 
 def load_rules(path: str | None = None) -> Rules:
-    """Return the built-in rules, overridden by the rows of the file at `path`.
+    """Return the built-in rules for hardware errors, overridden by those in the file at `path`.
 
     Raises RulesRefused, which names the file, the line and the allowed values.
     """
@@ -82,7 +83,7 @@ def _rows(section: Section, rows: Mapping[Any, Any] | None) -> dict[Any, Any]:
 
 
 def _problems(tree: Mapping[Any, Any], rules: Rules) -> Iterator[tuple[tuple[Any, ...], str]]:
-    """Yield the path of keys and the message of each problem in a rules file."""
+    """Yield the YAML key path and the message of each problem in a file of hardware error rules."""
     for name, rows in tree.items():
         if name not in list(Section):
             yield (name,), f"{shown(name)}: There is no such section. Use {', '.join(Section)}."
@@ -108,7 +109,7 @@ def _problems(tree: Mapping[Any, Any], rules: Rules) -> Iterator[tuple[tuple[Any
 
 
 def _explained(section: str, code: Any, row: Any, error: str) -> tuple[tuple[Any, ...], str]:
-    """Turn msgspec's error about a row into a path of keys and a message."""
+    """Turn msgspec's validation error for one rule into a YAML key path and a message."""
     found = re.search(r"at `\$\.(\w+)`", error)
     field = found[1] if found else None
     where = f"{section}.{code}"
@@ -121,7 +122,7 @@ def _explained(section: str, code: Any, row: Any, error: str) -> tuple[tuple[Any
 
 
 def _line(document: yaml.Node | None, keys: tuple[Any, ...]) -> int:
-    """Return the line number of the last of `keys`, counted from 1."""
+    """Return the line number, counted from 1, of the YAML key at the end of the path `keys`."""
     line = 0
     for key in keys:
         if not isinstance(document, yaml.MappingNode):

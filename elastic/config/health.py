@@ -160,14 +160,14 @@ class HealthConfig(Settings):
     def slow_user_code_seconds(self) -> float:
         """The time after which a worker reports that it is waiting for data or running a callback.
 
-        The controller must learn this before any timeout of the other workers expires.
+        The controller must get this report before the other workers time out.
         """
         others = min(self.collective_timeout_seconds, self.quiesce_timeout_seconds)
         return min(self.progress_floor_seconds, others / 3)
 
     @property
     def data_retry_seconds(self) -> float:
-        """The time for which a worker retries a read that raises OSError.
+        """The time for which a worker retries a read of training data that raises OSError.
 
         The other workers wait in a collective meanwhile, which must not time out.
         """

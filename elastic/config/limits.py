@@ -58,7 +58,7 @@ class LimitExceeded(ValueError):
 
 
 def read_limited(path: Path, most_bytes: int = MOST_FILE_BYTES) -> bytes:
-    """Read a file or pipe. Raises OSError, or LimitExceeded with the file's name."""
+    """Read a file or pipe up to a size limit. Raises OSError, or LimitExceeded with its name."""
     with open(path, "rb", buffering=0, opener=_open_at_once) as file:
         is_regular = stat.S_ISREG(os.fstat(file.fileno()).st_mode)
         parts = iter(lambda: file.read(MIB), b"") if is_regular else _streamed(file.fileno(), path)
@@ -106,19 +106,19 @@ def parse_json(text: str, most_nesting: int = MOST_NESTING) -> Any:
 
 
 def too_many_json_values() -> LimitExceeded:
-    """Return the error, worded as a clause, for JSON with more than MOST_JSON_VALUES values."""
+    """Return the error for JSON with over MOST_JSON_VALUES values, worded as part of a sentence."""
     return LimitExceeded(f"the JSON has more than the limit of {MOST_JSON_VALUES:,} values")
 
 
 def too_deep_json(most_nesting: int) -> LimitExceeded:
-    """Return the error, worded as a clause, for JSON that is nested deeper than `most_nesting`."""
+    """Return the error for JSON nested deeper than `most_nesting`, worded as part of a sentence."""
     return LimitExceeded(f"the JSON is nested deeper than the limit of {most_nesting} levels")
 
 
 def first_problems(problems: Iterable[str]) -> list[str]:
-    """Return the first MOST_PROBLEMS problems, and a note if there are more.
+    """Return the first MOST_PROBLEMS validation errors, and a note if there are more.
 
-    The rest are not computed, because each one may involve a search for a similar name.
+    The other errors are not computed, because each may involve a search for a similar name.
     """
     lines = list(islice(problems, MOST_PROBLEMS + 1))
     if len(lines) > MOST_PROBLEMS:
@@ -127,7 +127,10 @@ def first_problems(problems: Iterable[str]) -> list[str]:
 
 
 def _has_too_many_values(text: str) -> bool:
-    """Count the values of a JSON text without parsing it, which takes tens of bytes per value."""
+    """Return whether a JSON text has too many values, without parsing it.
+
+    Parsing would take tens of bytes of memory per value.
+    """
 
     def separators(part: str) -> int:
         # Each key or value but the first follows one of these.

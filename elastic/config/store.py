@@ -1,4 +1,4 @@
-"""The `store` section: where the coordination state is kept."""
+"""The `store` section: the key-value store through which agents and controllers coordinate."""
 
 from __future__ import annotations
 

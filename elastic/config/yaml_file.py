@@ -146,7 +146,7 @@ def closest(name: str, known: Iterable[str]) -> str | None:
 
 @dataclass(slots=True)
 class _Extent:
-    """The size of a value with its aliases expanded. `levels` is 0 for a scalar."""
+    """The size of a YAML value with its aliases expanded. The depth `levels` is 0 for a scalar."""
 
     values: int = 1
     characters: int = 0
@@ -154,9 +154,10 @@ class _Extent:
 
 
 class _ExpansionCheck:
-    """A consumer of parser events that raises YamlTooLarge as soon as a limit is exceeded.
+    """A consumer of YAML parser events that raises YamlTooLarge as soon as a limit is exceeded.
 
-    A merge key counts as the full size of its alias, which is at least as much as it adds.
+    A merge key (`<<`) counts as the full size of its alias, which is an upper bound of what it
+    adds.
     """
 
     def __init__(self) -> None:
@@ -212,7 +213,7 @@ class _ExpansionCheck:
 
 
 def _check_limits_quickly(text: str) -> None:
-    """Check the limits with libyaml, which is many times faster than PyYAML's own parser.
+    """Check a YAML text's size limits with libyaml, which is much faster than PyYAML's parser.
 
     The two parsers accept slightly different syntax, so syntax errors are left to the loader, which
     also checks the limits again.

@@ -342,7 +342,7 @@ def main() -> None:
 
 @contextmanager
 def _reading(run_dir: Path, known_bytes: int = 0) -> Iterator[None]:
-    """Speed up a block that reads a run's files, and announce it if the files are large."""
+    """Speed up a `with` block that reads a run's files, and tell the user if they are large."""
     import gc
 
     size = sum(path.stat().st_size for path in run_dir.glob("*.jsonl")) - known_bytes

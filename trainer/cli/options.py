@@ -1,4 +1,4 @@
-"""Options that several commands share, and helpers that load their job or refuse the command."""
+"""Options that several commands share, and helpers that load a job file or exit with an error."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def with_new_stage(overrides: list[str] | None, new_stage: bool) -> list[str]:
 def load_job(
     config: Path, overrides: list[str], faults: Path | None, use: Use | None = None
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
-    """Read a job file and its faults, or refuse the command if they are invalid."""
+    """Read a job file and the faults to inject, or exit with an error if they are invalid."""
     from everstep.trainer.launch.read_job import read_job
 
     with refusing(ValueError):
@@ -73,7 +73,7 @@ def load_job(
 
 
 def run_dir_or_new(run_dir: Path | None, name: str) -> AbstractContextManager[Path]:
-    """Return a context with the directory of --run-dir, or else with a new one, runs/NAME-TIME."""
+    """Return a context manager for the run directory: --run-dir, or else a new runs/NAME-TIME."""
     from everstep.elastic.run_files.run_dir import reserved
 
     if run_dir is not None:
@@ -110,7 +110,7 @@ def refuse(problem: str) -> NoReturn:
 
 @contextmanager
 def refusing(*kinds: type[Exception]) -> Iterator[None]:
-    """Refuse the command if the block raises an error of one of these `kinds`."""
+    """Print the error and exit with code 2 if the `with` block raises one of these `kinds`."""
     try:
         yield
     except typer.Exit:

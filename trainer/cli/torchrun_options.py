@@ -74,7 +74,7 @@ class InPlaceOfTorchrun(TyperCommand):
 
 
 def _has_other_options(args: Sequence[str], takes_value: Mapping[str, bool]) -> bool:
-    """Return whether only torchrun knows one of the options or values before the script."""
+    """Return whether an option or value before the script's name needs torchrun's own parser."""
     words = iter(args)
     for word in words:
         if not word.startswith("-") or word in ("--", "--help"):

@@ -1,8 +1,9 @@
-"""The aliases of settings: standard names that users may write instead of the released ones.
+"""The aliases of settings: standard names that users may write instead of the original ones.
 
 `trainer.config.file` replaces aliases as it reads its input, so a `RunConfig`, and everything that
-a run stores or compares, has only the released names. An alias is in the same section as its
-setting. The Helm chart's templates do not resolve aliases, so no setting that they read has one.
+a run stores or compares, has only the original ("released") names. An alias is in the same section
+as its setting. The Helm chart's templates do not resolve aliases, so no setting that they read has
+one.
 """
 
 from typing import Final
@@ -31,16 +32,16 @@ ALIASES: Final = {
     "health.max_fruitless_recoveries": "health.max_recoveries_without_progress",
     "slurm.report_broken": "slurm.drain_faulty_nodes",
 }
-"""The alias of each setting that has one, by the setting's released name."""
+"""The alias of each setting that has one, by the setting's canonical name."""
 
 _RELEASED: Final = {alias: name for name, alias in ALIASES.items()}
 
 
 def released_name(name: str) -> str:
-    """Return the released name of a setting, given either of its dotted names."""
+    """Return the canonical dotted name of a setting, given that name or its alias."""
     return _RELEASED.get(name, name)
 
 
 def name_in(override: str) -> str:
-    """Return the released name of the setting that a `section.name=value` override sets."""
+    """Return the canonical name of the setting in a `section.name=value` override."""
     return released_name(override.partition("=")[0].strip())

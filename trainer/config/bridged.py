@@ -1,4 +1,4 @@
-"""Hands a model.hf that no built-in family covers to Megatron Bridge. Does not import torch."""
+"""Has Megatron Bridge build Hugging Face architectures that everstep lacks. Imports no torch."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ def has_bridge() -> bool:
 
 
 def bridged_settings(config: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the settings that a config.json adds to the job's `own`, if Bridge builds the model.
+    """Return the settings that make Megatron Bridge build the model of a Hugging Face config.json.
 
-    Returns None otherwise. A run that began with Bridge's model keeps it. Raises ModelRefused.
+    `own` has the job's model settings. Returns None if Bridge is not to build the model. A run that
+    began with a Bridge-built model keeps using Bridge. Raises ModelRefused.
     """
     if own.get("provider") != BRIDGE_MODEL and (is_known(config) or not has_bridge()):
         return None

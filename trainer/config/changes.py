@@ -1,8 +1,9 @@
-"""Compares the training stages of two jobs, and joins them at a step. All functions are pure.
+"""Compares the training stages of two jobs, and switches from one job's to the other's at a step.
 
 Jobs are compared by the values that each step has. So a batch ramp equals the stages that give the
 same batch sizes, and a longer WSD schedule equals a shorter one until the shorter one decays.
-`left_out` always holds the skipped data steps (`elastic.protocol.data_order`).
+`left_out` always holds the skipped data steps, which are the numbers of global batches in the data
+order (`elastic.protocol.data_order`). All functions are pure.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ STAGED: Final = (
 )
 """The settings that determine each step's data, batch, rotary base and learning rate."""
 PROBES: Final = 8
-"""The number of intervals at whose ends two smooth pieces of schedules are compared."""
+"""The number of intervals at whose ends two smooth learning-rate curves are compared."""
 DEFERRED: Final = (
     "the run has deferred samples to later steps (train.batch_tolerance), so its batch size and "
     "sequence length cannot change"
@@ -56,12 +57,12 @@ LeftOut = tuple[Range, ...]
 
 
 def staged_settings(config: RunConfig) -> dict[str, Any]:
-    """Return the JSON values of the settings in `STAGED`."""
+    """Return the JSON values of the settings that training stages can change (`STAGED`)."""
     return {name: value_of(config, name) for name in STAGED}
 
 
 def with_staged(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
-    """Return the job with new values for some settings in `STAGED`.
+    """Return the job with new values for settings that training stages can change (`STAGED`).
 
     Raises ValueError if a value is invalid in itself. `check_stages` checks whether the values are
     consistent with the rest of the job.
@@ -76,7 +77,7 @@ def with_staged(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
 
 
 def check_stages(config: RunConfig) -> None:
-    """Raise ValueError if a job that this module put together is inconsistent."""
+    """Raise ValueError if a job's settings conflict after its training stages were changed."""
     if problems := problems_of(config):
         head = "The run keeps the settings of its earlier steps, which conflict with the new ones:"
         raise ValueError("\n  ".join([head, *problems]))
@@ -97,8 +98,8 @@ def paths_of(config: RunConfig, steps: int = MOST_STEPS + 1) -> list[str]:
 def resizes(trained: TrainConfig, new: TrainConfig) -> bool:
     """Return whether `new` changes the batch size or sequence length of `trained`.
 
-    A run that has deferred samples cannot take such a change, because its plans advance by the same
-    number of samples in every step.
+    A run that has deferred samples to later steps cannot take such a change, because the
+    controller's plans advance through the data by the same number of samples in every step.
     """
     has_stage = any(stage.seq_length or stage.global_batch_size for stage in new.stages)
     return has_stage or largest_batch(new) != largest_batch(trained)
@@ -110,7 +111,7 @@ def tokens_before(train: TrainConfig, step: int) -> int:
 
 
 def first_step_in(stage: StageConfig, trained: TrainConfig, step: int) -> int:
-    """Return the step at which a stage would have begun in the run so far.
+    """Return the step at which a training stage would have begun, had the run so far included it.
 
     The result is at least `step` if the stage would not have begun yet.
     """
@@ -134,8 +135,8 @@ def from_step_on(
 ) -> RunConfig:
     """Return a job that trains like `trained` before `step`, and like `wanted` from then on.
 
-    All settings outside `STAGED` come from `wanted`. Raises ValueError if training stages cannot
-    express the change.
+    All settings that training stages cannot change come from `wanted`. Raises ValueError if
+    training stages cannot express the change.
     """
     if step <= 0:
         return wanted
@@ -179,7 +180,7 @@ def from_step_on(
 def change_lines(
     before: RunConfig, after: RunConfig, step: int, left_out: LeftOut = ()
 ) -> list[str]:
-    """Describe each value that `after` changes from `step` on, with its old and new value."""
+    """Describe each training setting that `after` changes from `step` on, with both values."""
     borders = {_step_of(border, left_out) for border in _borders(before, after, left_out=left_out)}
     lines, shown = [], dict[str, str]()
     for first in sorted(
@@ -223,7 +224,7 @@ def _by_data_steps(config: RunConfig, left_out: LeftOut) -> RunConfig:
 
 
 def _step_of(number: int, left_out: LeftOut) -> int:
-    """Return the first step that trains on data step `number` or a later one."""
+    """Return the first step that trains on batch `number` of the data order, or a later one."""
     return number - sum(max(0, min(skipped.stop, number) - skipped.start) for skipped in left_out)
 
 
@@ -232,7 +233,7 @@ def _ramp_borders(train: TrainConfig) -> Iterator[int]:
 
 
 def _borders(*configs: RunConfig, left_out: LeftOut) -> set[int]:
-    """Return the data steps at which a stage or a part of a batch ramp begins."""
+    """Return the global batch numbers at which a training stage or a batch ramp segment begins."""
     trains = [in_data_steps(config.train, left_out) for config in configs]
     firsts = {stage.first_step for train in trains for stage in stages_of(train)}
     return firsts.union(*map(_ramp_borders, trains))
@@ -255,12 +256,12 @@ def _first_other_batch(
 
 
 def _is_close(one: float, other: float) -> bool:
-    """Compare two learning rates, allowing for the rounding of a default that was written out."""
+    """Return whether two learning rates are equal, up to the rounding of a computed default."""
     return isclose(one, other, rel_tol=1e-12)
 
 
 def _corners(train: TrainConfig) -> Iterator[int]:
-    """Yield steps such that the learning rate is a smooth curve between any two adjacent ones."""
+    """Yield the breakpoints of the LR schedule: steps between which the curve is smooth."""
     for stage, (origin, rates) in zip(stages_of(train), stage_schedules(train), strict=True):
         yield stage.first_step
         schedule = schedule_of(rates)
@@ -287,7 +288,7 @@ def _first_other_rate(one: RunConfig, other: RunConfig, steps: range) -> int | N
 
 
 def _schedule_settings(schedule: StageSchedule, unit: float = 1) -> dict[str, Any]:
-    """Return a stage's settings for this schedule, with every default made explicit."""
+    """Return the training stage settings for an LR schedule, with all defaults explicit."""
     origin, rates = schedule
     unit = unit if rates.schedule_by_samples else 1
     return {
@@ -303,7 +304,7 @@ def _schedule_settings(schedule: StageSchedule, unit: float = 1) -> dict[str, An
 
 
 def _in_use(settings: dict[str, Any]) -> dict[str, Any]:
-    """Return only the schedule settings that the decay style uses."""
+    """Return only the learning-rate schedule settings that the chosen decay style uses."""
     style = settings["lr_decay_style"]
     idle = set() if style == "WSD" else {"lr_wsd_decay_steps", "lr_wsd_decay_style"}
     if style == "constant":
@@ -315,7 +316,7 @@ def _in_use(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def _explicit(train: TrainConfig, unit: float = 1) -> dict[int, dict[str, Any]]:
-    """Return the settings of each listed stage, with its complete schedule, by its first step."""
+    """Return the settings of each of `train.stages` by first step, with its full LR schedule."""
     found = {}
     resolved = zip(train.stages, stages_of(train)[1:], stage_schedules(train)[1:], strict=True)
     for given, stage, schedule in resolved:
@@ -327,7 +328,7 @@ def _explicit(train: TrainConfig, unit: float = 1) -> dict[int, dict[str, Any]]:
 
 
 def _counting_tokens_of(trained: TrainConfig, wanted: RunConfig, step: int) -> RunConfig:
-    """Return `wanted` with each from_tokens adjusted to the tokens really trained before `step`."""
+    """Return `wanted` with each from_tokens adjusted to the tokens trained before `step`."""
 
     def with_stages(stages: list[StageConfig]) -> TrainConfig:
         return wanted.train.model_copy(update={"stages": tuple(stages)})
@@ -345,7 +346,7 @@ def _counting_tokens_of(trained: TrainConfig, wanted: RunConfig, step: int) -> R
 
 
 def _new_stage(past: RunConfig, wanted: RunConfig, step: int, unit: float) -> dict[str, Any]:
-    """Return the settings that a new stage at `step` needs, except for its batch size."""
+    """Return the settings of a new training stage that begins at `step`, except its batch size."""
     old, new = _values(past, step), _values(wanted, step)
     stage = {name: new[name] for name in ("seq_length", "rotary_base") if new[name] != old[name]}
     if None in stage.values():
@@ -365,10 +366,10 @@ def _new_stage(past: RunConfig, wanted: RunConfig, step: int, unit: float) -> di
 def _remaining_ramp(
     past: TrainConfig, wanted: TrainConfig, step: int, left_out: LeftOut
 ) -> Iterator[tuple[int, int]]:
-    """Yield the first step and the batch size of each remaining part of `wanted`'s ramp.
+    """Yield the first step and the batch size of each remaining segment of `wanted`'s batch ramp.
 
-    The ramp ends at the first stage of `wanted` that sets a batch size. Nothing is yielded if
-    `past` continues with the same batch sizes.
+    The ramp ends at the first training stage of `wanted` that sets a batch size. Nothing is yielded
+    if `past` continues with the same batch sizes.
     """
     old, new = stage_at(past, step).train, stage_at(wanted, step).train
     later = (stage for stage in stages_of(wanted) if stage.first_step > step)

@@ -55,7 +55,7 @@ def problems_of(config: RunConfig) -> list[str]:
 
 
 def beyond_limits(model: ModelConfig) -> Iterator[str]:
-    """Yield an error for each count so large that building the model would never finish."""
+    """Yield an error for each size or count so large that building the model would never end."""
     for name, value in model.megatron.items():
         if name.endswith("layer_pattern") and isinstance(value, str):
             if len(value) > MOST_LAYERS:

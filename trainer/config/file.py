@@ -58,11 +58,12 @@ class ConfigError(ValueError):
 def load(
     path: Path, overrides: Sequence[str] = (), allocation: Allocation | None = None
 ) -> RunConfig:
-    """Read a run's configuration from a YAML file, and fit it into an `allocation` if given.
+    """Read a run's configuration from a YAML file.
 
-    `overrides` have the form `section.name=value`, and are applied in order. Their values are read
-    as YAML, except for unquoted values of string settings. Raises ConfigError if the file, an
-    override or a setting is invalid.
+    If a Slurm or torchrun `allocation` is given, the job is fitted to its nodes. `overrides` have
+    the form `section.name=value`, and are applied in order. Their values are read as YAML, except
+    for unquoted values of string settings. Raises ConfigError if the file, an override or a setting
+    is invalid.
     """
     return load_settings(read_settings(path), str(path), overrides, allocation)
 
@@ -73,7 +74,10 @@ def load_settings(
     overrides: Sequence[str] = (),
     allocation: Allocation | None = None,
 ) -> RunConfig:
-    """Load a configuration from nested `settings`, as `load` does. Errors call them `source`."""
+    """Load a configuration from nested `settings`, as `load` does from a file.
+
+    Error messages name `source` in place of the file.
+    """
     tree = deepcopy(settings)
     _resolve_aliases(tree)
     for override in overrides:
@@ -162,7 +166,7 @@ def read_settings(path: Path) -> dict[str, Any]:
 
 
 def _resolve_aliases(tree: dict[str, Any]) -> None:
-    """Replace each alias in the tree by its setting's released name. Raises ConfigError."""
+    """Replace each alias in the nested settings by its canonical name. Raises ConfigError."""
     for name, alias in ALIASES.items():
         (section, key), other = name.split("."), alias.partition(".")[2]
         if isinstance(settings := tree.get(section), dict) and other in settings:
@@ -182,7 +186,7 @@ def _with_alias(problem: str) -> str:
 
 
 def _apply(tree: dict[str, Any], override: str) -> None:
-    """Put one `section.name=value` into the tree, and create any missing sections."""
+    """Apply one `section.name=value` override to the nested settings, creating missing sections."""
     name, equals, text = override.partition("=")
     keys = name_in(override).split(".")
     if not equals or not all(keys):
@@ -221,7 +225,10 @@ def _apply(tree: dict[str, Any], override: str) -> None:
 
 
 def _meant(value: Any, place: tuple[str | int, ...]) -> Any:
-    """Convert a value as typed to the type of the setting at `place`. Strings stay strings."""
+    """Convert a user's text to the type of the setting at the key path `place`.
+
+    The value of a string setting stays a string.
+    """
     # megatron-core's fields have no schema here.
     is_free = place[:2] == ("model", "megatron")
     types = {"object", "array", "number", "null"} if is_free else types_at(place)

@@ -54,12 +54,12 @@ def text_model(config: Mapping[str, Any]) -> Theirs:
 
 
 def is_known(config: Mapping[str, Any]) -> bool:
-    """Return whether the language model of a config.json belongs to a built-in family."""
+    """Return whether everstep has built-in support for the language model of a config.json."""
     return str(text_model(config).get("model_type")) in FAMILIES
 
 
 def text_tensor(config: Mapping[str, Any], name: str) -> str | None:
-    """Return the name that a stored tensor has in the language model alone.
+    """Return the name that a multimodal checkpoint's tensor has in the language model alone.
 
     Returns None for a tensor of an image or audio encoder, of its projector, or of a multi-token
     prediction module.
@@ -112,10 +112,10 @@ def settings_of(config: Mapping[str, Any], layers: int | None, length: int) -> d
 
 
 def too_long(config: Mapping[str, Any], length: int, accepted: float) -> str | None:
-    """Return why a later stage cannot have sequences of `length`, or None if it can.
+    """Return why a later training stage cannot have sequences of `length`, or None if it can.
 
-    The reason begins as a clause, and ends with the remedy. Lengths up to `accepted` are allowed
-    even if they exceed max_position_embeddings.
+    The text continues the caller's sentence, and ends with the remedy. Lengths up to `accepted` are
+    allowed even if they exceed max_position_embeddings.
     """
     keys = Keys(text_model(config))
     if keys.get("model_type") == "llama4_text" and length > (most := one_chunk(keys)):
@@ -130,7 +130,10 @@ def too_long(config: Mapping[str, Any], length: int, accepted: float) -> str | N
 
 
 def _unknown(kind: str, architectures: Any) -> str:
-    """Word the error for an unknown model_type. Suggest another spelling, but no other version."""
+    """Return the error message for an unknown model_type.
+
+    The message may suggest another spelling, but never another version of the model.
+    """
     by_class = [n for n, f in FAMILIES.items() if [f.architecture] == architectures]
     same_version = [n for n in FAMILIES if re.sub(r"\D", "", n) == re.sub(r"\D", "", kind)]
     meant = by_class or get_close_matches(kind.lower(), same_version, 1, 0.8)

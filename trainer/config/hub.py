@@ -1,7 +1,7 @@
 """Finds the files of a Hugging Face model or tokenizer, given a hub name, directory or file.
 
-A file stands for its directory. A file with a non-standard name, such as qwen.json, also replaces
-the file that `main_file` is asked for.
+If the user names a file, its directory is taken as the model. If that file has a non-standard name,
+such as qwen.json, `main_file` returns it in place of the standard file.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def model_place(model: str) -> str:
 
 
 def main_file(model: str, name: str) -> Path | None:
-    """Return the file that the user named instead of a model, or else `model_file`."""
+    """Return a model's file `name`, or the user's replacement for it, such as qwen.json."""
     path = local_path(model)
     if path is None or path.is_dir() or _USUAL_FILES.fullmatch(path.name):
         return model_file(model, name)

@@ -92,10 +92,10 @@ class ModelSizesConfig(Settings):
 
 
 class GuestsConfig(Settings):
-    """The conditions under which a replica that lost a GPU can keep running as a guest.
+    """The conditions under which a replica that lost a GPU can keep running on its other GPUs.
 
-    A guest runs at a lower TP degree, or with the lost GPU's experts spread over its other GPUs
-    (docs/reduced-tp.md).
+    Such a replica is called a guest. It runs at a lower TP degree, or with the lost GPU's experts
+    spread over its other GPUs (docs/reduced-tp.md).
     """
 
     why_not: Text | None = None
@@ -112,7 +112,7 @@ class GuestsConfig(Settings):
 
 
 class ModuleConfig(Settings):
-    """A module of a MIMO model, with the grid of ranks that the script gives it."""
+    """One module of a multimodal (MIMO) model, with its parallel layout from the script."""
 
     name: Text
     """Name of the module in the script. The language model is named `language`."""
@@ -191,5 +191,8 @@ class MegatronConfig(Settings):
 
     @property
     def without_snapshots(self) -> str:
-        """The reason why the job takes no snapshots, as a clause, or "" if it takes them."""
+        """The reason why the job takes no in-memory snapshots, or "" if it takes them.
+
+        The text is worded as part of a sentence.
+        """
         return (self.why_no_snapshots or "") if self.snapshots else "megatron.snapshots is false"

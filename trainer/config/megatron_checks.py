@@ -108,7 +108,7 @@ def is_of_own_loop(name: str) -> bool:
 
 
 def _instead(name: str) -> str:
-    """Return advice for a setting that has no effect on Megatron's loop, or "" if it has one."""
+    """Return advice for a setting that Megatron's loop ignores, or "" if that loop uses it."""
     if any(fnmatchcase(name, pattern) for pattern in _USED):
         return ""
     return next((_INSTEAD[pattern] for pattern in _INSTEAD if fnmatchcase(name, pattern)), "")

@@ -23,8 +23,7 @@ ALLOWED_WITH_PROVIDER: Final = frozenset(
 
 
 def is_for_speed(name: str) -> bool:
-    """Return whether a megatron-core field affects only how the model is computed, not what it
-    is."""
+    """Return whether a megatron-core field affects only performance, not what the model is."""
     return bool(
         re.search(
             r"fusion|grouped_gemm|dispatcher|deepep|hybridep|overlap|recompute|parallel|pipeline"
@@ -179,7 +178,10 @@ class ModelConfig(Settings):
 
     @property
     def is_plain(self) -> bool:
-        """Whether the model is a plain GPT, which needs no check and uses checkpoint format 2."""
+        """Whether the model is a standard GPT.
+
+        Such a model needs no test of uneven TP shards (model.check), and uses checkpoint format 2.
+        """
         is_usual = self.activation in ("silu", "gelu") and all(map(is_for_speed, self.megatron))
         return (
             is_usual and not self.provider and not (self.num_moe_experts and self.add_bias_linear)

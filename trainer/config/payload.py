@@ -9,7 +9,7 @@ from everstep.trainer.config.run import RunConfig
 
 
 class Payload(Settings):
-    """The trainer's part of a worker's specification."""
+    """The job's settings and data fingerprints, as the launcher passes them to each worker."""
 
     config: RunConfig
     corpus: str

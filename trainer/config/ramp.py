@@ -1,9 +1,10 @@
-"""The batch size of each step, and the number of samples that earlier steps deferred.
+"""The global batch size of each step, and the number of samples that earlier steps deferred.
 
-Plans always distribute the positions of the job's largest batch. The samples of a smaller batch, in
-a ramp or a stage, are spread evenly over these positions. So any split of the positions still
-covers each sample once, and the replicas keep their proportions, although one may get no sample. A
-fixed microbatch goes entirely to the local batch that has its last sample.
+The controller's plans always split the job's largest global batch among the replicas. A position is
+an index into that batch. The samples of a smaller batch, in a ramp or a training stage, are spread
+evenly over these positions. So any split of the positions still covers each sample once, and the
+replicas keep their proportions, although a replica may get no sample. With fixed microbatches, each
+microbatch goes entirely to the replica that has its last sample.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ def deferred_samples(train: TrainConfig, plan: Plan, step: int) -> int:
 
 
 def thinned(share: LocalBatch, train: TrainConfig, step: int, places: int = 0) -> LocalBatch:
-    """Map a local batch of positions to the samples of `step`.
+    """Scale a replica's part of the job's largest global batch down to the batch size of `step`.
 
-    `places` is the total number of positions. 0 means `train.global_batch_size`.
+    `places` is the size of the largest batch. 0 means `train.global_batch_size`.
     """
     size, full = batch_size(train, step), places or train.global_batch_size
     # With a tolerance a step may end anywhere, and a failure may change its loss anyway.

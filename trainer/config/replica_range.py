@@ -1,4 +1,4 @@
-"""The checks of the range of replicas within which a running job may be scaled."""
+"""The checks of the minimum and maximum number of replicas to which a job may be scaled."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from everstep.trainer.config.run import RunConfig
 
 
 def why_fixed(config: RunConfig) -> str:
-    """Return why the job cannot be scaled, as a clause, or "" if it can."""
+    """Return why the job's number of replicas cannot change, or "" if it can.
+
+    The text is worded as part of a sentence.
+    """
     if config.megatron.modules:
         return "each module of its MIMO model has its own number of replicas"
     return config.megatron.why_not_fewer or ""

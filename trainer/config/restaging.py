@@ -1,4 +1,4 @@
-"""Turns an `everstep update` request into new training stages, on everstep's loop. Pure.
+"""Turns an `everstep update` request into new training stages, on everstep's loop. Does no I/O.
 
 A worker calls `restaged` to check a request, and the controller calls it again once it knows the
 step at which the update applies.
@@ -33,15 +33,17 @@ BY_UPDATE: Final = tuple(name for name in STAGED if name not in ("data.kind", "t
 """The settings that can change in a running job."""
 REMEDY: Final = "stop the job, which saves a checkpoint, and resume it with the change"
 MOST_BYTES: Final = 400_000
-"""The size limit of an update. A plan may hold two updates, and etcd accepts 1.5 MB."""
+"""The size limit of an `everstep update`. A controller's plan may hold two updates, and etcd
+accepts 1.5 MB."""
 
 
 def restaged(
     started: RunConfig, order: CheckUpdate, checked: Update | None = None
 ) -> UpdateChecked:
-    """Compute the update that `order` requests for a job that began with the settings `started`.
+    """Compute the new training stages for the `everstep update` request in `order`.
 
-    No data is opened. The data fingerprints are taken from the `checked` update.
+    `started` has the settings that the job began with. No data is opened. The data fingerprints are
+    taken from `checked`, the result of a worker's check of the same request.
     """
     id, step = order.request.id, order.step
     trained = with_update(started, order.current)
@@ -71,7 +73,7 @@ def restaged(
 
 
 def _wanted(trained: RunConfig, request: UpdateRequested, step: int) -> RunConfig:
-    """Return the job whose settings should apply from `step` on. Raises ValueError."""
+    """Return the settings that `everstep update` requests from `step` on. Raises ValueError."""
     tree = trained.model_dump(mode="json")
     for override in request.overrides:
         if (name := name_in(override)) not in BY_UPDATE:
@@ -112,14 +114,17 @@ def _wanted(trained: RunConfig, request: UpdateRequested, step: int) -> RunConfi
 
 
 def _is_pinned(schedules: list[dict[str, Any]]) -> bool:
-    """Return whether an earlier change wrote out the default minimum, a tenth of the peak."""
+    """Return whether min_learning_rate is only a default that an earlier change made explicit.
+
+    That default is a tenth of the peak learning rate.
+    """
     peak, least = (schedules[-1][name] for name in ("learning_rate", "min_learning_rate"))
     is_default = schedules[0]["min_learning_rate"] is None
     return is_default and bool(peak and least) and isclose(least, peak / 10)
 
 
 def _with_later_stages(trained: RunConfig, given: Any, step: int) -> RunConfig:
-    """Return the job with the `given` stages instead of those that have not begun."""
+    """Return the job with the `given` training stages in place of those that have not begun."""
     tree = trained.model_dump(mode="json")
     train = tree["train"]
     begun = trained.train.stages[: stage_at(trained.train, step - 1).number]

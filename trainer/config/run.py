@@ -41,9 +41,10 @@ EndStyle = Literal["linear", "cosine", "exponential", "minus_sqrt"]
 
 
 def _plain(steps: float) -> Any:
-    """Return a schedule length as an integer if it is whole, for display and storage.
+    """Return the length of a learning-rate schedule as an integer if it is a whole number of steps.
 
-    A length may be fractional, because Megatron counts it in samples.
+    The result is for display and storage. A length may be fractional, because Megatron counts it in
+    samples.
     """
     return steps if steps % 1 else int(steps)
 
@@ -200,7 +201,7 @@ class StageConfig(Settings):
 
     @property
     def schedule_settings(self) -> dict[str, Any]:
-        """The settings of the learning-rate schedule that the stage names."""
+        """The learning-rate schedule settings that this training stage sets explicitly."""
         return self.model_dump(include={*SCHEDULE_SETTINGS}, exclude_none=True)
 
     @property
@@ -468,7 +469,7 @@ class RunConfig(Settings):
 
     @property
     def softmax_rows(self) -> int:
-        """The number of vocabulary rows in the softmax. Revision 1 includes the padding."""
+        """The softmax's vocabulary size, which includes padding if train.revision is 1."""
         return self.vocabulary if self.train.revision == 1 else self.model.vocab_size
 
     @model_validator(mode="after")
@@ -498,7 +499,7 @@ class RunConfig(Settings):
         self.__dict__.update(cluster=cluster, parallel=parallel)
 
     def _fill_sdc(self) -> None:
-        """Adjust the `sdc` defaults for a job with a single replica or without checkpoints."""
+        """Adjust the SDC detection defaults for a job with one replica or no checkpoints."""
         update: dict[str, Any] = {}
         if self.parallel.replicas == 1:
             update["every_steps"] = None

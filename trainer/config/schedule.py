@@ -61,7 +61,7 @@ class Schedule:
         return self.minimum + (self.peak - self.minimum) * self._height(number)
 
     def _height(self, number: float) -> float:
-        """Return the rate's position between the minimum (0) and the peak (1)."""
+        """Return the learning rate on a scale from its minimum (0) to its peak (1)."""
         style = self.style if self.style in ("linear", "cosine") else self.end_style
         begin = self.warmup_steps if style == self.style else self.total_steps - self.end_steps
         if number <= begin:
@@ -105,7 +105,7 @@ def schedule_of(train: TrainConfig) -> Schedule:
 
 
 class StageSchedule(NamedTuple):
-    """The schedule of a training stage: the settings in `rates`, counted from step `origin`."""
+    """The learning-rate schedule of a training stage: `rates`, counted from step `origin`."""
 
     origin: int
     rates: TrainConfig
@@ -115,7 +115,7 @@ def rates_of(train: TrainConfig, step: int, lag: int = 0) -> list[float]:
     """Return the learning rate of a step, followed by that of each parameter group.
 
     `lag` is the number of samples that the schedule has not counted, because earlier steps deferred
-    them or overflowed on them.
+    them or were skipped after a gradient overflow.
     """
     return _rates(schedule_at(train, step), train, step, lag)
 
@@ -129,7 +129,7 @@ def schedule_at(train: TrainConfig, step: int) -> StageSchedule:
 
 @lru_cache(16)
 def stage_schedules(train: TrainConfig) -> tuple[StageSchedule, ...]:
-    """Return the schedule of each training stage, beginning with the job's own."""
+    """Return the learning-rate schedule of each training stage, beginning with the initial one."""
     own, *later = stages_of(train)
     borders = [e.first_step for e in later if train.stages[e.number - 1].names_schedule]
     found = [StageSchedule(0, own.train)]

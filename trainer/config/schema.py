@@ -28,7 +28,7 @@ class Setting:
     """The description of one setting, for people to read."""
 
     name: str
-    """The released, dotted name."""
+    """The setting's canonical dotted name, not its alias."""
     default: str
     allowed: str
     meaning: str
@@ -40,7 +40,7 @@ class Setting:
 
 @cache
 def _declared() -> dict[str, Any]:
-    """Return the JSON Schema of the settings under their released names."""
+    """Return the JSON Schema of the settings, without their aliases."""
     return RunConfig.model_json_schema()
 
 
@@ -61,7 +61,7 @@ def all_settings() -> Iterator[Setting]:
 
 
 def with_entries() -> Iterator[Setting]:
-    """Yield every setting, each followed by those of its entries, such as train.stages[].path."""
+    """Yield every setting, each followed by its items' fields, such as train.stages[].path."""
     for setting in all_settings():
         yield from (setting, *setting.entries)
 
@@ -109,7 +109,7 @@ def is_secret(schema: Schema) -> bool:
 
 
 def allowed(schema: Schema) -> str:
-    """Describe the allowed values, in words that can follow "must be"."""
+    """Describe a setting's allowed values, in words that can follow "must be"."""
     match schema:
         case {"anyOf": choices}:
             return " or ".join(allowed(choice) for choice in choices)
@@ -136,7 +136,7 @@ def allowed(schema: Schema) -> str:
 
 
 def number(value: float) -> str:
-    """Format a bound for people to read."""
+    """Format a setting's lower or upper bound for people to read."""
     if isinstance(value, float) and (not value.is_integer() or abs(value) >= SEPARATED):
         return f"{value:g}"
     whole = int(value)
@@ -166,7 +166,7 @@ def _unit(schema: Schema) -> str:
 
 
 def _resolved(root: Schema, schema: Schema) -> Schema:
-    """Return the section that a property refers to, or else the property itself."""
+    """Return the schema that a JSON Schema property refers to, or else the property itself."""
     if "$ref" not in schema:
         return schema
     section: Schema = root["$defs"][schema["$ref"].rpartition("/")[2]]

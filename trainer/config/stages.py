@@ -1,8 +1,9 @@
-"""The training stages of a run (`train.stages`), each with all of its settings resolved. Pure.
+"""The training stages of a run (`train.stages`), each with all of its settings resolved.
 
 The stage is a function of the step, so entering a stage needs no restart and no message, and a
 rollback to an earlier stage has nothing to undo. These are not pipeline stages.
-`trainer.config.schedule` resolves their learning rates, and `trainer.data.samples` their data.
+`trainer.config.schedule` resolves their learning rates, and `trainer.data.samples` their data. All
+functions are pure.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class TrainingStage:
 
 
 def stages_of(train: TrainConfig) -> tuple[TrainingStage, ...]:
-    """Return all training stages of a job, beginning with its own settings."""
+    """Return all training stages of a job. The first has the settings that the job starts with."""
     return _stages(train) if train.stages else (TrainingStage(0, 0, train),)
 
 
@@ -77,7 +78,7 @@ def largest_batch(train: TrainConfig) -> int:
 
 
 def data_order(train: TrainConfig) -> list[object]:
-    """Return the updatable settings that determine which samples each step gets."""
+    """Return the settings that decide each step's samples and that `everstep update` can change."""
     stages = ((e.first_step, e.blend, e.train) for e in stages_of(train))
     found = [
         (n, (blend, e.seq_length, e.global_batch_size, e.batch_ramp)) for n, blend, e in stages
@@ -86,10 +87,11 @@ def data_order(train: TrainConfig) -> list[object]:
 
 
 def in_data_steps(train: TrainConfig, left_out: tuple[Range, ...]) -> TrainConfig:
-    """Return `train` with its stages' starts converted to data steps (`protocol.data_order`).
+    """Return `train` with each stage's first step converted to a batch number in the data order.
 
-    A stage begins at the step that the user named, however many batches were skipped before it.
-    Batches that are skipped right at a stage's start belong to that stage.
+    The two differ once batches have been skipped (`protocol.data_order`). A stage begins at the
+    step that the user named, however many batches were skipped before it. Batches that are skipped
+    right at a stage's start belong to that stage.
     """
     if not (train.stages and left_out):
         return train

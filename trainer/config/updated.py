@@ -55,13 +55,16 @@ def with_settings(config: RunConfig, settings: dict[str, Any]) -> RunConfig:
 
 
 def updated(config: RunConfig, update: Update | None) -> RunConfig:
-    """Return `config` with an update applied, for a job on Megatron's loop."""
+    """Return `config` with an `everstep update` applied, for a job on Megatron's loop."""
     return with_settings(config, json.loads(update.settings)) if update else config
 
 
 @lru_cache(4)
 def train_after(train: TrainConfig, update: Update | None) -> TrainConfig:
-    """Return `train` with an update applied. On everstep's loop, no other section changes."""
+    """Return the `train` settings with an `everstep update` applied.
+
+    On everstep's loop, an update changes no other section.
+    """
     if update is None:
         return train
     settings = json.loads(update.settings).items()
@@ -70,22 +73,22 @@ def train_after(train: TrainConfig, update: Update | None) -> TrainConfig:
 
 
 def with_update(started: RunConfig, update: Update | None) -> RunConfig:
-    """Return `started` with an update applied, for a job on everstep's loop."""
+    """Return the settings `started` with an `everstep update` applied, on everstep's loop."""
     return started.model_copy(update={"train": train_after(started.train, update)})
 
 
 def sources_of(update: Update | None) -> dict[str, str]:
-    """Return the fingerprints of the job's data after an update, by path."""
+    """Return the fingerprints of the job's data sets after an `everstep update`, by path."""
     return dict(json.loads(update.settings).get(SOURCES, {})) if update else {}
 
 
 def train_under(train: TrainConfig, plan: Plan) -> TrainConfig:
-    """Return the `train` settings that apply under a plan, given those at the job's start."""
+    """Return the initial `train` settings with the plan's `everstep update` applied, if any."""
     return train_after(train, plan.trial or plan.update)
 
 
 def changed_settings(before: RunConfig, after: RunConfig) -> dict[str, Any]:
-    """Return the values with which `with_settings` turns `before` into `after`."""
+    """Return the settings that `after` changes from `before`, as `with_settings` takes them."""
     names = ("script.arguments", *BY_USER, *BY_FLAGS)
     values = {name: value_of(after, name) for name in names}
     return {name: value for name, value in values.items() if value != value_of(before, name)}

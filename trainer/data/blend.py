@@ -73,7 +73,7 @@ def whole_parts(weights: Sequence[float]) -> list[int]:
 
 
 def _dealt(parts: Sequence[int]) -> np.ndarray[tuple[int], np.dtype[np.int32]]:
-    """Return the data set of each sample in one period of the blend."""
+    """Return the data set of each sample in one period of the blend's repeating order."""
     total, sets = sum(parts), len(parts)
     order = np.zeros(total, np.int32)
     if sets == 1:

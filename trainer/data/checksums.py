@@ -21,9 +21,9 @@ from everstep.trainer.data.errors import DataError
 BLOCK_BYTES: Final = 1 << 14
 SUM_BYTES: Final = 8
 SMALL_BLOCKS: Final = 4096
-"""In a file with at most this many blocks, every block is a probe."""
+"""In a file with at most this many blocks, every block is read when the file is opened."""
 PROBES: Final = 256
-"""The number of probes in a larger file, evenly spaced from the first block to the last."""
+"""The number of evenly spaced blocks, from first to last, read when a larger file is opened."""
 
 
 def write_sums(tokens: Path, target: Path) -> None:
@@ -34,10 +34,10 @@ def write_sums(tokens: Path, target: Path) -> None:
 
 
 class CheckedFile:
-    """An open file whose blocks are verified as they are read.
+    """An open token file whose blocks are verified as they are read.
 
-    The object takes over `descriptor` and closes it. `digest` is the digest of the probes. Raises
-    DataError if a probe does not match its checksum.
+    The object takes over `descriptor` and closes it. Some blocks (the probes) are read at once, and
+    `digest` is their digest. Raises DataError if one of them does not match its checksum.
     """
 
     def __init__(self, path: Path, descriptor: int) -> None:

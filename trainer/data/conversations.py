@@ -69,9 +69,10 @@ class _Epoch:
 
 
 class Conversations:
-    """The packed samples, of `seq_length` + 1 tokens, of the conversations `part` of a `file`.
+    """The packed samples of a chat data set, each of `seq_length` + 1 tokens.
 
-    `key` seeds all shuffling. Raises DataError if a conversation is longer than a sample.
+    `part` is the range of the conversations in `file` to use, and `key` seeds all shuffling. Raises
+    DataError if a conversation is longer than a sample.
     """
 
     def __init__(
@@ -103,8 +104,10 @@ class Conversations:
         )
 
     def continued(self, used: int, seq_length: int) -> Conversations:
-        """Return a source that packs the conversations left after `used` samples to a new
-        length."""
+        """Return a sample source that repacks the unused conversations at a new sequence length.
+
+        `used` is the number of samples that were already taken.
+        """
         epoch, taken = self._place(used)
         is_taken = epoch.packing.items_in(among_first(taken, epoch.packing.samples, epoch.key))
         ranks = np.flatnonzero(~is_taken) if epoch.ranks is None else epoch.ranks[~is_taken]
@@ -130,15 +133,14 @@ class Conversations:
         return _Epoch(epoch, key_of(self._key, epoch), self._packing)
 
     def _place(self, number: int) -> tuple[_Epoch, int]:
-        """Return the epoch of a sample, and its position among this source's samples of that
-        epoch."""
+        """Return the epoch of a sample, and its index among this object's samples in that epoch."""
         if number < self._first.packing.samples:
             return self._first, number
         later, place = divmod(number - self._first.packing.samples, self._packing.samples)
         return self._whole(self._first.number + 1 + later), place
 
     def _at(self, rank: int, epoch: int) -> int:
-        """Return the conversation at position `rank` by length. Ties are shuffled in each epoch."""
+        """Return conversation number `rank` in order of length. Each epoch shuffles ties."""
         length = self._lengths[rank]
         start = int(self._lengths.searchsorted(length, "left"))
         stop = int(self._lengths.searchsorted(length, "right"))

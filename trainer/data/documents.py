@@ -35,7 +35,7 @@ from everstep.trainer.data.sample import Packed, Sample
 from everstep.trainer.data.token_file import TokenFile, Tokens
 
 EPOCHS: Final = 2
-"""The number of epochs whose tables are cached. A batch may have samples of two epochs."""
+"""The number of epochs whose document indexes are cached. A batch may span two epochs."""
 
 Table = npt.NDArray[np.int64]
 """The index of an epoch, ``[2, documents + 1]``: the shuffled documents, and the token at which
@@ -58,11 +58,13 @@ class Rest:
 
 
 class Documents:
-    """The samples, of `seq_length` + 1 tokens, of the documents `part` of a `file`.
+    """The samples of a data set of documents, each of `seq_length` + 1 tokens.
 
-    `key` seeds all shuffling. Epoch tables are stored in the directory `cache`, or in memory if it
-    is None. With `masks`, samples record their document boundaries. The first samples come from
-    `rest`, if it is given. Raises DataError if there are too few tokens for one sample.
+    `part` is the range of the documents in `file` to use, and `key` seeds all shuffling. Each
+    epoch's document index is stored in the directory `cache`, or in memory if that is None. With
+    `masks`, samples record their document boundaries. If `rest` is given, the first samples come
+    from these tokens, which an earlier sequence length left unused. Raises DataError if there are
+    too few tokens for one sample.
     """
 
     def __init__(
@@ -99,7 +101,10 @@ class Documents:
         return self.cut(self._table(epoch), place * self._length)
 
     def continued(self, used: int, seq_length: int) -> Documents:
-        """Return a source that cuts the tokens left after `used` samples to a new length."""
+        """Return a sample source that cuts the unused tokens into samples of a new sequence length.
+
+        `used` is the number of samples that were already taken.
+        """
         epoch, taken = self._place(used)
         (tokens, key), length = self._size_and_key(epoch), self._length
 
@@ -112,7 +117,7 @@ class Documents:
         return Documents(self._file, self._part, seq_length, *same, rest)
 
     def cut(self, table: Table, token: int) -> Sample:
-        """Read the sample that begins at position `token` of the epoch that `table` indexes."""
+        """Read the sample at offset `token` of an epoch, given its document index `table`."""
         documents, starts, *offsets = table
         found: list[Tokens] = []
         missing = self._length + 1
@@ -129,14 +134,13 @@ class Documents:
         return found[0] if len(found) == 1 else np.concatenate(found)
 
     def table_of(self, order: npt.NDArray[np.int64]) -> Table:
-        """Build the table of an epoch that has the documents in the given order."""
+        """Build an epoch's document index: the documents in the given order, with token offsets."""
         starts = np.zeros(len(order) + 1, np.int64)
         np.cumsum(self._file.lengths[order], out=starts[1:])
         return np.stack((np.append(order, -1), starts))
 
     def _place(self, number: int) -> tuple[int, int]:
-        """Return the epoch of a sample, and its position among this source's samples of that
-        epoch."""
+        """Return the epoch of a sample, and its index among this object's samples in that epoch."""
         if (rest := self._rest) is None:
             return divmod(number, self.samples)
         if number < (left := (rest.tokens - 1) // self._length):
@@ -181,7 +185,7 @@ class Documents:
 
 
 def _without(table: Table, is_taken: npt.NDArray[np.bool_], length: int) -> Table:
-    """Return the table of the tokens that remain when the samples in `is_taken` are removed."""
+    """Return the document index of an epoch's tokens without the samples marked in `is_taken`."""
     documents, starts, *offsets = table
     # The tokens after the last sample remain too.
     is_taken = np.append(is_taken, False)

@@ -14,9 +14,9 @@ import numpy.typing as npt
 
 
 class Packing:
-    """A packing of items with ascending `lengths` into samples of `capacity` tokens.
+    """A packing of sequences (items) with ascending `lengths` into samples of `capacity` tokens.
 
-    Every item must fit into one sample.
+    Every sequence must fit into one sample.
     """
 
     def __init__(self, lengths: npt.NDArray[np.int32], capacity: int) -> None:
@@ -48,7 +48,7 @@ class Packing:
         self.samples = self._starts[-1]
 
     def items_of(self, sample: int) -> list[int]:
-        """Return the items of a sample, as indices into `lengths`."""
+        """Return the sequences that are packed into a sample, as indices into `lengths`."""
         pattern = bisect_right(self._starts, sample) - 1
         repeat = sample - self._starts[pattern]
         return [
@@ -58,7 +58,7 @@ class Packing:
         ]
 
     def items_in(self, chosen: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-        """Return for each item whether it is in one of the `chosen` samples."""
+        """Return for each sequence whether it is packed into one of the `chosen` samples."""
         found = np.zeros(self._items, np.bool_)
         for pattern, runs in enumerate(self._patterns):
             own = chosen[self._starts[pattern] : self._starts[pattern + 1]]

@@ -23,7 +23,7 @@ from everstep.trainer.data.samples import Samples
 FIRST_RETRY_SECONDS = 0.5
 Result = TypeVar("Result")
 Request = tuple[int, tuple[int, ...]]
-"""A data step, and the indices of samples in its batch."""
+"""The number of a global batch in the data order, and the indices of samples in that batch."""
 
 
 class DataThread:
@@ -64,8 +64,11 @@ class DataThread:
         return function()
 
     def result(self, future: Future[Result]) -> Result:
-        """Wait for a result. Raises what the function raised, or a TimeoutError whose traceback
-        shows where the thread is stuck."""
+        """Wait for the result of a call in the data thread.
+
+        Raises the call's exception, or a TimeoutError whose traceback shows where the thread is
+        stuck.
+        """
         if not self._await(future):
             late = TimeoutError(
                 f"The data set did not respond within {duration(self._timeout_seconds)}. If it "
@@ -75,7 +78,7 @@ class DataThread:
         return future.result()
 
     def await_idle(self) -> None:
-        """Wait until nothing is being read, unless the thread is stuck."""
+        """Wait until the data thread has finished all reads, unless it is stuck."""
         # What was submitted before a cancelled call may still run.
         self._await(self.submit(int) if self._newest.cancelled() else self._newest)
 
@@ -130,9 +133,9 @@ class ReadAhead:
         return self._thread.result(self._reads[request])
 
     def expect(self, requests: Iterable[Request]) -> None:
-        """Start prefetching `requests`, and drop all other reads.
+        """Start prefetching the samples in `requests`, and drop all other prefetches.
 
-        Reads that `read` returned since the previous call are kept, so that a repeated step does
+        Samples that `read` returned since the previous call are kept, so that a repeated step does
         not wait for a slow read again.
         """
         wanted = dict.fromkeys((*self._asked, *requests))
@@ -142,8 +145,7 @@ class ReadAhead:
             self._started(request)
 
     def forget(self, *, finished_too: bool) -> None:
-        """Drop the pending reads, or all reads, so that their samples are read again when
-        needed."""
+        """Drop the pending prefetches, and optionally the finished ones, so they are read again."""
         self._asked = set()
         self._drop([key for key, read in self._reads.items() if finished_too or not read.done()])
 

@@ -27,7 +27,7 @@ class SetRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The text of --chat-template; None if the template is the tokenizer's own."""
 
     def has_tokenizer(self, name: str, vocabulary: int, digest: str | None) -> bool:
-        """Return whether the data set was built with this tokenizer, as far as the record shows."""
+        """Return whether the data set has this tokenizer, as far as its metadata shows."""
         if self.vocabulary_digest and digest:
             return self.vocabulary_digest == digest
         return self.tokenizer == name or self.vocabulary == vocabulary

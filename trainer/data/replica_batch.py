@@ -27,7 +27,10 @@ DROPOUT = 0xD809
 
 
 def indices_of(local_batch: LocalBatch) -> tuple[int, ...]:
-    """Return the sample indices of a local batch, starting with those whose gradients are kept."""
+    """Return the sample indices of a replica's local batch.
+
+    Samples whose gradients were already computed before a failure interrupted the step come first.
+    """
     parts = (*local_batch.kept, *local_batch.fresh)
     return tuple(chain.from_iterable(range(part.start, part.stop) for part in parts))
 
@@ -37,13 +40,13 @@ class ReplicaBatch:
 
     Iterating yields the microbatches: token ids and labels, int64 ``[samples, seq_length]``, which
     are moved to `device` in one copy. They are sized for `stages` pipeline stages of `chunks`
-    virtual chunks each, and there may be none. A microbatch has a packing if one of its samples is
-    `Packed`. Dummy microbatches follow, until there are as many as the largest local batch in
-    `ep_group` needs.
+    virtual chunks each, and there may be none. A microbatch has document boundaries if one of its
+    samples is `Packed`. Dummy microbatches follow, until there are as many as the largest local
+    batch in the expert-parallel group (`ep_group`) needs.
 
-    Samples whose gradients the replica keeps from an interrupted attempt are in no microbatch, but
-    they are included in the token count and the digests. `bad_samples` returns the factors by which
-    injected faults multiply the losses of samples.
+    Samples whose gradients the replica already computed in an interrupted attempt at the step are
+    in no microbatch, but they are included in the token count and the digests. `bad_samples`
+    returns the factors by which injected faults multiply the losses of samples.
 
     ``sizes`` has the number of samples in each microbatch, and ``tokens`` is the number of labels
     that have a loss.

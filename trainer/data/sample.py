@@ -33,7 +33,7 @@ class Packed:
         return cls(np.concatenate(documents), positions, positions > 0)
 
     def tobytes(self) -> bytes:
-        """Return the bytes of all three arrays, for the sample's digest."""
+        """Return the bytes of the tokens, positions and loss mask, for the sample's digest."""
         return self.tokens.tobytes() + self.positions.tobytes() + self.learned.tobytes()
 
 

@@ -181,7 +181,10 @@ def stage_weights(data: DataConfig, stage: TrainingStage) -> dict[str, float]:
 
 
 def copies_of(samples: Samples, valid: Samples | None) -> dict[str, str]:
-    """Return digests, by name, of the data that the training fingerprint does not fully cover."""
+    """Return digests by name of the validation data and of each token file.
+
+    They let workers detect differences that the training data's fingerprint does not cover.
+    """
     found = {} if valid is None else {"data.valid": valid.fingerprint}
     stages = samples.by_first_step.values() if isinstance(samples, StagedSamples) else [samples]
     for data in (*stages, valid):
@@ -240,8 +243,7 @@ def split_bounds(split: str, documents: int) -> tuple[Range | None, ...]:
 
 
 def _byte_stages(config: RunConfig) -> Iterator[Samples]:
-    """Yield the samples of each training stage. They are drawn at random, independently by
-    stage."""
+    """Yield the samples of each training stage of a byte corpus. Each stage draws independently."""
     data, train = config.data, config.train
     assert data.kind != "megatron" and data.kind != "script"
     loaded: dict[str | None, ByteCorpus] = {}
@@ -290,7 +292,7 @@ def _token_stages(config: RunConfig) -> Iterator[Samples]:
 
 
 def _refuse_other_path(new: SampleSource, earlier: Iterable[SampleSource]) -> None:
-    """Reject a data set that was used before under another path, because it would start over."""
+    """Reject a data set that an earlier stage used under another path, as it would start over."""
     for source in earlier:
         if source.fingerprint == new.fingerprint:
             raise DataError(

@@ -82,7 +82,7 @@ def combine(digests: Iterable[int]) -> tuple[int, int]:
 
 
 def format_digest(upper: int, lower: int) -> str:
-    """Format the two sums of `combine` as 28 hexadecimal digits.
+    """Format a batch digest, given as the two sums from `combine`, as 28 hexadecimal digits.
 
     The digest is stored as a string because many JSON readers round integers above 2**53.
     """

@@ -1,4 +1,7 @@
-"""Maps the samples of a training step to the data order (`elastic.protocol.data_order`)."""
+"""Finds a training step's samples in the data, allowing for skipped and deferred samples.
+
+See `elastic.protocol.data_order`.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +20,11 @@ from everstep.trainer.data.samples import Samples
 
 @dataclass(frozen=True, slots=True)
 class StepSamples:
-    """A `trainer.data.samples.Samples` that is addressed by the training steps of a `plan`.
+    """A view of the training data (`trainer.data.samples.Samples`) by the steps of a `plan`.
 
-    The underlying `data` is addressed by data steps, which differ after samples were deferred or
-    skipped. `bad_samples` returns the loss factors of injected faults for samples of a data step.
+    The underlying `data` is addressed by global batch numbers (data steps), which differ from
+    training steps after samples were deferred or skipped. `bad_samples` returns the factors by
+    which injected faults multiply the losses of a data step's samples.
     """
 
     train: TrainConfig
@@ -48,7 +52,7 @@ class StepSamples:
         return [(n, tuple(part.values())) for n, part in self._parts(step, indices).items()]
 
     def factors(self, step: int, indices: Collection[int]) -> dict[int, float]:
-        """Return the loss factor of each of these samples that has an injected fault."""
+        """Return the factor by which an injected fault multiplies each affected sample's loss."""
         found: dict[int, float] = {}
         for number, part in self._parts(step, indices).items():
             bad = self.bad_samples(number, part.values())

@@ -108,7 +108,7 @@ def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
 def _participate(
     allocation: Allocation, read_job: ReadJob, run_dir: Path, stdout: int
 ) -> tuple[End, bool]:
-    """Join the job, and return how it ended and whether this node must tell the user.
+    """Join the job, and return how it ended and whether this node must print that outcome.
 
     `stdout` is the job's output, even if this node's own output goes to its log.
     """
@@ -196,7 +196,10 @@ def _steps_bytes(job: Prepared) -> int:
 def _check(
     allocation: Allocation, read_job: ReadJob, run_dir: Path
 ) -> tuple[NodeInfo, Prepared | None]:
-    """Return this node's NodeInfo, and the prepared job unless the node has a problem."""
+    """Check the job on this node, and return its rendezvous info and the prepared job.
+
+    The job is None if the node has a problem.
+    """
     node = allocation.node
     info = NodeInfo(node, allocation.node_name, f"{everstep.__version__} (protocol {PROTOCOL})")
     try:
@@ -237,7 +240,7 @@ def _decide_membership(
     where: str,
     node_infos: Sequence[NodeInfo],
 ) -> NodeMembership:
-    """Decide which of the registered nodes form the job, and create its etcd's certificate."""
+    """Decide which nodes at the rendezvous form the job, and create etcd's TLS certificate."""
     needed = None
     if job is not None and job.config.cluster.start_timeout_seconds is None:
         needed = -(-job.config.parallel.devices // job.config.cluster.devices_per_node)
@@ -338,7 +341,7 @@ def _end_of_job(result: JobOver | End, job: Prepared, work: NodeWork, *, has_tra
 
 @contextmanager
 def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
-    """Show the job's progress during the block. Yield a function that prints an extra line."""
+    """Show the job's progress in a `with` block. Yield a function that prints an extra line."""
     config, run_dir, over = job.config, job.run.run_dir, threading.Event()
     if sentence := job.found.describe(run_dir):
         _say(sentence)

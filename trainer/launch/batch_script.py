@@ -15,7 +15,7 @@ from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.written_job import Use, load_for
 
 RETRIES = 3
-"""The most requeues after srun has died, counted since the job's latest checkpoint."""
+"""The most times that the job is requeued after srun has died, since its latest checkpoint."""
 SCRIPT = """\
 #!/bin/bash
 #SBATCH --job-name={job}
@@ -65,9 +65,9 @@ exit "$code"
 
 
 def planned(path: Path, overrides: Sequence[str], options: Sequence[str]) -> RunConfig:
-    """Return the job as it would run on the most nodes that the sbatch `options` ask for.
+    """Return the job's configuration for the largest node count that the sbatch `options` allow.
 
-    Raises ValueError if the job does not fit on them.
+    Raises ValueError if the job does not fit on that many nodes.
     """
     words = " ".join(("", *options, ""))
     nodes = re.findall(r" (?:-N|--nodes)[= ]?(?:\d+-)?(\d+) ", words)

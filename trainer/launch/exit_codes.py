@@ -36,5 +36,5 @@ class ExitCode(IntEnum):
 
 
 def outcome_line(outcome: str, reason: str) -> str:
-    """Return the line that reports how a job ended. `reason` may be a clause or sentences."""
+    """Return the line that reports how a job ended. `reason` may be a phrase or whole sentences."""
     return f"{outcome}: {reason.removesuffix('.')}."

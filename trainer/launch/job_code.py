@@ -1,4 +1,4 @@
-"""Chooses the snapshot of the user's code that a launcher, controller or agent uses.
+"""Chooses the frozen copy (snapshot) of the user's code that a launcher, controller or agent uses.
 
 A process that starts a job takes a snapshot of the files. A process that joins a running job, such
 as a restarted pod, uses the job's snapshot from the run directory. If it cannot, it takes its own
@@ -30,7 +30,7 @@ STORE_SECONDS = 10.0
 
 
 def keep_script(script: str) -> None:
-    """Take a snapshot of a script before it first runs, unless this process already has one."""
+    """Snapshot a script's source before it first runs, unless this process has a code snapshot."""
     if not _has(snapshot.absolute(script)):
         snapshot.release()
         # An unreadable script is reported when it is run.
@@ -39,7 +39,7 @@ def keep_script(script: str) -> None:
 
 
 def keep_code(config: RunConfig) -> None:
-    """Take a snapshot of a job's script or model provider, unless this process already has one."""
+    """Snapshot the source of a job's script or model provider, unless this process already has."""
     if config.script.path:
         keep_script(config.script.path)
     elif not (provider := config.model.provider) or provider == BRIDGE_MODEL:
@@ -49,10 +49,10 @@ def keep_code(config: RunConfig) -> None:
 
 
 def final_code(files: Iterable[str], search_path: Sequence[str]) -> Code | None:
-    """Complete the snapshot, and return the job's code, or None if the job has no user code.
+    """Add the imported modules to the snapshot of the user's code, and return the job's `Code`.
 
-    `files` are the modules that the code imported in its trial, and `search_path` was its
-    `sys.path`.
+    Returns None if the job has no user code. `files` are the modules that the code imported in its
+    test run, and `search_path` was its `sys.path`.
     """
     if (kept := snapshot.current()) is None:
         return None
@@ -63,14 +63,14 @@ def final_code(files: Iterable[str], search_path: Sequence[str]) -> Code | None:
 
 
 def join_allocation(run_dir: Path) -> None:
-    """Use the code of the job that is running in an allocation in `run_dir`, if there is one."""
+    """Use the code snapshot in `run_dir` if a Slurm or torchrun job is already running there."""
     with suppress(OSError):
         if not _has_complete_snapshot() and current_start(run_dir).read(NodeMembership) is not None:
             _use(snapshot.read_archive(run_dir / CODE_FILE), run_dir)
 
 
 def join_stored_job(config: RunConfig, run_dir: Path) -> None:
-    """Use the running job's code, if the store has the job and `run_dir` has its snapshot."""
+    """Use the code snapshot in `run_dir`, if the store shows that the running job uses it."""
 
     async def ask() -> Mapping[str, str] | None:
         async with asyncio.timeout(STORE_SECONDS), open_store(config.store, Path(os.devnull)) as at:
@@ -90,7 +90,7 @@ def _has(entry: str) -> bool:
 
 
 def _has_complete_snapshot() -> bool:
-    """Return whether this process has its job's snapshot, for example from its parent process."""
+    """Return whether this process has the full snapshot of the user's code, as from its parent."""
     kept = snapshot.current()
     return kept is not None and kept.is_complete
 

@@ -89,7 +89,7 @@ def run_job(
 
 
 def _owner(run: RunSpec) -> Owner:
-    """Return the run as the owner of its checkpoint location.
+    """Return the identity under which the run claims exclusive use of its checkpoint location.
 
     A resumed run keeps its owner name, so that it does not wait for its own earlier claim. This is
     safe because a run directory has only one launcher at a time.
@@ -101,7 +101,7 @@ def _owner(run: RunSpec) -> Owner:
 
 
 def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunResult:
-    """Run a job whose directory is locked. Raises RunRefused if the job cannot start after all."""
+    """Run a job after its run directory has been locked. Raises RunRefused if it cannot start."""
     run_dir = run.run_dir
     try:
         reopen(run_dir) if found.earlier else claim(run_dir)

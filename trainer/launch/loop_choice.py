@@ -31,22 +31,23 @@ NO_GPUS: Final = "this machine has no GPUs"
 
 
 class ScriptJob(NamedTuple):
-    """A script's job on one loop, with notes about the script's flags."""
+    """A script's job for one of the two training loops, with notes about the script's flags."""
 
     config: RunConfig
     notes: list[str]
     flags: Flags | None = None
     """The flags that were read for Megatron's loop."""
     why: str = ""
-    """A clause that says why this loop was chosen. It is empty if the command named the loop."""
+    """A phrase that says why this training loop was chosen, or "" if the command named the loop."""
     is_default: bool = False
     """Whether Megatron's loop was chosen only because it is the default."""
 
     @property
     def default_run_dir(self) -> Path | None:
-        """The directory `run` next to the checkpoints, or None if the job has no --save.
+        """The default run directory, `run` next to the checkpoints, or None without --save.
 
-        Megatron looks only at its tracker files and at the directories iter_N and release.
+        Megatron ignores it, as it looks only at its tracker files and at the directories iter_N and
+        release.
         """
         location = Path(self.config.checkpoint.location)
         return location / "run" if location.is_absolute() else None
@@ -60,7 +61,7 @@ class ScriptJob(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Command(ABC):
-    """A command for a script that may run on either loop.
+    """A command that runs a training script, on Megatron's loop or on everstep's.
 
     `run_dir` is None for the default. A dry run does not train, and may be meant for another
     machine.
@@ -73,11 +74,14 @@ class Command(ABC):
 
     @abstractmethod
     def on(self, loop: str) -> ScriptJob:
-        """Return the job on `loop`. Raises ModelRefused or ConfigError if that loop refuses it."""
+        """Return the command's job for the training loop `loop`.
+
+        Raises ModelRefused or ConfigError if that loop cannot run the job.
+        """
 
 
 def chosen_job(command: Command) -> ScriptJob:
-    """Return the job on the loop that fits the command. Raises ValueError."""
+    """Choose Megatron's or everstep's loop for a command, and return the job. Raises ValueError."""
     if command.run_dir is not None and (begun := loop_of_run(command.run_dir)):
         return command.on(begun)._replace(why=f"the run in {command.run_dir} began on it")
     job = _new_job(command)

@@ -21,11 +21,12 @@ from everstep.elastic.run_files.steps import is_void
 
 
 class History:
-    """The history of the run in `run_dir`, or of a new run. The constructor raises OSError.
+    """The saves, rollbacks and live updates in a run's journal. The constructor raises OSError.
 
-    `checkpoints` maps each saved iteration to the generation that saved it last. `generation` is
-    the run's latest generation, and `first_iteration` is the iteration after which the run first
-    started. `update` has the ID and the settings of the run's latest update, if there was one.
+    Without `run_dir`, the history is empty. `checkpoints` maps each saved iteration to the plan
+    generation that saved it last, where every recovery starts a new generation. `generation` is the
+    run's latest one, and `first_iteration` is the iteration after which the run first started.
+    `update` has the ID and the settings of the run's latest `everstep update`, if there was one.
     """
 
     def __init__(self, run_dir: Path | None = None) -> None:
@@ -72,5 +73,5 @@ class History:
         ]
 
     def has_snapshot(self, snapshot: SnapshotId) -> bool:
-        """Return whether a snapshot is neither corrupt nor discarded by a later rollback."""
+        """Return whether a training state snapshot is neither corrupt nor rolled back."""
         return not (is_void(*snapshot, self._discarded_steps) or self._corrupt.include(*snapshot))

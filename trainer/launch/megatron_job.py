@@ -54,7 +54,7 @@ class Flags(msgspec.Struct, frozen=True, tag="Flags"):
     search_path: tuple[str, ...]
     """`sys.path` as the script left it."""
     missing: str = ""
-    """A clause that says what this machine lacks for these flags, or an empty string."""
+    """A phrase that says what this machine lacks to run the script's flags, or an empty string."""
 
 
 def read_flags(script: Script) -> Flags:
@@ -66,7 +66,10 @@ def read_flags(script: Script) -> Flags:
 
 
 def job_settings(script: Script, flags: Flags, health: dict[str, Any]) -> dict[str, Any]:
-    """Return the job file without its ``cluster`` section. `health` has the user's overrides."""
+    """Return the job file's settings for a script's flags, without the ``cluster`` section.
+
+    `health` has the user's overrides of the ``health`` section.
+    """
     found = flags.settings
     return {
         "job": job_name(script.path),
@@ -95,10 +98,10 @@ def check_against_flags(config: RunConfig, script: Script, flags: Flags) -> None
 
 
 def job_code(config: RunConfig) -> Code | None:
-    """Return the user's code that the job runs. Raises ModelRefused.
+    """Return the snapshot of the user's code that the job runs. Raises ModelRefused.
 
-    The script is not read if its snapshot is complete, because this process or another process of
-    the job has then read it already.
+    The script is not run to find its imports if the snapshot is complete, because this process or
+    another process of the job has then done so already.
     """
     script = config.script.called
     assert script is not None
@@ -111,7 +114,7 @@ def job_code(config: RunConfig) -> Code | None:
 
 
 def _deadlines(given: dict[str, Any]) -> dict[str, float]:
-    """Return `HEALTH`, adjusted where it would contradict a timeout that the user has set."""
+    """Return the default timeouts of Megatron's loop, made consistent with the user's own."""
     seconds = dict(HEALTH)
     numbers = {name: value for name, value in given.items() if isinstance(value, int | float)}
     for longer, ratio, shorter in PAIRS:

@@ -61,7 +61,7 @@ class MegatronStart(Resumable):
     notes: tuple[str, ...] = ()
     """Sentences for the user about newer checkpoints that are ignored, and about updates."""
     update: Update | None = None
-    """The update that the run keeps."""
+    """The `everstep update` that stays in effect when the run resumes."""
 
     @property
     def newest(self) -> CheckpointId | None:
@@ -73,7 +73,7 @@ class MegatronStart(Resumable):
         return CheckpointId(self.saved - 1, 0) if self.saved else None
 
     def shaped(self, shape: JobShape) -> JobShape:
-        """Return `shape` with the job's first step, checkpoint and update filled in."""
+        """Fill in the first step, checkpoint and live update of the planner's `JobShape`."""
         assert shape.megatron is not None
         rules = replace(
             shape.megatron,
@@ -85,11 +85,11 @@ class MegatronStart(Resumable):
         return replace(shape, megatron=rules)
 
     def is_done(self, config: RunConfig) -> bool:
-        """Return whether the run has completed all steps that its updated command asks for."""
+        """Return whether the run has completed its steps, allowing for any `everstep update`."""
         return Resumable.is_done(self, updated(config, self.update))
 
     def restart(self, now: Mapping[str, Any], code: Code | None = None) -> Restart | None:
-        """Return the record of this resume, with Megatron's name for the checkpoint."""
+        """Return the journal's record of this restart, with Megatron's name for the checkpoint."""
         if (restart := Resumable.restart(self, now, code)) is None:
             return None
         name = f"iter_{self.iteration:07}" if self.checkpoint else None
@@ -114,7 +114,7 @@ class MegatronStart(Resumable):
 
 
 def look_at_save(config: RunConfig, run_dir: Path, *, new: bool | None) -> MegatronStart:
-    """Find where the job starts. Raises NotResumable.
+    """Find the iteration and the checkpoint from which the job starts. Raises NotResumable.
 
     If `new` is true, the run directory must not have a run. `new` is None for a process of a
     multi-node job, which may already be running.
@@ -132,7 +132,7 @@ def look_at_save(config: RunConfig, run_dir: Path, *, new: bool | None) -> Megat
 
 
 def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> MegatronStart:
-    """Return where the job starts, given the `earlier` run in its directory. Raises OSError."""
+    """Return the job's first iteration and checkpoint, given the `earlier` run. Raises OSError."""
     load = config.megatron.load
     save = config.checkpoint.location if config.checkpoint.is_on else ""
     saved = latest_iteration(save) if save else None
@@ -160,10 +160,10 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
 def _with_update(
     found: MegatronStart, config: RunConfig, before: Mapping[str, Any], last: Mapping[str, Any]
 ) -> MegatronStart:
-    """Return `found` with the run's `last` update applied. Raises NotResumable.
+    """Return the starting point `found` with the run's `last` `everstep update` applied.
 
     `before` has the settings of the run's previous start. Settings that the user has changed since
-    then take precedence over the update.
+    then take precedence over the update. Raises NotResumable.
     """
 
     def is_as_before(name: str) -> bool:
@@ -191,7 +191,7 @@ def _with_update(
 
 
 def _resumed(found: MegatronStart, saved: int, history: History, load: LoadConfig) -> MegatronStart:
-    """Return the start of a run whose tracker file names iteration `saved`. Raises OSError."""
+    """Return where a run resumes if its tracker file names iteration `saved`. Raises OSError."""
     found, sound = replace(found, is_own_save=True), [saved]
     if history.is_corrupt(saved):
         note = (
@@ -278,7 +278,7 @@ def has_everstep_checkpoints(save: str) -> bool:
 
 
 def loop_of_run(run_dir: Path) -> str | None:
-    """Return the loop on which the run in a directory has trained, or None if it has no steps."""
+    """Return the training loop (Megatron's or everstep's) of a run, or None if it has no steps."""
     with suppress(OSError):
         if (run_dir / STEPS).stat().st_size and (settings := read_config(run_dir)):
             return str(settings.get("script", {}).get("loop", "everstep"))

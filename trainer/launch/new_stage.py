@@ -1,12 +1,12 @@
-"""Decides the training stages of a resumed run, from its record and the job that is requested.
+"""Decides the training stages of a resumed run, from its recorded stages and the new settings.
 
 1. If the job is the same as at the last start, the run keeps its recorded stages, including
-   confirmed changes and updates.
+   confirmed changes and those of `everstep update`.
 2. A job that would not have changed the completed steps is accepted. So is a job that agrees with
-   them from the last recorded change on, and the run then keeps its earlier stages. If such a job
-   would undo an update of future steps, the user must confirm that.
+   the completed steps from the last recorded change on, and the run then keeps its earlier stages.
+   If such a job would undo an update of future steps, the user must confirm that.
 3. Any other change to a setting that a stage can set begins a new stage, once the user has
-   confirmed it.
+   confirmed it with --new-stage.
 
 Every process of a job makes this decision for itself, from the same files. `trainer.launch.resume`
 refuses changes to all other settings.
@@ -52,8 +52,10 @@ from everstep.trainer.model.stage_record import StageRecord, of_checkpoint, of_r
 
 @dataclass(frozen=True, slots=True)
 class Staged:
-    """The job that the workers start with, and the fields of its `StageRecord` that `config`
-    lacks."""
+    """The configuration that the workers start with, and the history of its training stages.
+
+    `asked`, `since` and `update` have the same meaning as in `StageRecord`.
+    """
 
     config: RunConfig
     asked: dict[str, Any]
@@ -68,7 +70,7 @@ class Staged:
     confirmation would not help then."""
 
     def recorded(self, run: RunSpec) -> RunSpec:
-        """Return `run` with the complete stage record, and with the update that it begins with."""
+        """Return `run` with its training stage history, and any `everstep update` in effect."""
         more = {"asked": self.asked, "since": self.since, "update": self.update}
         run = replace(run, settings={**run.settings, STAGES: run.settings[STAGES] | more})
         if self.update is None:
@@ -78,10 +80,11 @@ class Staged:
 
 
 def staged(config: RunConfig, found: Resumable, run_dir: Path, *, is_whole: bool) -> Staged:
-    """Return the job with the training stages that it has in this run. Raises ValueError.
+    """Return the job with its training stages reconciled with the earlier run's. Raises ValueError.
 
     `is_whole` says that this process starts the whole job. Otherwise the job may already be
-    running, so an update is kept separate from the settings that all its processes must share.
+    running, so an `everstep update` is kept separate from the settings that all its processes must
+    share.
     """
     is_confirmed = config.checkpoint.new_stage
     config, asked = _confirming(config, False), staged_settings(config)
@@ -98,16 +101,20 @@ def staged(config: RunConfig, found: Resumable, run_dir: Path, *, is_whole: bool
 
 
 def as_asked(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
-    """Return the job from which another process derives `config`, given the stored `settings`."""
+    """Return `config` with the training stages that the user requested, as stored in `settings`.
+
+    Another process that is started with the result derives `config` from it again.
+    """
     if STAGES not in settings:
         return config
     return _confirming(with_staged(config, settings[STAGES]["asked"]), True)
 
 
 def _continues(record: StageRecord, result: Staged, found: Resumable) -> bool:
-    """Return whether the command equals that of the last start, with or without later updates.
+    """Return whether the requested settings equal those of the run's last start.
 
-    For example, the job file of `everstep update --file` includes those updates.
+    The settings may also include the changes that `everstep update` made since, as the job file of
+    `everstep update --file` does.
     """
     if result.asked == (record.asked or record.trained):
         return True
@@ -128,9 +135,9 @@ def _left_out(config: RunConfig, found: Resumable) -> tuple[Range, ...]:
 
 
 def _record(config: RunConfig, found: Resumable) -> StageRecord:
-    """Return the journal's stage record, or the checkpoint's if that has a different history.
+    """Return the training stages that the journal records, or the checkpoint's if they differ.
 
-    The histories differ for a checkpoint that the run abandoned with --from-step.
+    They differ for a checkpoint that the run abandoned with --from-step.
     """
     if found.earlier is None:
         return of_checkpoint(found.checkpoints[0].manifest.settings)
@@ -149,7 +156,7 @@ def _record(config: RunConfig, found: Resumable) -> StageRecord:
 def _relocated(
     record: StageRecord, config: RunConfig, found: Resumable, run_dir: Path
 ) -> StageRecord:
-    """Return the record with the job's new paths for datasets that have only moved."""
+    """Return the recorded training stages with the new paths of datasets that have only moved."""
     own, paths = staged_settings(config), paths_of(config)
     data = {name: own[name] for name in DATA}
     trained = own | record.trained
@@ -170,7 +177,7 @@ def _relocated(
 
 
 class _Change:
-    """The change from the stages of a `record` to those of the `wanted` job."""
+    """The change from a run's recorded training stages to those of the `wanted` job."""
 
     def __init__(
         self, wanted: RunConfig, record: StageRecord, found: Resumable, run_dir: Path
@@ -187,7 +194,11 @@ class _Change:
             self._since = stage_at(self._trained.train, self._steps - 1).first_step
 
     def decide(self, is_confirmed: bool) -> Staged:
-        """Return the job to start. If it has problems, it is the job that a confirmation starts."""
+        """Return the job to start, with any problems that prevent the start.
+
+        If there are problems, the job is the one that would start after confirmation with
+        --new-stage.
+        """
         wanted, trained, since, start = self._wanted, self._trained, self._since, self._start
         if self._asked == staged_settings(self._asked_before):
             check_stages(trained)
@@ -220,7 +231,7 @@ class _Change:
         )
 
     def validation_errors(self, config: RunConfig) -> Iterator[str]:
-        """Yield the reasons why the run cannot continue with these stages, even if confirmed."""
+        """Yield why the run cannot take these training stages, even with --new-stage."""
         yield from self._changed_data(config)
         if not self._found.checkpoints:
             return
@@ -266,10 +277,10 @@ class _Change:
         return first_difference(self._trained, config, steps, self._left_out)
 
     def _accepted(self, result: Staged, is_confirmed: bool) -> Staged:
-        """Return the result for a job that would not have changed the completed steps.
+        """Return the job to start if its settings would not have changed the completed steps.
 
-        The job needs a confirmation only if it drops a change that the run has recorded for later
-        steps, and that the last command did not have.
+        The user must confirm only if the job drops a change that the run has recorded for later
+        steps, and that the previous command did not have.
         """
         step, left_out = max(self._since, self._start), self._left_out
         recorded, kept = (
@@ -302,7 +313,7 @@ class _Change:
         return Staged(config, self._asked, self._since, notes=(note, *(f"  {e}" for e in lines)))
 
     def _stages_in_the_past(self) -> Iterator[str]:
-        """Yield an error for each stage that was added in the past, or edited after it ended."""
+        """Yield an error for each training stage added at a past step, or edited after it ended."""
         before, train, start = self._asked_before.train, self._wanted.train, self._start
         known = {
             stage.first_step for job in (before, self._trained.train) for stage in stages_of(job)
@@ -339,7 +350,7 @@ class _Change:
         return "\n".join([*text, KEEP_WEIGHTS] if start else text)
 
     def _schedule_hint(self) -> Iterator[str]:
-        """Yield a remedy if only the schedule's length differs, since it follows train.steps."""
+        """Yield advice if only the LR schedule's length differs, as it follows train.steps."""
         length = self._trained.train.schedule_steps
         as_before = with_staged(self._wanted, {"train.decay_steps": length})
         if self._differs(as_before, range(self._steps)) is None:

@@ -49,7 +49,7 @@ LISTENER: Final = "/listener-12345678"
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The part of a job that is about to start on this machine."""
+    """The input of the preflight checks: the part of a job that is to start on this machine."""
 
     config: RunConfig
     faults: tuple[Fault, ...]
@@ -63,7 +63,7 @@ class Start:
 
 
 def missing(start: Start) -> list[str]:
-    """Return the problems that prevent `start` on this machine, each with its remedy."""
+    """Run all preflight checks on this machine, and return the problems, each with its remedy."""
     return [problem for check in CHECKS for problem in check(start)]
 
 
@@ -438,7 +438,7 @@ def _is_installed(module: str) -> bool:
 
 
 async def _reach(store: StoreConfig) -> None:
-    """Open and close the store, to raise any error that opening it causes."""
+    """Open and close the key-value store, to raise any connection error."""
     from everstep.elastic.store.open import open_store
 
     async with open_store(store, Path(os.devnull)):

@@ -76,7 +76,7 @@ class RunRefused(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """The part of a job that a process runs."""
+    """The nodes and the controller that one process of a job is responsible for."""
 
     nodes: range = range(0)
     """The nodes whose workers run on this machine."""
@@ -102,10 +102,10 @@ class Role:
 
 
 class Prepared(NamedTuple):
-    """A run that may start.
+    """A run that has passed all checks and may start.
 
     `config` includes the run's training stages and padded vocabulary. `run` is given to all of the
-    run's processes, and `found` is the state to resume from.
+    run's processes, and `found` has the earlier run and the checkpoints to resume from.
     """
 
     config: RunConfig
@@ -114,7 +114,7 @@ class Prepared(NamedTuple):
 
 
 def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role) -> Prepared:
-    """Prepare this process's part of a run. Raises RunRefused."""
+    """Check the machine, find what to resume from, and build the `RunSpec`. Raises RunRefused."""
     if (begun := loop_of_run(run_dir)) and role.existing is not Existing.REPLACE:
         _check_loop(config, begun, run_dir)
     problems, found = _preflight(config, faults, run_dir, role), Resumable()
@@ -163,7 +163,10 @@ def newest_saved(config: RunConfig, run_dir: Path) -> CheckpointId | None:
 
 
 def _check_loop(config: RunConfig, begun: str, run_dir: Path) -> None:
-    """Raise RunRefused if the job's loop is not the run's, whose checkpoints it could not read."""
+    """Raise RunRefused if the earlier run used the other training loop.
+
+    The job could not read that run's checkpoints.
+    """
     if begun != config.script.loop:
         raise RunRefused(
             f"The run in {run_dir} began with --loop {begun}, and must stay on that loop. Give "
@@ -183,7 +186,7 @@ def _preflight(
 
 
 def _look(config: RunConfig, run_dir: Path, role: Role) -> Resumable:
-    """Find the run and the checkpoints, if this role needs them. Raises NotResumable."""
+    """Find the earlier run and its checkpoints, if this process needs them. Raises NotResumable."""
     if role.existing is Existing.REPLACE:
         return Resumable()
     if config.on_megatron_loop:
@@ -229,7 +232,7 @@ def _check_initial(config: RunConfig, run: RunSpec, found: Resumable) -> None:
 
 
 def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
-    """Return the run with its resume record, and with the input files for its directory."""
+    """Return the `RunSpec` with the restart's journal entry and the run's input files."""
     if found.ignored:
         ignore = config.checkpoint.model_copy(update={"ignore": found.ignored})
         config = config.model_copy(update={"checkpoint": ignore})
@@ -252,7 +255,7 @@ def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
 
 
 def _as_launched(run: RunSpec, role: Role) -> RunSpec:
-    """Return the run for a child process of a launcher.
+    """Return the `RunSpec` for a controller or an agent that a launcher started as its child.
 
     The launcher logs to TensorBoard and W&B itself. A controller keeps copies of the launcher's
     files, to write them again if they are lost.

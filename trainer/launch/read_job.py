@@ -21,9 +21,10 @@ def read_job(
     allocation: Allocation | None = None,
     use: Use | None = None,
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
-    """Return a job's settings and its checked faults. Raises ValueError.
+    """Return a job's settings and the validated faults to inject. Raises ValueError.
 
-    With a `use`, a job file that a dry run wrote may fall back to everstep's loop.
+    If `use` is given, a job file that --dry-run wrote may fall back from Megatron's loop to
+    everstep's.
     """
 
     if use is None:

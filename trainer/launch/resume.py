@@ -108,23 +108,27 @@ class Resumable:
 
     @property
     def left_out(self) -> tuple[Range, ...]:
-        """The steps of the data order that the run skips."""
+        """The ranges of global batches in the data order that the run skips."""
         known = self.earlier.left_out if self.earlier is not None else ()
         return (*known, *(self.checkpoints[0].manifest.left_out if self.checkpoints else ()))
 
     @property
     def pending_rerun(self) -> PendingRerunRecord | None:
-        """The pending rerun that the previous start left for this one, if any."""
+        """The suspect step that ended the previous job and must be rerun on other GPUs, if any."""
         return self.checkpoints[0].manifest.pending_rerun if self.checkpoints else None
 
     @property
     def settings(self) -> list[Mapping[str, Any]]:
-        """The resume invariants that the newest checkpoint and the earlier run have stored."""
+        """The result-determining settings that the newest checkpoint and the earlier run stored."""
         of_run = [self.earlier.settings] if self.earlier and self.earlier.job else []
         return [*(checkpoint.manifest.settings for checkpoint in self.checkpoints[:1]), *of_run]
 
     def shaped(self, shape: JobShape) -> JobShape:
-        """Return `shape` with the properties that the job inherits from the earlier run."""
+        """Return the planner's job description with what it inherits from the earlier run.
+
+        That is the skipped batches, a pending rerun, the method of weight initialization and the
+        choice of kernels.
+        """
         earlier = self.earlier
         return replace(
             shape,
@@ -142,7 +146,10 @@ class Resumable:
         return bool(earlier and earlier.completed and earlier.committed_steps >= config.train.steps)
 
     def restart(self, now: Mapping[str, Any], code: Code | None = None) -> Restart | None:
-        """Return the record of this resume, or None for a new run. `now` has the job's settings."""
+        """Return the journal's record of this restart, or None for a new run.
+
+        `now` has the job's current settings.
+        """
         if self.earlier is None:
             return None
         entry = RestartEntry(
@@ -235,14 +242,14 @@ def look_at_newest(config: RunConfig, run_dir: Path) -> Resumable:
 
 
 def as_begun(config: RunConfig, found: Resumable) -> RunConfig:
-    """Return the job with the revision and the padded vocabulary that its run started with."""
+    """Return the job with the train.revision and padded vocabulary that its run began with."""
     return padded_as_before(revised(config, found.settings), found)
 
 
 def padded_as_before(config: RunConfig, found: Resumable) -> RunConfig:
-    """Return the job with the vocabulary size that the run was padded to at another TP degree.
+    """Return the job with the earlier run's padded vocabulary size, even at another TP degree.
 
-    The size must stay the same, because the run's checkpoints have that many rows.
+    The size must stay the same, because the run's checkpoints have that many embedding rows.
     """
     model, before = config.model, found.earlier.settings if found.earlier else {}
     if found.checkpoints:
@@ -261,9 +268,9 @@ def padded_as_before(config: RunConfig, found: Resumable) -> RunConfig:
 def resume_errors(
     found: Resumable, config: RunConfig, settings: Mapping[str, Any], run_dir: Path
 ) -> Iterator[str]:
-    """Yield the reasons why the job cannot resume from what was `found`.
+    """Yield the reasons why the job cannot resume from the run and the checkpoints in `found`.
 
-    `settings` are the job's resume invariants, which determine the training result.
+    `settings` are those of the job's settings that determine the training result.
     """
     earlier = found.earlier
     if config.train.revision > 1 and not config.model.is_plain:
@@ -305,7 +312,7 @@ def _is_beyond(found: Resumable, step: int) -> bool:
 
 
 def _chosen(there: Resumable, from_step: int, location: str) -> Resumable:
-    """Return `there` without any checkpoint that is newer than that of step `from_step`."""
+    """Return `there` without the checkpoints after step `from_step`, to roll back to that step."""
     known = _known(there)
     chosen = next((saved for saved in known if saved.step == from_step), None)
     if chosen is None:
@@ -320,7 +327,7 @@ def _chosen(there: Resumable, from_step: int, location: str) -> Resumable:
 
 
 def _newest(there: Resumable, config: RunConfig) -> Resumable:
-    """Return `there` without the checkpoints in checkpoint.ignore, now or at the last start."""
+    """Return `there` without the checkpoints that checkpoint.ignore lists now or did last time."""
     earlier = there.earlier
     before = earlier.config.get("checkpoint", {}).get("ignore", ()) if earlier else ()
     folders = {saved.folder for saved in {*_known(there), *_recorded_on_disks(there)}}
@@ -456,7 +463,7 @@ def _last_settings(earlier: EarlierRun) -> Mapping[str, Any]:
 
 
 def _lag(checkpoint: Checkpoint, config: RunConfig) -> int:
-    """Return the number of batches, rounded up, that a checkpoint has deferred to later steps."""
+    """Return how many global batches, rounded up, had been deferred when a checkpoint was saved."""
     manifest, train = checkpoint.manifest, config.train
     if not isinstance(manifest.next_sample, int):
         return 0
@@ -467,7 +474,10 @@ def _lag(checkpoint: Checkpoint, config: RunConfig) -> int:
 def _changed(
     config: RunConfig, before: Mapping[str, Any], now: Mapping[str, Any], steps: int, lag: int
 ) -> list[str]:
-    """Return a remedy with both values for each change that would affect the first `steps`."""
+    """Return a message for each changed setting that would have affected the first `steps` steps.
+
+    Each message has the old value, the new value and the remedy.
+    """
     lines = []
     for setting, (there, here) in changes_within(before, now, steps, lag).items():
         if setting == "data":

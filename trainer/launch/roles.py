@@ -122,7 +122,7 @@ def node_number(node: str, environment: Mapping[str, str], host_name: str) -> in
 
 
 def stop_job(config: RunConfig, notify: Callable[[str], None], *, wait: bool, save: bool) -> None:
-    """End a job through its store, with a checkpoint if `save` is set. See `end_job`."""
+    """Stop a job through its key-value store, with a checkpoint if `save` is set. See `end_job`."""
     from everstep.elastic.store.open import open_store
 
     _check_endpoints(config, "stop")
@@ -173,7 +173,7 @@ def _check_endpoints(config: RunConfig, command: str) -> None:
 
 
 def _end_with_parent() -> bool:
-    """Tie this process's life to the launcher that started it. Return whether there is one."""
+    """Make this process exit when its parent launcher does. Return whether it has such a parent."""
     from everstep.elastic.launch.processes import PARENT
 
     parent = os.environ.pop(PARENT, None)

@@ -39,9 +39,9 @@ from everstep.trainer.step.worker_entry import worker_main
 
 
 def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> RunSpec:
-    """Open the data, measure the model and take the snapshot of the user's code.
+    """Build the `RunSpec`: open the data, get the model's sizes and snapshot the user's code.
 
-    Raises ValueError or OSError if one of them cannot be used.
+    Raises ValueError or OSError if the data, the model or the code cannot be used.
     """
     if config.on_megatron_loop:
         return _on_megatron_loop(config, faults, run_dir)
@@ -95,9 +95,10 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Run
 
 
 def checked_data(config: RunConfig) -> tuple[str, dict[str, str]]:
-    """Open the data of all training stages, and return `corpus` and `copies` for the `Payload`.
+    """Open the data of all training stages, and return its fingerprint and its per-file digests.
 
-    The job must not have a script. Raises ValueError or OSError if the data cannot be used.
+    They become `corpus` and `copies` of the `Payload`. The job must not have a script. Raises
+    ValueError or OSError if the data cannot be used.
     """
     samples = open_samples(config)
     copies = copies_of(samples, open_validation(config))

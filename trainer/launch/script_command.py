@@ -1,4 +1,4 @@
-"""Turns a command line of ``everstep megatron`` into a job on either loop."""
+"""Turns a command line of ``everstep megatron`` into a job on Megatron's or everstep's loop."""
 
 from __future__ import annotations
 
@@ -28,8 +28,10 @@ class Launch(Command):
     loop: str = "auto"
 
     def job(self) -> ScriptJob:
-        """Return the command's job, on the loop that it names or that fits it. Raises
-        ValueError."""
+        """Return the command's job, on the training loop of --loop or else the one that fits.
+
+        Raises ValueError.
+        """
         open_script(str(self.path.absolute()))
         job = chosen_job(self) if self.loop == "auto" else self.on(self.loop)
         if job.flags and not self.is_dry_run:
@@ -38,7 +40,7 @@ class Launch(Command):
         return job
 
     def on(self, loop: str) -> ScriptJob:
-        """Return the command's job on `loop`."""
+        """Return the command's job for the training loop `loop`, Megatron's or everstep's."""
         workers = self.nodes * (self.per_node or count_accelerators() or 0)
         if self.nodes > 1 and not workers:
             raise ValueError(

@@ -24,14 +24,14 @@ READING = "everstep.trainer.inspection.script"
 
 
 class Read(msgspec.Struct, frozen=True):
-    """The job file sections that a script gives, and notes on ignored or reinterpreted flags."""
+    """The job file sections derived from a script, and notes on ignored or reinterpreted flags."""
 
     settings: dict[str, Any]
     notes: list[str]
 
 
 class Tried(msgspec.Struct, frozen=True):
-    """The result of a trial of a script's datasets and loss function."""
+    """The result of a test run of a script's datasets and loss function."""
 
     data: str
     """The fingerprint of the training data. `valid` is that of the validation data."""
@@ -49,7 +49,7 @@ class Tried(msgspec.Struct, frozen=True):
 
 
 def open_script(path: str) -> None:
-    """Take the snapshot of a script, before it is read. Raises ModelRefused."""
+    """Take a snapshot of a script's source code before it first runs. Raises ModelRefused."""
     keep_script(path)
     if not snapshot.exists(path):
         raise ModelRefused(f"{path} is not a file. Give the path of a Python script.")

@@ -30,7 +30,7 @@ ARGUMENTS = {
     "model.vocab_size": "--padded-vocab-size",
     "checkpoint.location": "--save",
 }
-"""Megatron's flags for the settings that refusals mention."""
+"""Megatron's flags for the settings that error messages mention."""
 
 
 class JobFile(NamedTuple):
@@ -47,7 +47,7 @@ class JobFile(NamedTuple):
 
 @contextmanager
 def job_file(launch: Launch) -> Iterator[JobFile]:
-    """Write a script's job to a temporary file that exists during the block. Raises ValueError."""
+    """Write a script's job file to a temporary path for the `with` block. Raises ValueError."""
     job = launch.job()
     notes = [*_about_the_loop(job, launch), *dict.fromkeys(job.notes)]
     comments = "".join(f"# {line}\n" for note in notes for line in note.splitlines())
@@ -61,7 +61,7 @@ def job_file(launch: Launch) -> Iterator[JobFile]:
 
 
 def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
-    """Yield notes that say which loop was chosen and why, and what a lost GPU would cost."""
+    """Yield notes on which training loop was chosen and why, and what a lost GPU would cost."""
     if job.why not in ("", NO_GPUS):
         yield job.choice
     if job.config.on_megatron_loop and launch.is_dry_run:
@@ -73,12 +73,15 @@ def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
 
 
 def read_fitted(launch: Launch, allocation: Allocation) -> tuple[RunConfig, tuple[Fault, ...]]:
-    """Return a script's job, fitted to an allocation, and its faults. Raises ValueError."""
+    """Return a script's job, sized for a Slurm or torchrun allocation, and the faults to inject.
+
+    Raises ValueError.
+    """
     with job_file(launch) as job:
         print(job.notes, end="")
         return read_job(job.path, [], launch.faults, allocation)
 
 
 def with_arguments(refusal: str) -> str:
-    """Return a refusal with Megatron's flag added after each setting that corresponds to one."""
+    """Return an error message with the matching Megatron flag added after each setting it names."""
     return re.sub("|".join(ARGUMENTS), lambda name: f"{name[0]} ({ARGUMENTS[name[0]]})", refusal)

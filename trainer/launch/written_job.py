@@ -39,7 +39,7 @@ _ONLY_FOR_MEGATRON: Final[dict[str, dict[str, Any]]] = {
 
 
 class Use(NamedTuple):
-    """The purpose for which a command loads a job file."""
+    """What a command does with a job file, which decides whether it needs everstep's loop."""
 
     trains: bool = False
     """Whether the command trains the job on this machine, in `run_dir` if that is given."""
@@ -55,8 +55,10 @@ def load_for(
     faults: Path | None = None,
     allocation: Allocation | None = None,
 ) -> RunConfig:
-    """Load a job file, on everstep's loop if the job needs it and may fall back. Raises
-    ValueError."""
+    """Load a job file, and switch it to everstep's loop if needed and script.fallback allows it.
+
+    Raises ValueError.
+    """
     settings = read_settings(path)
     if (script := _script_with_fallback(settings, overrides)) is None:
         return load_settings(settings, str(path), overrides, allocation)

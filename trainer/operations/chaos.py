@@ -47,7 +47,7 @@ FORGIVING = (
 def started(
     config: Path, overrides: Sequence[str], run_dir: Path, left_over: list[str]
 ) -> Iterator[RunningJob]:
-    """Run a job on this machine during the block, and save and stop it afterward.
+    """Run a job on this machine during the `with` block, then have it save a checkpoint and stop.
 
     Processes that the job leaves running are killed, and added to `left_over`. Raises ValueError if
     the job does not start.
@@ -98,15 +98,14 @@ class Campaign:
     left_out: dict[str, str] = field(default_factory=dict)
     left_over: list[str] = field(default_factory=list)
     ended: str = ""
-    """A clause that says why the campaign ended early, or an empty string."""
+    """A phrase that says why the fault injection ended early, or an empty string."""
     has_failed: bool = False
     _until: float = field(default=0.0, init=False)
     _active: int = field(default=0, init=False)
-    """The number of slots that had a worker before the last fault."""
+    """The number of workers that were training before the last fault."""
 
     def run(self, job: RunningJob, faults: float, seconds: float) -> None:
-        """Inject up to `faults` faults within `seconds`. Raises ValueError if no kind fits the
-        job."""
+        """Inject up to `faults` faults within `seconds`. Raises ValueError if none applies."""
         rng, until = Random(self.seed), time.monotonic() + seconds
         self._until = until
         if not self._await_recovery(job):
@@ -167,10 +166,10 @@ class Campaign:
         return self._await_recovery(job, max(heals_at, job.step) + 1)
 
     def _await_recovery(self, job: RunningJob, step: int = 0) -> bool:
-        """Wait until the job trains past `step` on all slots, and has measured its step time.
+        """Wait until the job trains past `step` with no rank missing, and knows its step time.
 
-        On Megatron's loop, as many slots as before the fault are enough, so that guests get faults
-        too.
+        On Megatron's loop, as many ranks as before the fault are enough, so that reduced-TP guest
+        replicas get faults too.
         """
         stats = job.stats
 

@@ -26,9 +26,10 @@ CHECKS_SECONDS = 90.0
 
 @dataclass
 class _FiredFault:
-    """A fault that has fired, with the workers that it hit and their positions.
+    """An injected fault that has fired, with the workers that it hit.
 
-    Both sets are empty for a fault of a whole node.
+    `members` has the workers' IDs, and `places` their replica, pipeline stage and TP slot. Both
+    sets are empty for a fault of a whole node.
     """
 
     fault: Fault
@@ -48,7 +49,7 @@ class _FiredFault:
 
 
 def heal(run_dir: Path, target: Mapping[str, int]) -> ExitCode:
-    """Heal the faults of a node, a slot or the whole job, and wait until their GPUs are back.
+    """End the injected faults of a node, a TP slot or the whole job, and wait for the GPUs' return.
 
     Raises ValueError if there are no such faults, and OSError.
     """
@@ -91,7 +92,7 @@ def heal(run_dir: Path, target: Mapping[str, int]) -> ExitCode:
 
 
 def _held(job: RunningJob) -> dict[int, _FiredFault]:
-    """Return by number the active faults that have fired since the job's last start."""
+    """Return the unhealed injected faults that fired since the job's last start, by number."""
     active: dict[int, _FiredFault] = {}
     places: dict[str, str] = {}
     for entry in read_journal(job.run_dir):

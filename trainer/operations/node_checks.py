@@ -1,4 +1,4 @@
-"""The checks of ``everstep health check``: a host's GPUs, its store, and NVIDIA's diagnostics.
+"""The checks of ``everstep health check``: GPU tests, access to etcd, and NVIDIA's diagnostics.
 
 The GPU tests run in a subprocess (`trainer.burn_in.command`), because a broken GPU may crash or
 hang them. Results that arrive before that still count.
@@ -39,7 +39,7 @@ EXIT_CODES = {Outcome.WRONG: 2, Outcome.SLOW: 1, Outcome.HEALTHY: 0}
 
 
 def history_file() -> Path:
-    """Return the path of the file that keeps the speeds of earlier checks."""
+    """Return the path of the file that keeps the GPU speeds measured in earlier health checks."""
     cache = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")
     return Path(cache) / "everstep" / "speeds.json"
 
@@ -63,8 +63,7 @@ def check_node(level: str) -> Iterator[Finding]:
 
 
 def compare_speeds(findings: Sequence[Finding]) -> list[Finding]:
-    """Return the findings of a long check with slow devices marked, and record the others'
-    speeds."""
+    """Mark the slow GPUs in the results of a long health check, and save the other GPUs' speeds."""
     history = history_file()
     known: dict[str, list[float]] = {}
     with suppress(OSError, ValueError):
@@ -81,7 +80,7 @@ def compare_speeds(findings: Sequence[Finding]) -> list[Finding]:
 
 
 def check_store(config: StoreConfig) -> Finding:
-    """Check that a job's store answers this host."""
+    """Check that this host can reach a job's key-value store."""
     if not config.endpoints:
         return _finding("store", Outcome.NOT_TESTED, "store.endpoints is not set")
 
@@ -109,7 +108,7 @@ def exit_code(findings: Sequence[Finding]) -> int:
 def _read(
     process: subprocess.Popen[bytes], limit_seconds: float
 ) -> Generator[Finding, None, str | None]:
-    """Yield the subprocess's findings. Return the problem if the subprocess hangs or fails."""
+    """Yield the results of the GPU test subprocess. Return the problem if it hangs or fails."""
     assert process.stdout is not None
     until = time.monotonic() + IMPORT_SECONDS
     rest = b""

@@ -61,7 +61,7 @@ class ProfileProgress:
         """The newest entry of each rank."""
 
     def ask(self, request: ProfileRequested) -> None:
-        """Send the request, and wait until each of its ranks has a trace or has failed."""
+        """Send the profile request, and wait until each chosen rank has a trace or has failed."""
 
         self._request, self._job.listener = request, self._listen
         what = f"{counted(request.steps, 'step')} of {counted(len(request.ranks), 'rank')}"

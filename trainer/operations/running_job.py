@@ -27,8 +27,8 @@ from everstep.trainer.views.status import open_run
 
 LOOK_SECONDS, PROGRESS_SECONDS = 0.1, 10.0
 TAKE_SECONDS = 90.0
-"""The time allowed for the leader to accept a request. On NFS, a new file may take a minute to
-appear."""
+"""The time allowed for the controller to accept a command's request. On NFS, a new file may take a
+minute to appear."""
 
 
 class RunningJob:
@@ -73,8 +73,10 @@ class RunningJob:
             time.sleep(LOOK_SECONDS)
 
     def has(self) -> set[str]:
-        """Return the prerequisites of faults that this job has
-        (`elastic.faults.campaign.LACKS`)."""
+        """Return which prerequisites for injecting faults this job meets, such as TP above 1.
+
+        `elastic.faults.campaign.LACKS` lists the prerequisites.
+        """
         config = self.config
         replicas = self.stats.replicas or config.parallel.replicas
         copies = min(replicas, config.train.optimizer_copies or 3)
@@ -102,10 +104,10 @@ class RunningJob:
         return {name for name, holds in facts.items() if holds}
 
     def dispensable_nodes(self) -> list[int]:
-        """Return the active nodes whose loss would leave a full replica, or a full EP group.
+        """Return the active nodes whose loss would leave some replica or EP group untouched.
 
-        On Megatron's loop, that is every node if there are at least two, since each has a buddy
-        node.
+        On Megatron's loop, that is every node if there are at least two, since another node has a
+        copy of each node's snapshots.
         """
         parallel, touched = self.config.parallel, defaultdict(set)
         size = parallel.ep_group if parallel.shares_experts else 1
@@ -118,8 +120,7 @@ class RunningJob:
         return sorted(n for n, own in touched.items() if len(own) < replicas // size)
 
     def inject(self, entry: Mapping[str, Any]) -> int:
-        """Send the job an entry of a faults file, and return the fault's number once it is
-        accepted.
+        """Send the job a fault in the format of a faults file, and return its number once accepted.
 
         Raises ValueError if the fault cannot fire in this job, and OSError.
         """
@@ -153,7 +154,10 @@ class RunningJob:
         return int(waits.stem)
 
     def request(self, request: HandedIn) -> None:
-        """Send the job a request. Raises ValueError if no leader accepts it, and OSError."""
+        """Send the job a command's request through its run directory.
+
+        Raises ValueError if no controller accepts the request, and OSError.
+        """
         self._await_leader(requests.hand_in(self.run_dir, request), "request")
 
     def _await_leader(self, waits: Path, what: str) -> None:

@@ -55,7 +55,7 @@ class ScaleProgress:
         self._began, self._seconds = time.monotonic(), seconds
 
     def listen(self, entry: object) -> None:
-        """Show a journal entry if it concerns the request, and set `code` if it is final."""
+        """Show a journal entry about this scale request, and set `code` if it is the last."""
 
         if self.code is not None:
             return
@@ -99,7 +99,7 @@ class ScaleProgress:
 
     @property
     def patience(self) -> float:
-        """The number of seconds until `still_waiting` should be called."""
+        """The seconds until the next progress message (`still_waiting`) or the timeout."""
         return max(0.0, min(PROGRESS_SECONDS, self._began + self._seconds - time.monotonic()))
 
     def still_waiting(self, how: str) -> None:
@@ -114,13 +114,13 @@ class ScaleProgress:
             )
 
     def give_up(self, why: str) -> None:
-        """Stop waiting for the new size, and print `why`."""
+        """Stop waiting for the job to reach the requested number of replicas, and print `why`."""
         typer.echo(why, err=True)
         self.code = ExitCode.UNANSWERED
 
 
 def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterator[str]:
-    """Yield instructions and warnings for the user about the requested size."""
+    """Yield instructions and warnings for the user about the requested number of replicas."""
 
     cluster, parallel = config.cluster, config.parallel
     nodes, last = nodes_for(cluster, parallel, replicas), nodes_for(cluster, parallel) - 1
@@ -142,7 +142,7 @@ def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterat
 
 
 def scale_through_directory(run_dir: Path, progress: ScaleProgress) -> None:
-    """Send the request through a job's run directory, and follow its progress."""
+    """Send a scale request through a job's run directory, and follow its progress."""
     job = RunningJob(run_dir)
     stats, progress.config, job.listener = job.stats, job.config, progress.listen
     is_launched = (run_dir / LOCK).exists()
@@ -165,7 +165,7 @@ def scale_through_directory(run_dir: Path, progress: ScaleProgress) -> None:
 
 
 def scale_through_store(config: RunConfig, progress: ScaleProgress) -> None:
-    """Send the request through a job's etcd, and follow its progress."""
+    """Send a scale request through a job's etcd, and follow its progress."""
     if not config.store.endpoints:
         raise ValueError(
             f"Job {config.job} has no store.endpoints. Give its run directory instead of the job "

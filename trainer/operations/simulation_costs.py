@@ -1,4 +1,4 @@
-"""Measures the costs of a real run from its time breakdown, for ``simulate --calibrate``."""
+"""Measures how long a real run's recoveries and restarts took, for ``simulate --calibrate``."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from everstep.trainer.views.status import open_run
 
 
 def calibrate(run_dir: Path) -> dict[str, float]:
-    """Return the mean of each cost that the run has measured, by its name in `Costs`.
+    """Return the mean of each duration that a run has measured, by its name in `Costs`.
 
     The run's own start counts as a restart. Otherwise the cheap recoveries of a small job would be
-    compared with the published restarts of a large one. Raises ValueError for a run that has
+    compared with the published restart times of a large one. Raises ValueError for a run that has
     measured no step or no recovery.
     """
     time_breakdown, measured, plans = TimeBreakdown(), defaultdict[str, list[float]](list), []
@@ -57,7 +57,10 @@ def calibrate(run_dir: Path) -> dict[str, float]:
 
 
 def _costs_of(recovery: Recovery, plan: PlanEntry, step: float) -> Iterator[tuple[str, float]]:
-    """Yield the costs that one recovery or rejoin measured. It ended with a step of `plan`."""
+    """Yield the name and the seconds of each phase of one recovery, or of one GPU's rejoining.
+
+    `plan` is the plan under which training continued.
+    """
     seconds = recovery.seconds
     # The time of a failure is known only if it was injected.
     if any(failure.fault_at is not None for failure in recovery.failures):

@@ -35,7 +35,10 @@ _SIZES = {
 def failures_of(
     name: str, rate: float | None, nodes: int, days: float | None, replay: bool
 ) -> Poisson | Trace:
-    """Return the preset or the trace that --failures names. Raises ValueError and OSError."""
+    """Return the failure preset or failure trace that --failures names.
+
+    Raises ValueError and OSError.
+    """
     if preset := PRESETS.get(name):
         if nodes or days or replay:
             raise ValueError(
@@ -55,7 +58,10 @@ def failures_of(
 
 
 def scenario_of(config: RunConfig, spare_nodes: int | None = None, **fields: Any) -> Scenario:
-    """Return the scenario of a job on both loops, with additional `fields`. Raises ValueError."""
+    """Return the simulation scenario of a job, for both Megatron's and everstep's loop.
+
+    `fields` has additional fields of the scenario. Raises ValueError.
+    """
     cluster, other = config.cluster, None
     if config.megatron.modules:
         raise ValueError("A MIMO job whose modules have their own GPUs cannot be simulated.")

@@ -22,9 +22,9 @@ OF_THE_TRAINING: Final = ("model", "train", "data")
 
 
 def overrides_of(file: Path, overrides: Sequence[str], running: RunConfig) -> tuple[str, ...]:
-    """Return all of the file's settings that an update can change, in the syntax of --set.
+    """Return a job file's settings that `everstep update` can change, in the syntax of --set.
 
-    Raises ValueError if the file is invalid, or differs from the job in any other setting.
+    Raises ValueError if the file is invalid, or differs from the running job in any other setting.
     """
     before = running.model_dump(mode="json")
     # A run keeps its revision from its first start.

@@ -10,7 +10,7 @@ from rich.table import Table
 
 
 def table(report: dict[str, Any]) -> Table:
-    """Return a campaign's report as a table with one row for each kind of fault."""
+    """Return the results of `everstep chaos` as a table with one row for each kind of fault."""
     heads = ("fired", "found", "miss", "wrong", "false", "detect", "recover", "lost", "redo")
     legend = (
         "wrong: wrong device blamed; false: false alarms; detect, recover: median/worst seconds; "
@@ -24,7 +24,7 @@ def table(report: dict[str, Any]) -> Table:
 
 
 def notes(report: dict[str, Any], overrides: Sequence[str]) -> Iterator[str]:
-    """Yield the lines that follow the table: skipped kinds, problems, and the injected faults."""
+    """Yield the lines below the results table: skipped kinds, problems and injected faults."""
     yield from (f"{name}: {why}" for name, why in report["left_out"].items())
     yield from (f"A process was left running: {command}" for command in report["left_over"])
     if report["ended"]:

@@ -1,7 +1,7 @@
-"""The charts of `everstep report`: loss and throughput by step, and each slot's workers over time.
+"""The charts of `everstep report`: loss and throughput by step, and each rank's workers over time.
 
 A chart's size is bounded for a run of any length. A curve keeps its extremes and the steps around
-failures, and only slots whose worker changed are drawn.
+failures, and only the TP slots whose worker changed are drawn.
 """
 
 from __future__ import annotations
@@ -25,8 +25,7 @@ ROW = 14.0
 
 
 class Point(NamedTuple):
-    """The value of one step. A value that is not finite is drawn as a mark instead of on the
-    curve."""
+    """A metric's value at one step. A non-finite value is drawn as a marker, not on the curve."""
 
     step: int
     value: float
@@ -149,7 +148,7 @@ def _step_chart(
 
 
 def slot_chart(plans: Sequence[PlanEntry], ended_at: float) -> str:
-    """Return a timeline of each slot's workers. Slots that never changed share one band."""
+    """Return a timeline of the workers that filled each TP slot. Unchanged slots share one band."""
     if not plans:
         return ""
     rows: dict[str, list[tuple[float, str | None]]] = {}
@@ -212,5 +211,5 @@ def _ticks(low: float, high: float) -> list[float]:
 
 
 def _by_number(slot: str) -> tuple[int, ...]:
-    """Return a sort key that puts slot 10 after slot 9."""
+    """Return a sort key that orders labels by their numbers, so that slot 10 follows slot 9."""
     return tuple(int(word) for word in slot.split() if word.isdecimal())

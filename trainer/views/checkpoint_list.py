@@ -48,7 +48,7 @@ def node_locations(settings: CheckpointConfig) -> list[str]:
 
 
 def rows(location: str) -> list[tuple[str, ...]]:
-    """Return a row of `HEADINGS` for each checkpoint directory at a location, newest first."""
+    """Return a table row for each checkpoint directory at a location, newest first."""
     return [
         (checkpoint.folder, *_details(join(location, checkpoint.folder)))
         for checkpoint in folders(location)
@@ -115,8 +115,9 @@ def _elsewhere(manifest: Manifest) -> str | None:
 
 
 def _layout(manifest: Manifest) -> str:
-    """Format a checkpoint's TP degrees, highest first, with their numbers of replicas: TP4x2+TP3
-    PP2.
+    """Format a checkpoint's parallel layout, such as ``TP4x2+TP3 PP2``.
+
+    The TP degrees are listed from highest to lowest, with their numbers of replicas.
     """
     degrees = Counter(replica.degree for replica in manifest.layout.replicas)
     parts = [

@@ -42,7 +42,7 @@ from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The result of comparing two runs, a and b. A step is None if there is no such step."""
+    """The result of comparing two runs, a and b. A step field is None if no step applies."""
 
     tolerance: float
     """The largest absolute difference of losses that counts as equal."""
@@ -90,8 +90,7 @@ class Comparison:
 
 
 class _Step(msgspec.Struct, frozen=True):
-    """The compared fields of a line of steps.jsonl. Strict JSON has no NaN, so null stands for
-    it."""
+    """The compared fields of a line of steps.jsonl. Null stands for NaN, which JSON lacks."""
 
     step: int
     loss: int | float | None
@@ -175,7 +174,7 @@ def _spans(run: Path, steps: Mapping[int, _Step], config: Any) -> dict[int, rang
 
 
 def _follows(spans: Mapping[int, range], step: int) -> bool:
-    """Return whether a step begins where the previous step ended, or True if that is unknown."""
+    """Return whether a step's samples begin where the previous step's ended, or True if unknown."""
     return step - 1 not in spans or spans[step - 1].stop == spans[step].start
 
 

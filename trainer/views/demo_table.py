@@ -11,7 +11,7 @@ from everstep.trainer.views.compare import Comparison
 
 
 def recovery_table(summary: Mapping[str, Any], comparison: Comparison) -> Table:
-    """Return a table that compares a run with failures with a run of the same job without them."""
+    """Return a table that compares two runs of the same job, one with failures and one without."""
     table = Table(
         "",
         Column("value", justify="right"),

@@ -1,4 +1,5 @@
-"""The output of launchers and agents: the job's view and, on Megatron's loop, the ranks' logs."""
+"""The output of launchers and agents: the job's progress and, on Megatron's loop, the ranks'
+logs."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ PATIENCE_SECONDS = 10.0
 def shown_job(
     config: RunConfig, title: str, logs: Path, nodes: Collection[int]
 ) -> Iterator[Listener]:
-    """Show the job, and yield the listener to pass journal entries to.
+    """Show the job's progress, and yield the listener that must be given the journal entries.
 
     On Megatron's loop, the output of the ranks on `nodes` is shown too. On a terminal it appears
     above the live panel.

@@ -122,7 +122,8 @@ WAITING_LINES = 10_000
 counted."""
 RECENT_EVENTS = 6
 GRID_ROWS = 8
-"""The most rows in the panel's grid of slots. A larger job shows only replicas that lost a GPU."""
+"""The most rows in the panel's table of TP slots. A larger job shows only replicas that lost a GPU.
+"""
 BAR_COLUMNS = 60
 MARGIN_COLUMNS = 6
 """The number of columns that the panel's frame and padding take."""
@@ -175,7 +176,8 @@ SENTENCES: dict[type[JournalEntry], str] = {
         "job was not started with this fault"
     ),
 }
-"""The templates of log lines that need only an entry's fields. `describe` adds the period."""
+"""The templates of log lines that need only a journal entry's fields. `describe` adds the period.
+"""
 LONG = (
     CallbackOutputEntry,
     AnomalyEntry,
@@ -184,15 +186,15 @@ LONG = (
     UpdateRefusedEntry,
     UpdateRevertedEntry,
 )
-"""The entries with several lines. They are printed above the panel, which has one line per event.
-"""
+"""The journal entries with multi-line messages. They are printed above the live panel, which has
+one line per event."""
 
 
 @contextlib.contextmanager
 def view(
     console: Console, title: str, parallel: ParallelConfig, steps: int, loop: str = "everstep"
 ) -> Iterator[Listener]:
-    """Show the job until the block ends, and yield the listener to pass journal entries to."""
+    """Show the job's progress during the `with` block, and yield a listener for journal entries."""
     lines = _Lines(console, title, steps, loop)
     if not console.is_terminal or console.is_dumb_terminal:
         with lines.writing():
@@ -236,7 +238,7 @@ class _Lines:
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
-        """Print the queued lines in a thread until the block ends."""
+        """Print the queued log lines in a thread until the `with` block ends."""
         thread = threading.Thread(target=self._write, name="view", daemon=True)
         thread.start()
         try:
@@ -334,7 +336,7 @@ class _Panel:
         self._decision = f"{ready} of {workers} ready (importing torch takes a few seconds)"
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """Render the current state at the width of the terminal."""
+        """Render the job's live panel at the width of the terminal."""
         columns = options.max_width - MARGIN_COLUMNS
         progress = self._recent.progress(self._steps)
         labeled_values = (
@@ -372,7 +374,7 @@ class _Panel:
         yield Panel(Group(*rows), title=self._title, title_align="left", padding=(0, 2))
 
     def _grid(self, columns: int) -> RenderableType:
-        """Return a grid of slots, with a row for each pipeline stage of each replica.
+        """Return a table of the job's TP slots, with a row for each pipeline stage of each replica.
 
         A large job shows only the rows that lack a GPU.
         """
@@ -445,7 +447,10 @@ def describe(entry: JournalEntry, loop: str = "everstep") -> str | None:
 
 
 def _sentence(entry: JournalEntry, loop: str) -> str | None:
-    """Return the text for an entry without its final period, unless it is about an update."""
+    """Return the log message for a journal entry.
+
+    The message has no final period, except for entries about `everstep update`.
+    """
     where = " on the nodes' disks" if getattr(entry, "tier", None) == Tier.LOCAL else ""
     match entry:
         case StartEntry() | RestartEntry():

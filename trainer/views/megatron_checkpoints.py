@@ -32,7 +32,7 @@ def found_in(where: str) -> list[Stored] | None:
 
 
 def row(stored: Stored) -> tuple[str, ...]:
-    """Return the row of `HEADINGS` for a checkpoint."""
+    """Return the row of `everstep checkpoint ls` for a Megatron checkpoint."""
     size, at = stored.size_and_time()
     written = f"{datetime.fromtimestamp(at, UTC).astimezone():%Y-%m-%d %H:%M}" if at else ""
     state = "complete" if stored.is_complete else "incomplete" if at else "missing"

@@ -16,7 +16,7 @@ from everstep.trainer.views.plan_formatting import axis_name
 
 
 def tensors_by_axis(model: ModelMetadata) -> Iterator[str]:
-    """Yield lines that list the tensors of each sharded axis, with identical layers merged."""
+    """Yield lines that list a model's tensors by TP-sharded dimension, merging identical layers."""
     counts = model.counts
     most = min(map(counts.of, counts.axes))
     yield f"{model.parameters:,} parameters in {model.layers} layers, shardable up to TP{most}"
@@ -36,7 +36,7 @@ def tensors_by_axis(model: ModelMetadata) -> Iterator[str]:
 
 
 def verdict(checked: Checked) -> str:
-    """Return the line that reports a passed check."""
+    """Return the line that reports that the sharded model matched the unsharded one."""
     return (
         f"TP{checked.degree} equals TP1 in {checked.steps} steps of a smaller copy of the model. "
         f"Losses agree within {checked.loss:.0e}, and gradients within {checked.gradient:.0e}."

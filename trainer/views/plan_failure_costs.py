@@ -29,13 +29,13 @@ TOLERANCE = 0.01
 
 
 def random_places(shape: JobShape, lost: int, seed: int) -> list[Coordinate]:
-    """Return the coordinates of `lost` randomly chosen workers."""
+    """Return the replica, pipeline stage and TP slot of `lost` randomly chosen workers."""
     slots = (divmod(n, shape.tensor) for n in Random(seed).sample(range(shape.workers), lost))
     return sorted(Coordinate(*divmod(group, shape.stages), slot) for group, slot in slots)
 
 
 def random_losses(config: RunConfig, lost: int, seeds: int) -> Group:
-    """Return the forecast for `lost` GPUs that fail at once, over `seeds` random trials."""
+    """Return the throughput forecast for `lost` random GPUs failing at once, over `seeds` draws."""
     shape, devices, element = job_shape(config), cluster_devices(config), element_bytes(config)
     shapes = {"": shape, **_other_shapes(config, shape)}
     found: dict[str, list[Plans]] = {name: [] for name in shapes}

@@ -23,7 +23,7 @@ UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 
 
 def axis_name(axis: Axis) -> str:
-    """Return the name of a sharded axis, which is the plural of its atoms' name."""
+    """Return the name of a TP-sharded dimension, which is the plural of its sharding unit."""
     return f"{atom_name(axis)}s"
 
 
@@ -38,7 +38,7 @@ def amount(count: int) -> str:
 
 
 def owned_ranges(pieces: Iterable[Range]) -> str:
-    """Format ranges of atoms by their first and last index, with the base shard first: 0-1 + 4."""
+    """Format a rank's ranges of sharding units (atoms), with its original shard first: 0-1 + 4."""
     return " + ".join(
         f"{span.start}-{span.stop - 1}" if len(span) > 1 else f"{span.start}" for span in pieces
     )
@@ -56,7 +56,7 @@ def numbers(values: Sequence[int]) -> str:
 
 
 def failure_title(forecast: Forecast) -> str:
-    """Return a title that names the lost slots, with their stages if only some stages fail."""
+    """Return a title naming the lost TP slots, with pipeline stages if only some stages fail."""
     devices = len(forecast.before.placement)
     if not forecast.failed:
         return f"all {counted(devices, 'GPU')} in use"
@@ -88,7 +88,7 @@ def after_a_loss(shape: JobShape, devices: Sequence[DeviceId], saves: bool = Tru
 
 
 def loss_outcome(shape: JobShape, outcome: Outcome | NoPlan, saves: bool) -> str:
-    """Return a clause that says how a job on Megatron's loop continues after losing GPUs."""
+    """Return a phrase that says how a job on Megatron's loop continues after losing GPUs."""
     if isinstance(outcome, NoPlan):
         waits = "saves and waits" if saves else "waits, and cannot save without --save"
         return f"the job {waits}: {outcome.reason}"

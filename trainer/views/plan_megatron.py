@@ -41,9 +41,9 @@ OF_MODULES = (
 def forecast_losses(
     config: RunConfig, failed: Sequence[Coordinate], lose: int | None, seeds: int
 ) -> tuple[Group, bool]:
-    """Return the forecast, and whether the job keeps training without the GPUs at `failed`.
+    """Return a forecast of losing the GPUs at `failed`, and whether the job would keep training.
 
-    If `failed` is empty, the forecast is for `lose` random GPUs in each of `seeds` trials. If
+    If `failed` is empty, the forecast is for `lose` random GPUs in each of `seeds` random draws. If
     `lose` is None too, it is for any one GPU and any one node.
     """
     shape, devices, saves = job_shape(config), cluster_devices(config), config.checkpoint.is_on
@@ -91,8 +91,9 @@ def _results(
 
 
 def _memory(shape: JobShape, outcome: Outcome) -> Iterator[Row]:
-    """Yield a row with a GPU's weights, gradients and optimizer state after a loss, if sizes are
-    known.
+    """Yield a table row with the memory per GPU after a failure, if the model's sizes are known.
+
+    The row counts weights, gradients and optimizer state.
     """
     before = whole_bytes(shape, shape.replicas)
     if before and outcome.whole < shape.replicas:
@@ -105,9 +106,7 @@ def _memory(shape: JobShape, outcome: Outcome) -> Iterator[Row]:
 
 
 def _state(config: RunConfig, shape: JobShape, waits: bool) -> Iterator[Row]:
-    """Yield rows that say how long the job waits for GPUs, and which loss its snapshots do not
-    survive.
-    """
+    """Yield table rows on how long the job waits for GPUs, and when its snapshots are lost."""
     saves = config.checkpoint.is_on
     if waits:
         seconds = duration(shape.return_seconds or config.health.spawn_timeout_seconds)

@@ -52,7 +52,7 @@ class Memory(NamedTuple):
 def stage_report(
     config: RunConfig, ahead: Forecast, devices: Sequence[DeviceId], gpu_bytes: int | None
 ) -> tuple[Group, bool]:
-    """Return the tables of the training stages, and whether every stage fits with all GPUs.
+    """Return the tables of the training stages, and whether each fits in memory while no GPU fails.
 
     The tables also show the memory after the forecast's failure or, if it has none, after losing
     one GPU without a spare. Without `gpu_bytes`, a stage that exceeds `USUAL_GPU_BYTES` only gets a
@@ -93,7 +93,7 @@ def stage_report(
 
 
 class _Gpus:
-    """A memory estimator for the GPUs of a job under one plan."""
+    """A memory estimator for the GPUs of a job, under one plan's assignment of shards."""
 
     def __init__(self, config: RunConfig, shape: JobShape, plan: Plan) -> None:
         self._model, self._places = sharded(config), sum(plan.batch_split)
@@ -142,8 +142,10 @@ def _settings(config: RunConfig, stage: TrainingStage, end: int) -> Iterator[str
 
 
 def _remedy(config: RunConfig, gpus: _Gpus, limit: int) -> str:
-    """Return advice for a stage that does not fit: the `SAVINGS` that suffice, or more
-    parallelism."""
+    """Return advice for a training stage that exceeds GPU memory.
+
+    The advice is the memory-saving settings (`SAVINGS`) that suffice, or else more parallelism.
+    """
     changes, memory = [], gpus.fullest(config)
     for section, name, value in SAVINGS:
         changed = getattr(config, section).model_copy(update={name: value})

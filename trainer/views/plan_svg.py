@@ -1,9 +1,10 @@
 """The drawing of `everstep plan --svg`, which is readable on light and dark backgrounds.
 
-Each group of identical replicas has a card. A card has a column for each slot, with one bar per
-sharded axis. A bar's height is the slot's shard size, and a dashed line marks the size with all
-GPUs. Colors show which slot's base shard the atoms come from. Arrows show transfers. If there would
-be too many arrows, only the amounts next to the slots are shown.
+Each group of identical replicas has a box, called a card. A card has a column for each TP slot,
+with one bar per sharded dimension. A bar's height is the slot's shard size, and a dashed line marks
+the size with all GPUs. Colors show which slot owned each part of a shard before any failure (in its
+base shard). Arrows show transfers. If there would be too many arrows, only the amounts next to the
+slots are shown.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ CARD = BARS + 96.0
 
 @dataclass(frozen=True, slots=True)
 class _Sheet:
-    """The geometry of the drawing, in pixels. `scale` is the height of a base shard's bar."""
+    """The geometry of the drawing, in pixels. `scale` is the bar height of a shard at full TP."""
 
     slots: int
     cards: int
@@ -53,12 +54,12 @@ class _Sheet:
 
     @property
     def bars(self) -> float:
-        """The total width of a slot's bars."""
+        """The total width of the bars that show one TP slot's shard sizes."""
         return min(0.72 * self.column, 100.0)
 
     @property
     def wide(self) -> bool:
-        """Whether a column is wide enough for labels with words."""
+        """Whether a TP slot's column is wide enough for labels with words."""
         return self.column >= 100
 
     @property
@@ -75,17 +76,17 @@ class _Sheet:
         return HEADER + card * (CARD + self.gap)
 
     def floor(self, card: int) -> float:
-        """Return the y coordinate of the bottom of a card's bars."""
+        """Return the y coordinate of the bottom of the bars in one replica group's box (card)."""
         return self.top(card) + 56 + BARS
 
     @property
     def bottom(self) -> float:
-        """The y coordinate of the bottom of the last card."""
+        """The y coordinate of the bottom of the last replica group's box (card)."""
         return self.top(self.cards - 1) + CARD
 
 
 def draw(job: str, forecast: Forecast, element: ElementBytes) -> str:
-    """Return the drawing of a forecast as the text of an SVG file."""
+    """Return the drawing of the shard layout after a failure, as the text of an SVG file."""
     shown = forecast.alike[:CARDS_SHOWN]
     arrows = _arrows(forecast)
     traced = 0 < len(arrows) <= ARROWS_SHOWN and len(shown) == len(forecast.alike)
@@ -164,7 +165,10 @@ def _card(
 
 
 def _bars(sheet: _Sheet, slot: int, floor: float, shards: ShardMap) -> Iterator[str]:
-    """Yield a slot's bars, one per axis, with its base shard below the atoms that it took over."""
+    """Yield the SVG bars of a TP slot, one per sharded dimension.
+
+    Each bar has the slot's original shard at the bottom, and above it the parts that it took over.
+    """
     owned = (f"{axis_name(axis.axis)} {owned_ranges(axis.owned[slot])}" for axis in shards.axes)
     yield f"<title>slot {slot}: {', '.join(owned)}</title>"
     pitch = sheet.bars / len(shards.axes)
@@ -186,7 +190,7 @@ def _vacant(sheet: _Sheet, slot: int, floor: float) -> Iterator[str]:
 
 
 def _tallest(alike: ReplicasAlike) -> float:
-    """Return the height of a card's tallest bar, relative to a base shard."""
+    """Return the size of a replica's largest shard, relative to a shard at full TP."""
     if alike.shards is None:
         return 1.0
     base = alike.shards.tp_base
@@ -199,8 +203,11 @@ def _tallest(alike: ReplicasAlike) -> float:
 
 @dataclass(frozen=True, slots=True)
 class _Arrow:
-    """An arrow from one card's slot to another's, for the atoms of the base shard of slot
-    `home`."""
+    """An arrow for a transfer of shard data between two TP slots in the drawing.
+
+    `card` and `to_card` number the groups of identical replicas. `home` is the slot that owns the
+    data while no GPU has failed.
+    """
 
     card: int
     slot: int
@@ -210,7 +217,7 @@ class _Arrow:
 
 
 def _arrows(forecast: Forecast) -> dict[_Arrow, int]:
-    """Return the number of elements that each arrow carries, summed over identical replicas."""
+    """Return the tensor elements that each transfer arrow carries, over all identical replicas."""
     cards = {
         replica: card for card, alike in enumerate(forecast.alike) for replica in alike.replicas
     }
@@ -228,7 +235,7 @@ def _arrows(forecast: Forecast) -> dict[_Arrow, int]:
 
 
 def _curves(sheet: _Sheet, arrows: Mapping[_Arrow, int]) -> Iterator[str]:
-    """Yield the arrows as curves between the edges of cards, which are drawn over them."""
+    """Yield the transfer arrows as SVG curves that pass behind the replicas' boxes."""
     most = max(arrows.values())
     for arrow, elements in arrows.items():
         card, to_card = arrow.card, arrow.to_card

@@ -37,7 +37,8 @@ from everstep.trainer.views.plan_formatting import (
 )
 
 TABLES_SHOWN = 6
-"""The most groups of identical replicas that get a table of slots. The others get only a title."""
+"""The most groups of identical replicas that get a table of TP slots. The others get only a title.
+"""
 
 ANY_WIDTH = 10_000
 """A terminal width at which every table fits."""
@@ -54,8 +55,7 @@ MODEL = (
 def render(
     job: str, forecast: Forecast, element: ElementBytes, more: Iterable[tuple[str, str]] = ()
 ) -> Group:
-    """Return the complete forecast. `more` has further rows for the summary, as labels and
-    values."""
+    """Return the output of `everstep plan`. `more` has extra (label, value) summary rows."""
     return Group(
         Text(f"{job}: {failure_title(forecast)}", style="bold"),
         Text(f"{forecast.after.action}: {forecast.after.reason}"),
@@ -80,7 +80,7 @@ def _replicas(forecast: Forecast, element: ElementBytes) -> Iterator[RenderableT
 
 @dataclass(frozen=True, slots=True)
 class _Slots:
-    """The slots of a replica as a table, or as lines if the table is wider than the terminal."""
+    """The TP slots of a replica as a table, or as lines if the table is wider than the terminal."""
 
     table: Table
     lines: Group
@@ -93,7 +93,7 @@ class _Slots:
 def _slots(
     forecast: Forecast, element: ElementBytes, alike: ReplicasAlike, shards: ShardMap
 ) -> RenderableType:
-    """List the atom ranges, the memory and the transferred bytes of each slot of a replica."""
+    """List the shard ranges, the memory and the transferred bytes of each TP slot of a replica."""
     sizes = forecast.shape.sizes
     whole = sum(stage.of(axis.axis) * axis.atoms for stage in sizes for axis in shards.axes)
     sent, received = forecast.sent(), forecast.received()
@@ -142,8 +142,9 @@ def _moved(totals: Mapping[SlotRef, int], refs: Sequence[SlotRef], element: Elem
 
 
 def _balance(sizes: Sequence[AtomSizes], alike: ReplicasAlike, shards: ShardMap) -> str:
-    """Describe the load imbalance between slots, for each axis and for the worst stage's total
-    work.
+    """Describe the load imbalance between a replica's TP ranks.
+
+    The text covers each sharded dimension, and the total work of the worst pipeline stage.
     """
     parts = [
         f"{axis_name(axis.axis)} "

@@ -76,7 +76,7 @@ def snapshots_of(copies: int | None, interval: float | None, why_none: str | Non
 
 
 def replicas_of(degrees: Sequence[Sequence[int]], guests: Sequence[PlannedGuest] = ()) -> str:
-    """Describe the layout on Megatron's loop: the full replicas and the number of guests."""
+    """Describe the replicas at full TP and the number of reduced-TP ones, on Megatron's loop."""
     if not degrees:
         return ""
     whole = len(degrees) - sum(len(guest.replicas) for guest in guests)
@@ -91,7 +91,7 @@ def size_asked(wanted: int, reason: str) -> str:
 
 
 def size_of(replicas: int, wanted: int | None, reason: str | None) -> str:
-    """Describe the size of a job that has a range of sizes or was asked to scale."""
+    """Describe the current and the requested number of replicas of a job that can be scaled."""
     size = counted(replicas, "replica")
     if not wanted:
         return f"{size}, growing up to parallel.max_replicas as nodes join"
@@ -102,7 +102,7 @@ def size_of(replicas: int, wanted: int | None, reason: str | None) -> str:
 
 
 def size_reached(entry: ScaledEntry) -> str:
-    """Return the log line for a job that has started to train at a new size."""
+    """Return the log line for a job that has started to train with a new number of replicas."""
     text, free = f"The job trains with {counted(entry.replicas, 'replica')}", entry.free
     if entry.wanted > entry.replicas:
         return f"{text}, and waits for nodes to reach {entry.wanted}."
@@ -112,7 +112,7 @@ def size_reached(entry: ScaledEntry) -> str:
 
 
 def guest_of(guest: PlannedGuest) -> str:
-    """Describe a guest by its replicas, its TP degree and its local batch."""
+    """Describe a reduced-TP guest replica: its replica numbers, TP degree and local batch size."""
     replicas = guest.replicas
     names = f"replica{'s' * (len(replicas) > 1)} {_numbers(replicas)}"
     return f"{names} at TP{guest.degree}, with {guest.samples} of {guest.batch} samples"
@@ -126,7 +126,7 @@ def _numbers(numbers: Sequence[int]) -> str:
 
 
 def no_snapshots(why: str, saves: bool) -> str:
-    """Return the warning for a job that takes no snapshots.
+    """Return the warning for a job that takes no in-memory snapshots of its training state.
 
     `saves` is whether the script has --save.
     """
@@ -139,7 +139,7 @@ def no_snapshots(why: str, saves: bool) -> str:
 
 
 def no_guests(why: str) -> str:
-    """Return a clause that says why a replica cannot continue at a reduced TP degree."""
+    """Return a phrase that says why a replica that lost a GPU cannot continue at a lower TP."""
     return f"a replica that loses a GPU is dropped, because {why}"
 
 
@@ -171,8 +171,9 @@ def rates_of(found: Progress | Speed) -> dict[str, str]:
 
 
 def _rate(rate: float | None) -> str:
-    """Format a rate with at least three digits, as GPUs reach hundreds of TFLOP/s and CPUs
-    thousandths.
+    """Format a throughput with at least three significant digits.
+
+    GPUs reach hundreds of TFLOP/s, but CPUs only thousandths.
     """
     if not rate:
         return ""

@@ -53,7 +53,8 @@ NO_WORK = (
 MOST_ROWS = 500
 """The most rows in a table. The latest rows are shown."""
 MOST_DRAWINGS = 20
-"""The most drawings of plans, one for each set of vacant slots. The latest sets are drawn."""
+"""The most drawings of shard layouts, one for each set of TP slots without a GPU. The latest sets
+are drawn."""
 STYLE = """
 :root { color-scheme: light dark; --ink: #1f2328; --dim: #59636e; --ground: #ffffff;
   --card: #f6f8fa; --line: #d1d9e0; --good: #2f7d4f; --fair: #9a6700; --bad: #b3261e;
@@ -115,7 +116,7 @@ OF_MEGATRON_LOOP = {
     State.RESHARD: "loading the snapshot",
     State.RESUME: "building data loaders and taking the first snapshot",
 }
-"""The states that have a different meaning on Megatron's loop."""
+"""The categories of the time breakdown that have a different meaning on Megatron's loop."""
 CAUSES = (
     "detecting failures",
     "recoveries or restarts",
@@ -238,7 +239,7 @@ def _read(run_dir: Path) -> _Run:
 
 
 def _notes(run: _Run) -> str:
-    """Return notes about incomplete lines, unknown journal entries and changes of the clock."""
+    """Return notes on a run's truncated file lines, unknown journal entries and clock jumps."""
     notes = [f"The last line of {name} is incomplete and is ignored." for name in run.torn]
     if unknown := run.stats.unknown:
         names = ", ".join(f"{name} ({number})" for name, number in unknown.most_common(10))
@@ -436,9 +437,9 @@ def _active_slots(plan: PlanEntry) -> str:
 
 
 def _drawings(run_dir: Path, plans: Sequence[PlanEntry]) -> str:
-    """Draw the plans that have vacant slots, as `everstep plan` does.
+    """Draw the run's shard layouts while GPUs were missing, as `everstep plan` does.
 
-    Each plan is computed again from the run's configuration. It is not drawn if its TP degrees
+    Each layout is computed again from the run's configuration. It is not drawn if its TP degrees
     differ from the journal's.
     """
     try:

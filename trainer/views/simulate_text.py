@@ -84,7 +84,7 @@ def _goodputs(found: Comparison, policies: Collection[Policy] = ()) -> Iterator[
 def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dict[str, str]:
     """Return the simulation's assumptions by label.
 
-    `given` has the source of each cost that replaces a default.
+    `given` says where each duration came from that replaces a default.
     """
     shape, source, share = scenario.shape, scenario.failures, scenario.single_gpu_share
     drawn = "independent"
@@ -124,8 +124,10 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
 
 
 def verdict(checks: Sequence[Check]) -> Iterator[str]:
-    """Yield the output of --verify: each layout that differs, and the estimate's error on each
-    loop.
+    """Yield the output of --verify, which compares the simulation with the real planner.
+
+    For each training loop, it lists the layouts that differ, and the error of the throughput
+    estimate for large jobs.
     """
 
     def words(layout: Layout) -> str:

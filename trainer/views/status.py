@@ -108,9 +108,9 @@ def open_run(run_dir: Path) -> RunReader:
 
 
 def status_now(stats: JobStats, run_dir: Path) -> JobStatus:
-    """Return the status at the current time, or at the time of the latest entry if that is later.
+    """Return the job's status as of now, or as of the latest journal entry if that is later.
 
-    The job's clock is the clock of its host, which may be ahead of this one.
+    The journal uses the clock of the job's host, which may be ahead of this host's.
     """
     steps = read_config(run_dir).get("train", {}).get("steps")
     return job_status(stats, max(HostClocks("").wall(), stats.last_at), steps)

@@ -28,7 +28,7 @@ _SENTENCES: dict[type[JournalEntry], str] = {
 
 
 def sentence_of(entry: JournalEntry) -> str | None:
-    """Return the log line for an entry about an update, or None if the entry has no such line."""
+    """Return the log line for a journal entry about `everstep update`, or None if it has none."""
     if isinstance(entry, UpdateCheckedEntry) and entry.changes:
         lines = [f"  {change}" for change in entry.changes]
         return "\n".join([f"Update {entry.id} changes:", *lines, entry.diff]).strip()

@@ -1,4 +1,4 @@
-"""Converts Hugging Face weights through Megatron Bridge, for architectures without a family."""
+"""Converts Hugging Face weights through Megatron Bridge, for architectures that everstep lacks."""
 
 from __future__ import annotations
 
@@ -155,9 +155,10 @@ def saved_by_bridge(folder: Path) -> bool:
 
 
 def write_bridges_checkpoint(folder: Path, base: str | None, out: Path) -> None:
-    """Export a Bridge checkpoint with Bridge itself, in the form of the Hugging Face model `base`.
+    """Have Megatron Bridge export one of its own checkpoints to Hugging Face format.
 
-    By default `base` is the model that the run names. Raises ValueError or OSError.
+    `base` is the Hugging Face model whose form the export takes, by default the one that the run
+    names. Raises ValueError or OSError.
     """
     # Opening the checkpoint reports a truncated file by name, which Bridge would not.
     Megatron(folder)

@@ -51,7 +51,7 @@ def export(
     """Export the checkpoint that `find_checkpoint` selects into the new directory `out`.
 
     Megatron Bridge exports a checkpoint that it saved if `base` is given, or if everstep has no
-    family for the model.
+    built-in support for the architecture.
     """
     if optimizer and to == "hf":
         raise ModelRefused(

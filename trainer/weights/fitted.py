@@ -36,7 +36,7 @@ class _Rows(NamedTuple):
 
 
 class Fitted(WeightSource):
-    """A weight source adapted to the model of a job. Raises ModelRefused if it does not fit."""
+    """Stored weights, adapted to the model of a job. Raises ModelRefused if they do not fit it."""
 
     def __init__(
         self, source: WeightSource, config: RunConfig, specs: Sequence[TensorSpec]
@@ -169,7 +169,7 @@ def _is_mtp(name: str) -> bool:
 
 
 def _folded(lines: Sequence[str]) -> list[str]:
-    """Merge the lines about tensors that differ only in their layer number."""
+    """Merge the message lines about tensors whose names differ only in their layer number."""
     alike = defaultdict(list)
     for line in lines:
         alike[re.sub(r"layers\.\d+", "layers.N", line)].append(line)

@@ -1,7 +1,8 @@
 """Derives the config.json of a trained model. This is the inverse of `trainer.config.hf`.
 
 Each model family writes its own keys. The result is parsed again, and is accepted only if it
-describes the trained model. A family therefore does not need to know what it cannot express.
+describes the trained model. The code of a family therefore needs no checks for unsupported
+features.
 """
 
 from __future__ import annotations
@@ -118,7 +119,7 @@ def hf_config(
 
 
 def _resolved(fields: Mapping[str, Any]) -> Ours:
-    """Return the fields in a canonical form, in which equal models compare equal.
+    """Return a model's megatron-core fields in a canonical form, so equal models compare equal.
 
     All defaults are filled in, and each layer pattern becomes a list with one entry per layer.
     """
@@ -174,7 +175,7 @@ def _resolved(fields: Mapping[str, Any]) -> Ours:
 
 
 def _idle(ours: Ours) -> Iterator[str]:
-    """Return regular expressions for the fields that have no effect on this model."""
+    """Return regular expressions for the megatron-core fields that have no effect on this model."""
     positions, is_latent = ours["position_embedding_type"], ours["multi_latent_attention"]
     has_experts = ours["num_moe_experts"]
     idle = {
@@ -223,7 +224,7 @@ def _plain(value: Any) -> Any:
 
 
 def _written(kind: str, ours: Ours, length: int, before: Theirs) -> Theirs:
-    """Return the config.json of the family `kind` that comes closest to the model."""
+    """Return the config.json with the model_type `kind` that best describes the trained model."""
     family, rope = FAMILIES[kind], _rope(ours)
     names = {name: theirs for theirs, name in ACTIVATIONS.items()}
     positions = before.get("max_position_embeddings")

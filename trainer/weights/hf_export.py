@@ -75,8 +75,10 @@ def write_hf(
 
 
 def _shards(specs: Sequence[TensorSpec], dtype: torch.dtype) -> list[list[TensorSpec]]:
-    """Group tensors into shards. A parameter's blocks stay together, as they may form one
-    tensor."""
+    """Group the tensors into safetensors files.
+
+    The blocks of a fused parameter stay in one file, because they may form one Hugging Face tensor.
+    """
     shards, free = list[list[TensorSpec]](), 0
     for _, together in groupby(specs, lambda spec: spec.parameter):
         blocks = list(together)

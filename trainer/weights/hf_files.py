@@ -79,7 +79,7 @@ class HfFiles:
         self.shards = [SINGLE] if self._single else self._indexed()
 
     def paths(self) -> Iterator[Path]:
-        """Yield the local path of each shard, downloading it if needed."""
+        """Yield the local path of each needed weights file, downloading it if necessary."""
         for shard in self.shards:
             yield self._single or self._found(shard, model_file(self._name, shard))
 

@@ -38,11 +38,11 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 
 class Cut(NamedTuple):
-    """A stored tensor, with its `name` and `shape`, and the `view` of our tensor with its elements.
+    """The mapping from one checkpoint tensor to a view of one of everstep's tensors.
 
-    If `rows` is set, the stored tensor also contains other tensors of ours. Its rows are then
-    divided among ``rows[0]`` heads, and `view` corresponds to the slice ``rows[1]`` of each head's
-    rows.
+    `name` and `shape` describe the checkpoint tensor, and `view` has its elements. If `rows` is
+    set, the checkpoint tensor also contains other everstep tensors. Its rows are then divided among
+    ``rows[0]`` heads, and `view` corresponds to the slice ``rows[1]`` of each head's rows.
     """
 
     name: str
@@ -58,7 +58,7 @@ class Cut(NamedTuple):
         return stored.view(self.view.shape)
 
     def put(self, tensors: dict[str, Tensor]) -> None:
-        """Add `view` to the `tensors` that are to be stored."""
+        """Add the elements of `view` to the exported `tensors`, under their checkpoint name."""
         if self.rows is None:
             tensors[self.name] = self.view.contiguous().view(self.shape)
             return
@@ -95,7 +95,7 @@ def hf_cuts(
 
 
 def _plain(name: str, view: Tensor) -> Cut:
-    """Return a cut whose stored form is a vector or a matrix, with the atom dimension merged."""
+    """Map a view to a Hugging Face vector or matrix, by flattening its extra dimensions."""
     if view.dim() == 1 or name.endswith("norm.weight") or not name.endswith("weight"):
         return Cut(name, view, (view.numel(),))
     if name.endswith(("o_proj.weight", "out_proj.weight", "down_proj.weight")):
@@ -124,7 +124,10 @@ def _halves(
 
 
 def _blocks(packed: Packed, name: str, whole: Tensor) -> Iterator[Cut]:
-    """Yield the cut of one block of a mixer's parameter, or of all blocks if they have one size."""
+    """Map the blocks of a fused Mamba or gated delta net parameter to Hugging Face tensors.
+
+    `whole` is one block, or all blocks if they have the same size.
+    """
     parameter, _, number = name.partition("#")
     mixer, module, leaf = parameter.rsplit(".", 2)
     inner = () if leaf == "bias" else (1, -1) if module == "conv1d" else (-1,)

@@ -116,7 +116,10 @@ class HfTokenizer:
             (out / name).write_text(text, encoding="utf-8")
 
     def _named(self) -> dict[str, Any]:
-        """Return the special tokens by role, omitting unknown tokens, which would get new ids."""
+        """Return the special tokens by role, such as ``bos_token``.
+
+        Tokens that are not in the vocabulary are omitted, because they would get new ids.
+        """
         extra = self.settings.get("extra_special_tokens") or []
         roles = self.settings | (extra if isinstance(extra, dict) else {})
         named: dict[str, Any] = {

@@ -54,8 +54,7 @@ def open_initial(config: RunConfig, specs: Sequence[TensorSpec]) -> Fitted:
 
 
 def _check_settings(config: RunConfig, source: HuggingFace) -> None:
-    """Reject hand-written model settings that differ from the source's despite equal tensor
-    shapes."""
+    """Reject model settings that differ from the initial weights' despite equal tensor shapes."""
     model, allowed = config.model, config.checkpoint.initial_may_differ
     if model.hf_config or model.provider:
         return

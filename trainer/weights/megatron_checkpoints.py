@@ -38,7 +38,7 @@ _SNAPSHOT: Final = re.compile(r"snapshot-(\d+)-g\d+")
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """A Megatron checkpoint, or a snapshot on disk, taken after `iteration`."""
+    """A Megatron checkpoint, or an everstep snapshot written to disk, taken after `iteration`."""
 
     folder: Path
     iteration: int
@@ -75,7 +75,10 @@ class Verdict(NamedTuple):
 
 
 def save_directory(where: str | Path) -> Path | None:
-    """Return the --save directory of a run on Megatron's loop, or `where` if it is one, or None."""
+    """Return the --save directory for `where`, which is a run directory or already that directory.
+
+    Returns None if `where` is neither a --save directory nor a run on Megatron's loop.
+    """
     path = Path(where)
     if (path / INPUTS[0]).exists():
         match read_config(path):

@@ -46,7 +46,7 @@ def of_command_line(words: Sequence[str]) -> dict[str, Any]:
 
 
 def data_prefixes(arguments: Arguments) -> list[str]:
-    """Return the words of the training data paths, which are prefixes mixed with blend weights."""
+    """Return the items of Megatron's training data arguments: path prefixes and blend weights."""
     lists = (words for name in _DATA if isinstance(words := arguments.get(name), list))
     return [str(word) for words in lists for word in words]
 

@@ -42,7 +42,7 @@ class WeightSource:
         return [Cut(spec.name, whole, spec.shape)]
 
     def fill(self, cut: Cut) -> None:
-        """Read a stored tensor into the view of its cut."""
+        """Read one checkpoint tensor into the view of the model's tensor that `cut` maps it to."""
         raise NotImplementedError
 
     def read(self, spec: TensorSpec, dtype: torch.dtype) -> Tensor | None:
@@ -164,10 +164,10 @@ class HuggingFace(WeightSource):
 
 
 def _check_family(name: str, family: str, model: ModelConfig) -> None:
-    """Raise ModelRefused unless the job's model can belong to the checkpoint's `family`.
+    """Raise ModelRefused unless the job's model can have the checkpoint's architecture (`family`).
 
-    A provider's settings are not compared with the checkpoint's, so its model is assumed to be a
-    Llama.
+    A model from a custom provider function is assumed to be a Llama, because its settings are not
+    compared with the checkpoint's.
     """
     wanted = family if family in FAMILIES and not model.provider else "llama"
     if model.hf_config:

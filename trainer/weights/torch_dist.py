@@ -111,7 +111,7 @@ class Megatron(WeightSource):
                 self.shapes[name], self._keys[name] = size, (key, ())
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """Return cuts as `WeightSource.cuts` does, allowing for a different vocabulary padding."""
+        """Map a model tensor to its checkpoint tensors, whose vocabulary padding may differ."""
         cut = as_megatron(spec, whole)
         rows = self.shapes.get(cut.name, (0,))[0]
         is_padded = spec.axis == VOCAB_ROW and rows >= self._vocabulary
@@ -256,7 +256,10 @@ _Index = tuple[int, ...]
 
 
 def _stacked(names: list[str], fields: Mapping[str, Any]) -> tuple[list[str], _Index, _Index]:
-    """Return a tensor's keys and, if Megatron stacks the layers, its layer and the layer count."""
+    """Return a tensor's checkpoint keys, its layer index and the number of layers.
+
+    The last two are empty unless Megatron stacks all layers into one tensor.
+    """
     layer = re.match(rf"{_LAYERS}(\d+)\.", names[0])
     is_alike = all(str(fields.get(field) or 1) == "1" for field in _UNSTACKING)
     if not layer or not is_alike or any(map(fields.get, _NEVER_STACKED)):

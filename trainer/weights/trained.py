@@ -57,8 +57,8 @@ class Weights:
 def open_weights(place: FoundCheckpoint, *, as_hf: bool = False) -> Weights:
     """Open the weights of a checkpoint. Raises ValueError or OSError.
 
-    Raises ModelRefused if the model matches no family but needs one: with `as_hf`, or if no run
-    directory describes the model.
+    Raises ModelRefused if the model must match a supported Hugging Face architecture, but matches
+    none. It must match one with `as_hf`, or if no run directory describes the model.
     """
     print(f"Reading {place.folder}", file=sys.stderr)
     if place.is_megatrons:
@@ -188,7 +188,7 @@ def _hf_config(
 
 
 def _check_modules(run: Path | None, manifest: Manifest) -> None:
-    """Reject a model with custom modules, which may compute anything from familiar tensors."""
+    """Reject a model with custom modules, whose computation cannot be told from its tensors."""
     if manifest.settings.get("model.num_layers"):
         return
     own = None

@@ -55,10 +55,10 @@ class Tokens:
 
 @dataclass(frozen=True, slots=True)
 class _Source:
-    """The tokenizer and the special token ids of a run's source model.
+    """The tokenizer and the special token ids of the Hugging Face model that a run is based on.
 
     `generation` merges the ids of config.json and generation_config.json. `gave_weights` is true if
-    the run started from the source's weights, with data that was assumed to use its tokenizer.
+    the run started from that model's weights, with data that was assumed to use its tokenizer.
     """
 
     tokenizer: HfTokenizer | None
@@ -200,8 +200,10 @@ def _made(tokenizer: HfTokenizer, record: SetRecord) -> bool:
 
 
 def _completed(tokenizer: HfTokenizer, source: _Source, ends: list[int]) -> HfTokenizer:
-    """Fill in the special token roles of a bare tokenizer.json, from the source model or the
-    data."""
+    """Fill in which tokens of a bare tokenizer.json are BOS, EOS and the like.
+
+    They are taken from the Hugging Face model that the run is based on, or from the data.
+    """
     theirs = source.tokenizer
     if theirs and theirs.digest == tokenizer.digest and tokenizer.id_of("eos_token") is None:
         tokenizer = replace(
@@ -234,8 +236,10 @@ def _end_of_answer(prefix: str, tokenizer: HfTokenizer) -> int | None:
 def _generation(
     tokenizer: HfTokenizer | None, source: _Source, ends: list[int], size: int
 ) -> dict[str, Any]:
-    """Return the still valid part of the source's generation_config.json, with the data's
-    `ends`."""
+    """Return the generation_config.json to export: the base model's entries that are still valid.
+
+    The data's end tokens, `ends`, are added to the EOS ids.
+    """
     holds = partial(_holds, tokenizer, source, ends)
     ids = {
         key: _listed(value) for key, value in source.generation.items() if key.endswith("_token_id")
@@ -262,7 +266,7 @@ def _generation(
 
 
 def _holds(tokenizer: HfTokenizer | None, source: _Source, ends: list[int], id: int) -> bool:
-    """Return whether an id of the source model means the same token in the trained model."""
+    """Return whether a token id of the base model means the same token in the trained model."""
     if tokenizer is not None and source.tokenizer is not None:
         return tokenizer.token(id) == source.tokenizer.token(id)
     # Without both tokenizers, the data tell whether they were made for the source.

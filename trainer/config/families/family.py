@@ -30,17 +30,20 @@ Theirs = dict[str, Any]
 
 
 class Keys(dict[str, Any]):
-    """The keys of a config.json that have not been used yet."""
+    """The keys of a Hugging Face config.json that have not been translated into settings yet."""
 
     def take(self, *names: str, default: Any = ...) -> Any:
-        """Remove all of these spellings of a key, and return the first value that is not null."""
+        """Remove all given spellings of a config.json key, and return the first non-null value."""
         given = [value for name in names if (value := self.pop(name, None)) is not None]
         if not given and default is ...:
             raise ModelRefused(f"config.json lacks {names[0]}. Add it.")
         return given[0] if given else default
 
     def choice(self, name: str, *known: Any) -> Any:
-        """Remove a key and return its value, which must be in `known`. The first is the default."""
+        """Remove a config.json key and return its value, which must be one of `known`.
+
+        The default is the first value in `known`.
+        """
         if (value := self.take(name, default=known[0])) not in known:
             raise ModelRefused(
                 f"config.json has {name} {value!r}, but everstep supports only "
@@ -49,7 +52,7 @@ class Keys(dict[str, Any]):
         return value
 
     def refuse_rest(self) -> None:
-        """Raise ModelRefused if a key remains that may change the model."""
+        """Raise ModelRefused if a leftover config.json key may change the model."""
         if left := [name for name, value in self.items() if value and not _IDLE.fullmatch(name)]:
             raise ModelRefused(
                 f"config.json has {', '.join(left)}, which everstep does not support. To train "
@@ -71,7 +74,7 @@ class Packed(NamedTuple):
 
 @dataclass(frozen=True)
 class Family:
-    """One architecture of transformers, as megatron-core builds it."""
+    """A Hugging Face architecture, and its translation to and from megatron-core's settings."""
 
     architecture: str
     """The name of the model's class in transformers and vLLM."""
@@ -97,7 +100,8 @@ class Family:
     """The function that rewrites keys which the family spells or derives differently, before the
     common keys are read."""
     kept: tuple[str, ...] = ()
-    """The keys that do not affect training. An export copies them from the source model."""
+    """The config.json keys that do not affect training. An export copies them from the Hugging Face
+    model that the run started from."""
     same_as: str | None = None
     """The family that this one equals under another name, and is exported as."""
     interleaves_gates: bool = False
@@ -105,12 +109,15 @@ class Family:
     expert_names: tuple[str, str, str] = ("gate_proj", "up_proj", "down_proj")
     """The names of an expert's matrices, if experts are stored separately."""
     packed: Callable[[Ours], Mapping[str, Packed]] = lambda _: {}
-    """The function that returns the layouts of a mixer's fused parameters, given `model.megatron`.
-    """
+    """The function that returns the layouts of the fused parameters of a Mamba or gated delta net
+    layer, given `model.megatron`."""
 
 
 def windows(keys: Keys, ours: Ours, slides: Callable[[int], bool]) -> Ours:
-    """Translate sliding-window attention, for the layers that `layer_types` or `slides` selects."""
+    """Translate the sliding-window keys of a config.json into model settings.
+
+    `layer_types` or `slides` selects the layers that have a window.
+    """
     size = keys.take("sliding_window", "sliding_window_size", default=None)
     kinds = keys.take("layer_types", default=())
     layers = [
@@ -122,7 +129,10 @@ def windows(keys: Keys, ours: Ours, slides: Callable[[int], bool]) -> Ours:
 
 
 def experts(keys: Keys, ours: Ours, is_sparse: Callable[[int], bool] = lambda _: True) -> Ours:
-    """Translate the keys of the experts and the router, for the layers that `is_sparse` selects."""
+    """Translate the expert and router keys of a config.json into model settings.
+
+    `is_sparse` selects the MoE layers.
+    """
     return {
         "num_moe_experts": keys.take("n_routed_experts", "num_experts", "num_local_experts"),
         "moe_router_topk": keys.take("num_experts_per_tok", "experts_per_token"),
@@ -133,7 +143,7 @@ def experts(keys: Keys, ours: Ours, is_sparse: Callable[[int], bool] = lambda _:
 
 
 def partial_rotary(keys: Keys, default: float = 1.0) -> Ours:
-    """Translate the fraction of each head that RoPE rotates, for a family with partial RoPE."""
+    """Translate config.json's fraction of each head that RoPE rotates into a model setting."""
     name = "partial_rotary_factor"
     found = keys.take(name, default=default)
     for section in filter(keys.get, ("rope_parameters", "rope_scaling")):

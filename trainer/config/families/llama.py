@@ -32,7 +32,7 @@ def _mistral(keys: Keys, ours: Ours) -> Ours:
 
 
 def one_chunk(keys: Keys) -> float:
-    """Return the longest sequence on which Llama 4's chunks and temperature have no effect."""
+    """Return the longest sequence unaffected by Llama 4's chunked attention and temperature."""
     most: float = keys.pop("attention_chunk_size", 8192) or math.inf
     floor = keys.pop("floor_scale", 8192)
     if keys.pop("attn_temperature_tuning", True):

@@ -32,7 +32,7 @@ def _qwen3(keys: Keys, ours: Ours) -> Ours:
 
 
 def qwen_experts(keys: Keys, ours: Ours) -> Ours:
-    """Translate the keys of Qwen's experts, including the shared expert if there is one."""
+    """Translate the config.json keys of Qwen's experts, and of any shared expert, into settings."""
     keys.choice("use_sliding_window", False)
     step, dense = keys.pop("decoder_sparse_step", 1), set(keys.take("mlp_only_layers", default=()))
     found = experts(keys, ours, lambda n: n not in dense and (n + 1) % step == 0)

@@ -1,4 +1,4 @@
-"""The families that everstep imports and exports, by the `model_type` of their config.json.
+"""The Hugging Face model families that everstep imports and exports, by their `model_type`.
 
 To add a family, add a `Family` with a function from the keys of config.json to settings, its
 inverse, and the names of unusual tensors. Then add a small configuration to

@@ -1,4 +1,4 @@
-"""The keys of families whose sliding-window layers have a RoPE of their own, without scaling.
+"""The config.json keys of models whose sliding-window layers have a separate, unscaled RoPE.
 
 transformers 5 nests `rope_parameters` by the type of layer. transformers 4 has `rope_theta` and
 `rope_scaling` for the layers with full attention.
@@ -29,13 +29,16 @@ def window_base(keys: Keys, default: Any) -> Any:
 
 
 def two_rope_keys(ours: Ours, theirs: Theirs, base: float) -> Theirs:
-    """Return the window keys and `rope_parameters`, given the sliding-window layers' `base`."""
+    """Return config.json's sliding-window keys and `rope_parameters`.
+
+    `base` is the RoPE base of the sliding-window layers.
+    """
     sliding = {"rope_type": "default", "rope_theta": float(base)}
     nested = {"full_attention": theirs["rope_parameters"], "sliding_attention": sliding}
     return sized_window_keys(ours) | {"rope_parameters": nested}
 
 
 def sized_window_keys(ours: Ours) -> Theirs:
-    """Return `window_keys` for a family that needs a window size even if no layer has a window."""
+    """Return config.json's sliding-window keys, with a window size even if no layer uses it."""
     found = window_keys(ours)
     return found | {"sliding_window": found["sliding_window"] or USUAL_WINDOW}

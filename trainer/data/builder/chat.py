@@ -32,8 +32,7 @@ Marks = npt.NDArray[np.bool_]
 
 
 class Template(msgspec.Struct, frozen=True):
-    """A chat template, its variant for conversations with tools, and the special tokens they
-    use."""
+    """A chat template, its variant for conversations with tools, and the special tokens of both."""
 
     text: str
     with_tools: str

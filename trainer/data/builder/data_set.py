@@ -62,7 +62,7 @@ JOINING: Final = "joining"
 
 
 class Built(msgspec.Struct, frozen=True):
-    """A finished data set, with the totals of skipped and truncated records (see `PartRecord`)."""
+    """A finished data set, with the numbers of input records that were skipped or truncated."""
 
     record: SetRecord
     broken: int
@@ -143,9 +143,9 @@ def build_set(
 
 
 def _resolved(rules: Rules, paths: Sequence[Path]) -> Rules:
-    """Return the rules with the tokenizer's local file, and with the key and template of chat data.
+    """Return the build options with the tokenizer's local file, and the chat key and template.
 
-    Resolving these once means that all processes use the same, and that none contacts the hub.
+    These are resolved once, so that all processes use the same values and none contacts the hub.
     """
     first = next((path for path in paths if path.stat().st_size), paths[0])
     field = field_of(first, rules.kind, rules.key)
@@ -176,7 +176,7 @@ def _files(prefix: Path) -> list[Path]:
 
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """Lock the directory of parts against other builds."""
+    """Lock the work directory PREFIX.parts against other builds of the same data set."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(folder, os.O_RDONLY)
@@ -192,9 +192,10 @@ def _locked(folder: Path) -> Iterator[None]:
 
 
 def _made_of(part: Sequence[Slice], rules: Rules, tokenizer: str) -> str:
-    """Return a digest of all inputs of a part. Files are represented by their size and mtime.
+    """Return a digest of all inputs from which one part of a data set is tokenized.
 
-    The digest ignores --skip-broken, because a part without invalid records does not depend on it.
+    Files are represented by their size and mtime. The digest ignores --skip-broken, because a part
+    without invalid records does not depend on it.
     """
     rules = msgspec.structs.replace(rules, skip_broken=False)
     found = hashlib.blake2b(msgspec.json.encode((part, rules, tokenizer)), digest_size=16)
@@ -212,7 +213,7 @@ def _build(
     workers: int,
     advanced: Callable[[int, int], None],
 ) -> list[PartRecord]:
-    """Build the parts that are missing, and return the records of all parts."""
+    """Tokenize the parts of the data set that are missing, and return the metadata of all parts."""
     records = {
         place: built_part(_target(folder, place), made_of[place], rules)
         for place in range(len(parts))
@@ -263,7 +264,7 @@ def _target(folder: Path, place: int) -> Path:
 
 
 def _join(prefix: Path, folder: Path, parts: int, record: SetRecord) -> None:
-    """Join the files of all parts."""
+    """Concatenate the separately tokenized parts into the data set's output files."""
     sets = {"": (".bin", token_type(record.vocabulary))}
     if record.marked_tokens is not None:
         sets[MARKS] = (".marks", np.dtype("u1"))

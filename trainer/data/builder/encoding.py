@@ -2,8 +2,8 @@
 
 A tokenizer needs hundreds of bytes of memory per character. A long text is therefore cut at the end
 of a word, where the following text changes no earlier token. The next piece is encoded together
-with the end of the previous piece, whose ids are then dropped. This keeps the tokenizer from adding
-what it puts at the start of a text.
+with the end of the previous piece, whose ids are then dropped. This keeps the tokenizer from
+treating each piece as the start of a text.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ WORD_END: Final = re.compile(r"(?<=\w)\W")
 
 
 def encoded(texts: Iterable[Document], tokenizer: Tokenizer) -> Iterator[Iterable[Sequence[int]]]:
-    """Yield the token ids of each document, as an iterable of pieces."""
+    """Yield the token ids of each document, as an iterable of consecutive chunks."""
     waiting: list[str] = []
     size = 0
     for text in texts:

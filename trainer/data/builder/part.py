@@ -1,8 +1,8 @@
-"""Tokenizes one part of a data set that is being built.
+"""Tokenizes one part of the input of `everstep data build`.
 
 The content of a part depends only on its inputs, not on the process that builds it. Its files are
-in the directory PREFIX.parts. The file that is written last is the part's record, which has a
-checksum of the other files. A part without a record, or with a wrong checksum, is built again.
+in the directory PREFIX.parts. The part's metadata file is written last, and has a checksum of the
+other files. A part without metadata, or with a wrong checksum, is built again.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Rules(msgspec.Struct, frozen=True):
 
 
 class PartRecord(msgspec.Struct, frozen=True):
-    """The metadata of a finished part.
+    """The metadata of one tokenized part of a data set.
 
     `made_of` is a digest of the part's inputs. `dropped` and `cut` count the conversations that
     were too long, and `cut_tokens` counts the tokens that truncation removed.
@@ -99,7 +99,7 @@ def token_type(vocabulary: int) -> np.dtype[Any]:
 
 
 class Texts:
-    """The documents of a part, with running counts of skipped and truncated records."""
+    """The documents in one part of the input, with counts of skipped and truncated records."""
 
     def __init__(self, slices: Sequence[Slice], rules: Rules) -> None:
         self.broken = self.dropped = self.cut = self.cut_tokens = 0
@@ -109,7 +109,7 @@ class Texts:
         return (record for _, record in self._records() if not isinstance(record, Conversation))
 
     def conversations(self, chat: Chat, end: Sequence[int]) -> Iterator[tuple[list[int], Marks]]:
-        """Yield the token ids and the loss mask of each conversation, with `end` appended."""
+        """Yield each conversation's token ids and loss mask, with the token `end` appended."""
         rules = self._rules
         for path, conversation in self._records():
             if not isinstance(conversation, Conversation):
@@ -163,9 +163,9 @@ class Texts:
 def build_part(
     slices: Sequence[Slice], rules: Rules, tokenizer: Tokenizer, target: Path, made_of: str
 ) -> PartRecord:
-    """Write the files of a part: TARGET.bin, TARGET.lengths, TARGET.marks and TARGET.json.
+    """Tokenize one part of the input into TARGET.bin, .lengths, .marks and .json.
 
-    Raises DataError for an invalid record, unless such records are skipped.
+    Raises DataError for an invalid input record, unless such records are skipped.
     """
     dtype = token_type(tokenizer.vocabulary)
     end = [e for e in [tokenizer.end_of_document] if rules.append_end and e is not None]
@@ -205,7 +205,7 @@ def build_part(
 
 
 def built_part(target: Path, made_of: str, rules: Rules) -> PartRecord | None:
-    """Return the record of a part that is complete and up to date, or None if it must be built."""
+    """Return the metadata of an already tokenized part, or None if it is incomplete or outdated."""
     try:
         record = msgspec.json.decode(_file(target, ".json").read_bytes(), type=PartRecord)
         if record.made_of != made_of or (record.broken and not rules.skip_broken):

@@ -39,9 +39,10 @@ FIRST_RECORDS: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class Broken:
-    """An invalid record and its `problem`. For a line, only the offset `byte` may be known.
+    """An invalid record of an input file, and its `problem`.
 
-    If there is a `remedy`, the record itself is not at fault, and --skip-broken does not skip it.
+    In a file of lines, the record's offset `byte` may be known instead of its line number. If there
+    is a `remedy`, the record itself is not at fault, and --skip-broken does not skip it.
     """
 
     problem: str
@@ -57,8 +58,7 @@ class Broken:
 
 @dataclass(frozen=True, slots=True)
 class Conversation:
-    """The unvalidated `messages` and `tools` of a record, with the record's position in its
-    file."""
+    """The unvalidated `messages` and `tools` of a chat record, with its position in the file."""
 
     messages: list[Any]
     tools: Any
@@ -66,7 +66,7 @@ class Conversation:
     byte: int | None = None
 
     def broken(self, problem: str, remedy: str | None = None) -> Broken:
-        """Return a `Broken` that reports `problem` at the position of this conversation."""
+        """Return a `Broken` record that reports `problem` at this conversation's position."""
         return Broken(f"{self.place}: {problem}", self.byte, remedy)
 
 

@@ -188,7 +188,7 @@ class Bytes:
 
 
 class Ranks:
-    """A BPE tokenizer from a tiktoken file of ranks.
+    """A BPE tokenizer from a tiktoken file, which lists tokens with their merge ranks.
 
     The end-of-document token has the id that was published with the file, or else a new id after
     the last rank.
