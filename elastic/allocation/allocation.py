@@ -9,7 +9,7 @@ from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 
 @dataclass(frozen=True, slots=True)
 class Allocation:
-    """The allocation of a job, as one of its nodes sees it."""
+    """The nodes that a cluster manager allocated to a job, as one of those nodes sees them."""
 
     name: str
     """The allocation's name, which is the same on all nodes."""

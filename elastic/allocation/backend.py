@@ -159,7 +159,7 @@ class EtcdRounds(rendezvous.RendezvousHandler):
                 self._is_closed = True
 
     async def _join(self, own: Seat) -> list[Seat]:
-        """Wait for the first round that includes `own`, and return its seats in rank order."""
+        """Wait for a rendezvous round that includes this agent, and return its agents by rank."""
         least, most = self._parameters.min_nodes, self._parameters.max_nodes
         options, clock = self._options, self._loop.time
         try:

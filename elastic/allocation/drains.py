@@ -23,7 +23,10 @@ class SlurmNode(NodeState, frozen=True):
     is_failing: bool = False
 
     def is_faulty(self, fault_words: Sequence[str]) -> bool:
-        """Return whether the node is failing, or its drain reason has one of the whole words."""
+        """Return whether the node is failing, or one of `fault_words` is in its drain reason.
+
+        Only whole words match.
+        """
         reason = self.reason.lower()
         if self.is_failing or reason.startswith(OF_OTHER_JOBS):
             return self.is_failing

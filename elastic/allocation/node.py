@@ -7,8 +7,9 @@ Slurm signals all processes of a job, so under Slurm a signal saves a checkpoint
 Elsewhere, a signal may be meant for one node, so that node drains, unless etcd needs it for a
 quorum. Controllers ignore signals. etcd cannot ignore them, so it is restarted immediately.
 
-A node that joins late runs no etcd, because a member that has forgotten its votes must not vote
-again. A private etcd that has lost its quorum never responds again, and the job ends without it.
+A node that joins late runs no etcd, because an etcd member that has forgotten its Raft votes must
+not vote again. A private etcd that has lost its quorum never responds again, and the job ends
+without it.
 """
 
 from __future__ import annotations
@@ -176,7 +177,7 @@ class _Node:
         self._end(JobOver(await over, by_user))
 
     async def _await_start(self, store: Store) -> None:
-        """Wait until the store is cleared of earlier launches.
+        """Wait until the keys of the job's earlier launches are deleted from the store.
 
         Raises OtherJob if an earlier launch is still running.
         """
@@ -249,9 +250,9 @@ class _Node:
     async def _watch_store(self, store: Store) -> None:
         """End the job if the private etcd is lost.
 
-        A partitioned node cannot tell its own isolation from the loss of etcd. It therefore ends
-        the job only if the servers have also stopped touching their heartbeat file, which they do
-        as long as they reach etcd.
+        A partitioned node cannot tell its own isolation from the loss of etcd. The controller nodes
+        touch a heartbeat file as long as they reach etcd. So this node ends the job only if that
+        heartbeat has stopped too.
         """
         while True:
             asking = self._start(store.get(start_key(self._job)))
@@ -264,7 +265,7 @@ class _Node:
             await asyncio.sleep(self._patience / 20)
 
     async def _watch_leader(self, store: Store) -> None:
-        """End the job once all servers are gone, because no other node would start a controller."""
+        """End the job once all controller nodes are gone, as no other node starts a controller."""
         while True:
             await asyncio.sleep(self._patience / 4)
             is_led = await store.get(leader_key(self._job))

@@ -96,7 +96,7 @@ def verdict(
 
 
 def without_unfit(infos: Sequence[NodeInfo], nodes: int, needed: int | None) -> Sequence[NodeInfo]:
-    """Drop the nodes that report a problem, if the job has run before and does not need them."""
+    """Drop the nodes that report a problem, if the job has a checkpoint and does not need them."""
     fit = [info for info in infos if not info.problem]
     return fit if _has_run(fit) and len(fit) >= max(needed or 0, nodes // 2 + 1) else infos
 

@@ -6,9 +6,9 @@ nodes, or has waited long enough, writes the membership (roll.json). The members
 result (end.json) are each written once, by a hard link. The first writer therefore decides, and
 reports to the user.
 
-While the job runs, its servers touch roll.json as a heartbeat. A node that sees the heartbeat joins
-late if it belongs to the same allocation, and is rejected otherwise. The ages of files are measured
-with the file server's clock.
+While the job runs, its controller nodes touch roll.json as a heartbeat. A node that sees the
+heartbeat joins late if it belongs to the same allocation, and is rejected otherwise. The ages of
+files are measured with the file server's clock.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ class StartFolder:
     path: Path
 
     def read(self, kind: type[Record]) -> Record | None:
-        """Return the membership or the result, or None if it is missing or currently unreadable."""
+        """Read the list of joined nodes or the job's result. Return None if that is impossible.
+
+        The file may be missing, or unreadable for the moment.
+        """
         with suppress(OSError, msgspec.DecodeError):
             # NFS caches that a file is missing until its directory is opened.
             os.close(os.open(self.path, os.O_RDONLY))
@@ -53,7 +56,7 @@ class StartFolder:
         return None
 
     def decide(self, record: NodeMembership | End) -> bool:
-        """Write the membership or the result, and return whether this node was the first.
+        """Write the list of joined nodes or the job's result. Return whether this node was first.
 
         Raises OSError.
         """
@@ -88,7 +91,7 @@ class StartFolder:
         seconds: float,
         call: Callable[[Sequence[NodeInfo]], NodeMembership],
     ) -> NodeMembership:
-        """Join the rendezvous, and return the membership.
+        """Join the rendezvous, and return the list of nodes that joined (the membership).
 
         If this node decides the membership, it passes `call` the nodes that registered within
         `seconds`. Raises OSError.
@@ -134,7 +137,7 @@ class StartFolder:
 
 
 def current_start(run_dir: Path) -> StartFolder:
-    """Return the directory of the running launch, or else of the next one. Raises OSError."""
+    """Return the rendezvous directory of the running launch, or else the next. Raises OSError."""
     parent = run_dir.absolute() / "allocations"
     numbers = sorted(int(path.parent.name) for path in parent.glob("[0-9]*/roll.json"))
     folders = (StartFolder(parent / str(number)) for number in reversed(numbers))

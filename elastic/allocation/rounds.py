@@ -16,7 +16,7 @@ class Seat(msgspec.Struct, frozen=True):
     """The registration of a live torchrun agent, which serves a TCPStore at `host` and `port`.
 
     `id` changes each time the agent joins. The agent waits for the next round unless the latest
-    round contains this exact seat.
+    round contains this exact registration.
     """
 
     id: str
@@ -25,14 +25,14 @@ class Seat(msgspec.Struct, frozen=True):
 
 
 class Round(msgspec.Struct, frozen=True):
-    """One rendezvous round. `seats` maps the agents' names to their seats, in rank order."""
+    """One rendezvous round. `seats` maps agents' names to their registrations, in rank order."""
 
     number: int = 0
     seats: dict[str, Seat] = {}
 
 
 def next_round(last: Round, seats: Mapping[str, Seat], least: int, most: int) -> Round | None:
-    """Return the next round, or None if too few agents have joined or some are still working."""
+    """Return the next rendezvous round, or None if agents are too few or still run workers."""
     if len(seats) < least or working(last, seats):
         return None
     names = [*(name for name in last.seats if name in seats), *sorted({*seats} - {*last.seats})]
@@ -45,7 +45,7 @@ def next_round(last: Round, seats: Mapping[str, Seat], least: int, most: int) ->
 
 
 def working(last: Round, seats: Mapping[str, Seat]) -> int:
-    """Return the number of agents that are still working in the latest round."""
+    """Return the number of torchrun agents still running workers of the latest rendezvous round."""
     return sum(seats.get(name) == seat for name, seat in last.seats.items())
 
 

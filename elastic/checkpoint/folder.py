@@ -71,7 +71,7 @@ class Checkpoint:
 
 
 def list_checkpoints(location: str) -> tuple[Checkpoint, ...]:
-    """Return the complete checkpoints under a location, newest first.
+    """Return the complete checkpoints under a path or URL (the location), newest first.
 
     Only manifests are read, and a location that does not exist has no checkpoints. Raises OSError
     if the location cannot be read. Raises NewerFormat if a newer version of everstep wrote one of
@@ -85,7 +85,7 @@ def list_checkpoints(location: str) -> tuple[Checkpoint, ...]:
 
 
 def leftovers(location: str) -> tuple[CheckpointId, ...]:
-    """Return the abandoned and unfinished saves under a location.
+    """Return the abandoned and unfinished checkpoint saves under a path or URL.
 
     Raises OSError if the location cannot be read.
     """
@@ -143,7 +143,7 @@ def damage_to_manifest(folder: str) -> str | None:
 
 
 class WrittenShard(NamedTuple):
-    """The index of a checkpoint shard, and the records of its data file and its index file."""
+    """The index of a checkpoint shard, and the sizes and checksums of its data and index files."""
 
     contents: ShardIndex
     files: tuple[FileRecord, FileRecord]
@@ -191,7 +191,10 @@ def remove(location: str, checkpoint: CheckpointId) -> None:
 
 
 def try_to_write(location: str) -> None:
-    """Write and remove a small file under a location. Raises the file system's own errors."""
+    """Test a checkpoint path or URL by writing and removing a small file.
+
+    Raises the file system's own errors.
+    """
     path = join(location, f"{uuid4().hex}.trial")
     with new_file(path) as file:
         file.write(b"\n")

@@ -1,6 +1,6 @@
 """The manifest and indexes of a checkpoint: which bytes of which files hold each tensor.
 
-A checkpoint is a directory. Each slot writes one data file, its checkpoint shard
+A checkpoint is a directory. Each worker writes one data file, its checkpoint shard
 (`ntp.layout.checkpoint_shards`), and a `ShardIndex` that locates each chunk in that file. The
 `Manifest` is written once all shards exist, and only then is the directory a checkpoint.
 
@@ -77,7 +77,7 @@ class Tier(StrEnum):
 
 
 class CheckpointId(NamedTuple):
-    """The last committed step that is in a checkpoint, and the generation that saved it."""
+    """A checkpoint's ID: its last committed step, and the plan generation that saved it."""
 
     step: int
     generation: int
@@ -104,7 +104,7 @@ def checkpoint_id(folder: str) -> CheckpointId | None:
 
 
 def shard_file(stage: int, writer: SlotRef) -> str:
-    """Return the file name of the checkpoint shard that a slot of a pipeline stage writes."""
+    """Return the file name of the checkpoint shard of one pipeline stage, replica and TP slot."""
     return f"s{stage}-r{writer.replica}-t{writer.slot}.distcp"
 
 
@@ -116,8 +116,9 @@ def index_file(shard: str) -> str:
 def newest_first(ids: Iterable[CheckpointId]) -> list[CheckpointId]:
     """Sort checkpoints in the order in which a job should try to resume from them.
 
-    The generation is compared first, because it only grows. A later generation may have resumed
-    from an older step, and checkpoints saved beyond that step belong to an abandoned history.
+    The plan generation is compared first, because it only grows. A later generation may have
+    resumed from an older step, and checkpoints saved beyond that step belong to an abandoned
+    history.
     """
     return sorted(
         ids, key=lambda checkpoint: (checkpoint.generation, checkpoint.step), reverse=True
@@ -152,7 +153,7 @@ class FileRecord(msgspec.Struct, frozen=True):
 
 
 def file_record(name: str, data: bytes) -> FileRecord:
-    """Return the record of a file that contains `data`."""
+    """Return the name, size and checksum of a file that contains `data`."""
     return FileRecord(name, len(data), xxh3_64_hexdigest(data))
 
 
@@ -248,12 +249,15 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def id(self) -> CheckpointId:
-        """The step and generation of the checkpoint."""
+        """The checkpoint's step, and the plan generation that saved it."""
         return CheckpointId(self.step, self.generation)
 
     @property
     def position(self) -> int | None:
-        """`next_sample`, or None if it is unset. Format 2 has no such field, so None is omitted."""
+        """The index of the first sample after the checkpoint (`next_sample`), or None if unset.
+
+        Manifest format 2 has no such field, so the file omits it instead of storing None.
+        """
         return None if self.next_sample is msgspec.UNSET else self.next_sample
 
     @property
@@ -279,7 +283,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 def saved_tensors(
     model: ModelMetadata, stages: int, chunks: int, sequence_parallel: bool
 ) -> tuple[TensorRecord, ...]:
-    """List a model's parameters with the stage that saves each. The first saves a tied one."""
+    """List a model's parameters with the pipeline stage that saves each.
+
+    The first stage saves a tied parameter.
+    """
     return tuple(
         TensorRecord(spec.name, spec.shape, spec.axis, spec.atom_dim, stage, spec.is_frozen)
         for stage in range(stages)

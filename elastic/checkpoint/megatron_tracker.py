@@ -17,9 +17,10 @@ TRAIN_STATE: Final = "latest_train_state.pt"
 
 
 def latest_iteration(folder: str | Path) -> int | None:
-    """Return the iteration that Megatron would load: 0 for a release, None without a checkpoint.
+    """Return the iteration that Megatron would load, or None if there is no checkpoint.
 
-    Raises OSError if the files are unreadable or damaged.
+    A ``release`` checkpoint counts as iteration 0. Raises OSError if the files are unreadable or
+    damaged.
     """
     text = None
     with suppress(FileNotFoundError, NotADirectoryError):

@@ -44,7 +44,7 @@ class CheckpointSource(msgspec.Struct, frozen=True, array_like=True):
 
 
 def complete_checkpoints(parts: Iterable[LocalCheckpoint]) -> frozenset[CheckpointId]:
-    """Return the checkpoints of which these node-local checkpoints together have all shards."""
+    """Return the checkpoints whose shards are all present across these nodes' local disks."""
     shares: defaultdict[tuple[CheckpointId, int], set[str]] = defaultdict(set)
     for part in parts:
         shares[part.checkpoint, part.total].update(part.shares)
@@ -56,7 +56,7 @@ def complete_checkpoints(parts: Iterable[LocalCheckpoint]) -> frozenset[Checkpoi
 def sources(
     parts: Mapping[str, Iterable[LocalCheckpoint]], checkpoint: CheckpointId
 ) -> tuple[CheckpointSource, ...]:
-    """Choose a source for each shard of a checkpoint. `parts` is keyed by the agents' addresses."""
+    """Choose the node that serves each checkpoint shard. `parts` is keyed by agent address."""
     known: set[str] = set()
     found: list[CheckpointSource] = []
     for address, held in parts.items():

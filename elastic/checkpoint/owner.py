@@ -63,7 +63,7 @@ class Owner:
             files.rm_file(path)
 
     def is_missing(self) -> bool:
-        """Return whether the owner file stays missing for longer than a renewal may take."""
+        """Return whether the owner file stays missing for longer than a rewrite may take."""
         return all(
             (found := _owner_files(self.folder)) is not None and self.name not in found
             for _ in _polls()
@@ -159,7 +159,7 @@ def _owner_files(folder: str) -> dict[str, str] | None:
 
 
 def _polls() -> Iterator[None]:
-    """Yield at once and then repeatedly, for as long as a running job may take to renew."""
+    """Yield at once and then repeatedly, for as long as rewriting an owner file may take."""
     for _ in range(10 * STALE):
         yield
         time.sleep(RENEW_SECONDS / 10)

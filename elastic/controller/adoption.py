@@ -1,11 +1,11 @@
-"""The progress of a generation's workers in adopting its plan. This module is pure.
+"""The workers' progress in switching to (adopting) a new plan. This module is pure.
 
 Every involved worker finishes the three phases of `RecoveryPhase` in order, and reports each. A
 phase is finished when the last worker has finished it.
 
 A worker may lose a connection during or after the adoption. The cause is usually a failure whose
-report has not arrived yet, and announcing a generation at once would cost a second generation when
-it arrives. So a lost connection remains a suspicion until a failure explains it or its deadline
+report has not arrived yet, and starting a recovery at once would cost a second recovery when the
+report arrives. So a lost connection remains a suspicion until a failure explains it or its deadline
 passes.
 """
 
@@ -19,7 +19,7 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Adoption:
-    """The adoption of one plan by the workers that are `involved`."""
+    """The progress of the `involved` workers through the recovery phases of a new plan."""
 
     def __init__(self, involved: Iterable[Member]) -> None:
         self._cause: str | None = None
@@ -31,11 +31,11 @@ class Adoption:
 
     @property
     def awaited(self) -> Collection[Member]:
-        """The workers that have not finished the current phase, or none after the last phase."""
+        """The workers that have not finished the current recovery phase. Empty after the last."""
         return next(filter(None, self._awaited.values()), ()) if self._awaited else self._involved
 
     def record_phase(self, done: PhaseDone) -> list[tuple[RecoveryPhase, float]]:
-        """Record that a worker finished a phase.
+        """Record that a worker finished a recovery phase.
 
         Returns the phases that all workers have now finished, each with the time of the last
         worker. They include earlier phases for which a report was missed.
@@ -64,9 +64,9 @@ class Adoption:
             self._cause, self._deadline = cause, deadline
 
     def postpone(self, seconds: float) -> None:
-        """Extend the deadline by a time in which no report could arrive."""
+        """Extend the deadline for explaining a lost connection by the length of a store outage."""
         self._deadline += seconds
 
     def overdue(self, now: float) -> str | None:
-        """Return the cause to announce if no failure explained a lost connection in time."""
+        """Return the cause for a recovery if no failure explained a lost connection in time."""
         return None if now < self._deadline else self._cause

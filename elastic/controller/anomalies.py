@@ -31,7 +31,7 @@ _DESCRIPTIONS = {
 
 
 class Anomalies:
-    """The anomalies of a job, and the transient errors of each device."""
+    """A job's numerical faults (anomalies), and the transient errors of each GPU."""
 
     def __init__(self, settings: RerunConfig) -> None:
         self.settings = settings
@@ -41,7 +41,7 @@ class Anomalies:
         self._transients: defaultdict[DeviceId, list[float]] = defaultdict(list)
 
     def record(self, anomaly: Anomaly) -> list[Effect]:
-        """Record an anomaly, and fence the workers that are to blame.
+        """Record a numerical fault, and kill (fence) the workers that are to blame.
 
         Two ranks report each anomaly, and only the first report counts. Times come from the
         reports, and are on the job's clock.
@@ -93,12 +93,12 @@ class Anomalies:
 
 
 def describe(anomaly: Anomaly) -> str:
-    """Describe an anomaly in a clause that can start a reason."""
+    """Describe a numerical fault in a phrase that can begin a log message."""
     return f"in step {anomaly.step} {_DESCRIPTIONS[anomaly.kind]}"
 
 
 def anomaly_entry(anomaly: Anomaly) -> JournalEntry:
-    """Return the journal entry for an anomaly."""
+    """Return the journal entry for a numerical fault, such as a NaN or a loss spike."""
     suspects = anomaly.suspects
     return AnomalyEntry(
         id=anomaly.id,

@@ -1,8 +1,8 @@
 """Updates of the arguments or the code of a job on Megatron's loop. This module is pure.
 
 `elastic.controller.updates` describes the steps of an update. On this loop, the ranks restart with
-the new command, which may change the job's shape. They delay the commit that ends the trial by
-`elastic.protocol.updates.TRIAL_STEPS`.
+the new command, which may change the job's parallel layout and sizes (`JobShape`). The new command
+is on trial until its first commit, which the ranks delay by `elastic.protocol.updates.TRIAL_STEPS`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ from everstep.elastic.protocol.updates import Update, UpdateRequested
 
 
 class CommandUpdates(Updates):
-    """The command updates of `job`. `plan_with` tests another shape by making a plan for it."""
+    """The handling of `everstep update` for a `job` on Megatron's loop.
+
+    `plan_with` tests whether the job could run with another `JobShape`, by making a plan for it.
+    """
 
     def __init__(self, job: Job, plan_with: Callable[[JobShape, float], Plan | NoPlan]) -> None:
         super().__init__(job, rules_of(job.shape).update)
@@ -43,15 +46,18 @@ class CommandUpdates(Updates):
         return ""
 
     def prepare_plan(self) -> None:
-        """Give the job the shape of the command that the announced generation will run."""
+        """Set the job's `JobShape` to that of the training command that the next plan will run."""
         self._use(self._next_trial or self._current)
 
     def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
-        """Add the command to `plan`, and end a trial that `cause` has interrupted."""
+        """Add the training command to `plan`, and revert an update that was still on trial.
+
+        `cause` says what interrupted the trial before it committed a step.
+        """
         return self._with_trial(plan, self._next_trial, cause)
 
     def recall(self, requests: Iterable[UpdateRequested], journaled: Journaled) -> list[Effect]:
-        """Restore the previous leader's state, including the shape of the latest command."""
+        """Restore the previous leader's `everstep update` state and its command's `JobShape`."""
         if (plan := self._job.plan) is not None and plan.snapshots is not None:
             self._use(plan.snapshots.command)
         return super().recall(requests, journaled)

@@ -1,7 +1,7 @@
-"""The last committed step of each worker of a generation. This module is pure.
+"""The last committed step of each worker in the current plan. This module is pure.
 
-Every report needs the latest step and whether the job is complete. A job may have a hundred
-thousand workers, so both values are updated incrementally.
+For every worker report, the controller needs the latest step and whether the job is complete. A job
+may have a hundred thousand workers, so both values are updated incrementally.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Commits:
-    """The commits of the `placed` workers of a job whose final step is `last`.
+    """The committed steps of the training (`placed`) workers of a job whose final step is `last`.
 
     `steps` has each worker's last known committed step, or -1 if it has none. `newest` is the
     latest of these steps, or `before` until a worker is known to have committed one.
@@ -29,16 +29,16 @@ class Commits:
 
     @property
     def complete(self) -> bool:
-        """Whether all placed workers committed the last step."""
+        """Whether all training workers have committed the job's last step."""
         return 0 < len(self._placed) == self._done
 
     @property
     def unfinished(self) -> Iterator[Member]:
-        """A lazy iterator over the placed workers that have not committed the last step."""
+        """A lazy iterator over the training workers that have not committed the last step."""
         return (m for m in self._placed if self.steps.get(m, -1) < self._last)
 
     def record_commit(self, member: Member, step: int) -> None:
-        """Record that `member` committed `step`. Earlier steps and unplaced workers are ignored."""
+        """Record that a worker committed `step`. Ignore older steps and workers without a rank."""
         known = self.steps.get(member, -1)
         if step <= known or member not in self._placed:
             return

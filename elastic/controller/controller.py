@@ -1,11 +1,11 @@
 """The controller: a pure state machine that takes a job through its failures.
 
-The controller receives events with the current time, and returns effects for the leader to perform.
-`TABLE` has the handler for each phase and event, and `elastic.controller.phases` has the
-transitions between phases. docs/protocol.md shows both tables.
+The controller receives events with the current time, and returns actions (effects) for the leader
+to perform. `TABLE` has the handler for each phase and event, and `elastic.controller.phases` has
+the transitions between phases. docs/protocol.md shows both tables.
 
-A job starts in QUIESCING as generation 1, in which all workers are awaited and none has to stop.
-Every decision is in the store before anyone acts on it. So a new leader can continue from the
+A job starts in QUIESCING as plan generation 1, in which all workers are awaited and none has to
+stop. Every decision is in the store before anyone acts on it. So a new leader can continue from the
 store, whichever phase the previous leader was lost in (`Controller.begin`).
 """
 
@@ -145,12 +145,12 @@ class Controller:
 
     @property
     def generation(self) -> int:
-        """The newest generation that was announced."""
+        """The number of the newest plan generation, which may not have its plan yet."""
         return self._job.generation
 
     @property
     def plans(self) -> Mapping[int, Plan]:
-        """The plans of the latest generations, by generation. This is always the same object."""
+        """The most recent plans, by generation number. This is always the same object."""
         return self._job.plans
 
     @property
@@ -159,10 +159,9 @@ class Controller:
         return self._job.plan
 
     def begin(self, journaled: Journaled, now: float) -> list[Effect]:
-        """Continue from the stored state, before the first event.
+        """Continue from the job's state in the store. Call this before the first event.
 
-        `journaled` identifies the entries that the journal already has, which are not written
-        again.
+        `journaled` identifies the existing journal entries, which are not written again.
         """
         return [
             effect
@@ -171,9 +170,9 @@ class Controller:
         ]
 
     def handle(self, event: Event | TakeOver, now: float) -> list[Effect]:
-        """Handle one event, and return its effects in the order in which to perform them.
+        """Handle one event, and return the actions (effects) that the leader performs in order.
 
-        Raises ProtocolError if the table does not allow the event in the current phase.
+        Raises ProtocolError if `TABLE` does not allow the event in the current phase.
         """
         handler = TABLE[self.phase].get(type(event))
         if handler is None:
@@ -194,13 +193,13 @@ class Controller:
         return []
 
     def _take_over(self, event: TakeOver, now: float) -> list[Effect]:
-        """Continue from the state in the store."""
+        """Continue as the new leader from the job's state in the store."""
         result = self._updates.recall(event.recorded.update_requests, event.journaled)
         result += take_over(self._job, event, now)
         return result + self._draining.improve(now) if self.phase is Phase.RUNNING else result
 
     def _agent_record(self, event: AgentRecord, now: float) -> list[Effect]:
-        """Add ready workers. Announce a generation if needed workers died with an earlier agent."""
+        """Add a node's ready workers. Recover if needed workers died with its previous agent."""
         job = self._job
         saved = job.tiers[Tier.LOCAL].record_local_checkpoints(event.parts)
         if event.life > (job.members.life(event.node) or 0):
@@ -217,19 +216,19 @@ class Controller:
         return result
 
     def _agent_record_quiescing(self, event: AgentRecord, now: float) -> list[Effect]:
-        """Add ready workers. Announce if the agent restarted, and plan if no worker is awaited."""
+        """Add ready workers. Recover from an agent restart, and plan once all workers stopped."""
         result = self._agent_record(event, now)
         return (
             result if self._job.phases.is_interrupted else result + self._job.plan_if_quiesced(now)
         )
 
     def _agent_record_running(self, event: AgentRecord, now: float) -> list[Effect]:
-        """Add ready workers. Announce if the agent restarted or a better plan is possible."""
+        """Add ready workers. Replan if their agent restarted or a better plan is possible."""
         result = self._agent_record(event, now)
         return result if self._job.phases.is_interrupted else result + self._draining.improve(now)
 
     def _failed(self, event: Failed, now: float) -> list[Effect]:
-        """Record the failure, and announce a generation if the job needs that worker."""
+        """Record a worker's failure, and start a recovery if the job needs that worker."""
         job, member = self._job, event.member
         if not job.failures.record_incident(event):
             return []
@@ -256,7 +255,7 @@ class Controller:
         return result
 
     def _node_lost(self, event: NodeLost, now: float) -> list[Effect]:
-        """Record the loss of the node's workers, and announce a generation if one is needed."""
+        """Record the loss of a node's workers, and start a recovery if the job needs them."""
         job = self._job
         lost = job.members.remove_node(event.node)
         needed = lost & job.involved() if job.plans else set()
@@ -266,7 +265,7 @@ class Controller:
         return result
 
     def _agent_gone(self, event: AgentGone, now: float) -> list[Effect]:
-        """Delete the node's record and handle its loss, unless it already has a newer agent."""
+        """Unregister a dead agent and treat its node as lost, unless a newer agent runs there."""
         if self._job.members.life(event.node) != event.life:
             return []
         lost = NodeLost(event.node, "its agent's connections closed, and its host refuses new ones")
@@ -278,20 +277,20 @@ class Controller:
         return [journal_entries.component_fault_entry(event)]
 
     def _node_alive(self, event: NodeAlive, now: float) -> list[Effect]:
-        """Record that the agent answered."""
+        """Record that a node's agent answered the liveness check of a recovery."""
         if event.generation == self._job.generation:
             self._job.quiescence.record_agent_alive(event.node)
         return []
 
     def _node_report(self, event: NodeReport, now: float) -> list[Effect]:
-        """Record where the node's workers stopped, and plan if no worker is awaited."""
+        """Record where a node's workers stopped, and plan once all workers have stopped."""
         if event.generation != self._job.generation:
             return []
         self._job.quiescence.add_report(event)
         return self._job.plan_if_quiesced(now)
 
     def _node_progress(self, event: NodeProgress, now: float) -> list[Effect]:
-        """Record commits, saves, stalls, and how a script ended."""
+        """Record a node's committed steps, saves and stalls, and how a training script ended."""
         job = self._job
         result: list[Effect] = []
         job.slow.throttle_reasons[event.node], plan = event.throttle_reasons, job.plan
@@ -372,9 +371,9 @@ class Controller:
         return self._updates.record_commit(job.commits.newest) + result
 
     def _node_progress_adopting(self, event: NodeProgress, now: float) -> list[Effect]:
-        """Record commits, saves, stalls and recovery phases. Complete after the last step.
+        """Record commits, saves, stalls and recovery phases. End the job after its last step.
 
-        Announce a generation if a worker cannot resume from the plan's checkpoint.
+        Start another recovery if a worker cannot resume from the plan's checkpoint.
         """
         result = self._node_progress(event, now)
         if self._job.phases.is_interrupted:
@@ -401,7 +400,7 @@ class Controller:
         return self._job.saves.record_found(event)
 
     def _checkpoints_found_quiescing(self, event: CheckpointsFound, now: float) -> list[Effect]:
-        """Record which checkpoints exist, and plan if no worker is awaited."""
+        """Record which checkpoints exist, and plan if all workers have stopped."""
         return self._checkpoints_found(event, now) + self._job.plan_if_quiesced(now)
 
     def _location_failed(self, event: LocationFailed, now: float) -> list[Effect]:
@@ -409,7 +408,7 @@ class Controller:
         return self._job.saves.record_problem(event.problem)
 
     def _tick_quiescing(self, event: Tick, now: float) -> list[Effect]:
-        """Announce if agents are silent or all awaited workers are stalled. Fence late workers.
+        """Restart the recovery if agents are silent or workers deadlock. Kill late workers.
 
         Before the first plan, start without the late workers if spares can replace them.
         """
@@ -443,11 +442,11 @@ class Controller:
         return [Send(Fence(member, FaultKind.HANG, evidence)) for member in late]
 
     def _tick_adopting(self, event: Tick, now: float) -> list[Effect]:
-        """Announce if no failure explains a lost connection, or all awaited workers are stalled."""
+        """Restart the recovery on an unexplained connection loss, or if the workers deadlock."""
         return self._check_waits(self._job.adoption.awaited, now)
 
     def _tick_running(self, event: Tick, now: float) -> list[Effect]:
-        """Announce for a lost connection, a stall or a better plan. Request a save that is due."""
+        """Replan for a lost connection, a deadlock or a better plan. Request a save that is due."""
         job = self._job
         result = self._check_waits(job.commits.unfinished, now)
         by_choice = (
@@ -470,7 +469,7 @@ class Controller:
         return [*released, *job.break_stall(awaited, now)]
 
     def _outage(self, event: Outage, now: float) -> list[Effect]:
-        """Extend all deadlines by the time in which no report could arrive."""
+        """Extend all deadlines by the length of a store outage, in which nobody could report."""
         self._job.quiescence.postpone(event.seconds)
         self._job.adoption.postpone(event.seconds)
         self._job.stalls.postpone(event.seconds)
@@ -479,7 +478,7 @@ class Controller:
         return [StoreOutageEntry(seconds=event.seconds)]
 
     def _pod_trouble(self, event: PodTrouble, now: float) -> list[Effect]:
-        """Record why a node has no agent."""
+        """Record the reason that Kubernetes gives for a node's missing agent."""
         return [PodTroubleEntry(node=event.node, reason=event.reason)]
 
     def _drain_requested(self, event: DrainRequested, now: float) -> list[Effect]:

@@ -1,9 +1,9 @@
 """The quarantine of GPUs that fail too often, and its journal entries. This module is pure.
 
-`health.quarantine` judges a GPU by its failures and its returns, which a leader times with its own
-clock. The failures are in the store, so a new leader judges by the same failures, with the times
-that their hosts recorded. A quarantine therefore keeps its remaining time, apart from the skew
-between the hosts' clocks. Returns of GPUs and losses of nodes are not stored.
+`health.quarantine` judges a GPU by when it failed and when it returned to service, which a leader
+times with its own clock. The failures are in the store, so a new leader judges by the same
+failures, with the times that their hosts recorded. A quarantine therefore keeps its remaining time,
+apart from the skew between the hosts' clocks. Returns of GPUs and losses of nodes are not stored.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from everstep.health.quarantine import Quarantine
 
 
 class DeviceQuarantine:
-    """The failures and returns of the devices of a job."""
+    """The history of GPU failures and returns to service, which decides on quarantines."""
 
     def __init__(self, settings: QuarantineSettings) -> None:
         self._quarantine = Quarantine(settings)
@@ -53,7 +53,7 @@ class DeviceQuarantine:
     def take_over(
         self, failures: Sequence[Failed], is_ready: Callable[[DeviceId], bool], now: float
     ) -> None:
-        """Restore the previous leader's state from the stored `failures`, given in any order.
+        """Rebuild the previous leader's quarantines from the stored `failures`, in any order.
 
         Each device is assumed to have returned at once, so its quarantine ends a little earlier
         than under a leader that saw it return.
@@ -70,7 +70,7 @@ class DeviceQuarantine:
         self._journaled = self.held(now)
 
     def release(self, now: float) -> list[Effect]:
-        """Report the devices whose quarantine is over."""
+        """Return the journal entries for the GPUs whose quarantine is over."""
         held = self.held(now)
         over, self._journaled = self._journaled - held, held
         return [QuarantineOverEntry(device=str(device)) for device in sorted(over)]

@@ -1,6 +1,6 @@
-"""Generations that no failure forces, and that begin after the current step. This module is pure.
+"""Changes of plan that no failure forces, made after the current step. This module is pure.
 
-Such a generation drains a node, adds ready workers, mitigates stragglers, or changes the job's size
+Such a change drains a node, adds ready workers, mitigates stragglers, or changes the job's size
 (`elastic.controller.scaling`). A draining node may leave once no plan needs it. If no replacement
 arrives for a needed node, the job saves a checkpoint first.
 """
@@ -27,7 +27,7 @@ _Available = tuple[int, frozenset[DeviceId]]
 
 
 class Draining:
-    """The voluntary changes already considered for `job`, and the deadline of draining nodes."""
+    """The voluntary changes of plan considered so far for `job`, and the deadline of drains."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -45,7 +45,7 @@ class Draining:
             self._drains_since.setdefault((agent.node, agent.life), now)
 
     def improve(self, now: float) -> list[Effect]:
-        """Announce a generation if it can release a draining node or use idle workers."""
+        """Start a change of plan if that can release a draining node or use idle workers."""
         job, plan = self._job, self._job.plan
         # If a plan has no use for the available workers, that holds until they change.
         available = (job.members.changes, job.quarantine.held(now))
@@ -73,7 +73,7 @@ class Draining:
         return [*waits, *job.announce(f"{names} can join the job", False, now)]
 
     def rescale(self, now: float) -> list[Effect]:
-        """Announce a generation if the job should have another size or use fewer nodes."""
+        """Start a change of plan if the job should have another size or use fewer nodes."""
         job, effects = self._job, list[Effect]()
         if job.scaling.may_change:
             effects = job.scaling.announce_if_due(now)
@@ -82,7 +82,7 @@ class Draining:
         return effects if job.phases.is_interrupted else effects + job.scaling.settle()
 
     def mitigate_stragglers(self, now: float) -> list[Effect]:
-        """Announce a generation if excluding slow GPUs or rebalancing the batch is faster."""
+        """Start a change of plan if excluding slow GPUs or rebalancing the batch is faster."""
         job, plan, slow = self._job, self._job.plan, self._job.slow
         if (
             not slow.sets_batch_split
@@ -111,7 +111,7 @@ class Draining:
         return []
 
     def _give_up_draining(self, situation: Situation, plan: Plan, now: float) -> list[Effect]:
-        """Announce a generation without all leaving nodes, or else without the urgent ones."""
+        """Replan without all draining nodes if possible, or else without those that must leave."""
         waits: list[Effect] = []
         while nodes := self._placed_nodes(situation.leaving):
             needed = still_needed(self._job.shape, situation, plan)
@@ -156,7 +156,7 @@ class Draining:
         return job.stop_saved("interrupted", reason, now)
 
     def dismiss(self) -> list[Effect]:
-        """Let the draining agents leave whose nodes are not in use."""
+        """Tell each draining agent that it may exit, if the job does not use its node."""
         job, draining = self._job, self._job.members.draining
         if not draining:
             return []

@@ -25,7 +25,10 @@ AWAITED_SECONDS = 5.0
 
 @dataclass(slots=True)
 class Ending:
-    """The pending end of a job. Times are in seconds on the job's clock."""
+    """The state of a job that ends once its last checkpoint is saved.
+
+    Times are in seconds on the job's clock.
+    """
 
     phases: Phases
     outcome: str
@@ -50,9 +53,9 @@ class Ending:
     ) -> list[Effect]:
         """Request the last checkpoint, and end the job when it is complete or impossible.
 
-        `committed` is the latest committed step. `running` is the generation that all workers run,
-        or None during a recovery. Without a deadline, the workers have `timeout_seconds` for the
-        save.
+        `committed` is the latest committed step. `running` is the plan generation that all workers
+        run, or None during a recovery. Without a deadline, the workers have `timeout_seconds` for
+        the save.
         """
         if saves.holds(self.after) and not saves.holds(committed - 1):
             # That save began before the request, so the workers continued to train.

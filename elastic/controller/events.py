@@ -1,4 +1,4 @@
-"""The events and effects of the controller, as values. This module is pure.
+"""The controller's inputs (events) and outputs (effects), as values. This module is pure.
 
 An event is a message from the store, the loss of a node, or the passing of time. An effect tells
 the leader to write to the store, write to the journal, or end the job.
@@ -29,7 +29,10 @@ class NodeLost:
 
 @dataclass(frozen=True, slots=True)
 class AgentGone:
-    """The event that the port of a node's agent is closed. `life` is that agent's life number."""
+    """The event that the port of a node's agent is closed.
+
+    `life` numbers the successive agent processes of the node, and identifies the one that is gone.
+    """
 
     node: int
     life: int
@@ -44,7 +47,7 @@ class Outage:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointsFound:
-    """The event that the checkpoint location has been listed."""
+    """The event that the leader has listed the checkpoints in checkpoint.location."""
 
     complete: Mapping[CheckpointId, int]
     """The size in bytes of each complete checkpoint."""
@@ -58,7 +61,7 @@ class CheckpointsFound:
 
 @dataclass(frozen=True, slots=True)
 class LocationFailed:
-    """The event that the checkpoint location could not be listed or cleaned."""
+    """The event that the leader could not list or remove checkpoints in checkpoint.location."""
 
     problem: str
 
@@ -86,28 +89,28 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Effect: write a message to the store, under its key."""
+    """An order to the leader to write a message to the store, under the message's key."""
 
     message: Order
 
 
 @dataclass(frozen=True, slots=True)
 class ForgetNode:
-    """Effect: delete the record of a node that was found lost before its lease ended."""
+    """An order to the leader to delete a lost agent's store key before its lease ends."""
 
     node: int
 
 
 @dataclass(frozen=True, slots=True)
 class ForgetPlan:
-    """Effect: delete a plan that no agent, worker or leader needs any more."""
+    """An order to the leader to delete a stored plan that no process needs any more."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True)
 class CleanCheckpoints:
-    """Effect: remove the `surplus` checkpoints, and the remains of saves older than `before`.
+    """An order to the leader to remove `surplus` checkpoints and partial saves before `before`.
 
     `kept` has all other checkpoints that the controller knows to be complete.
     """
@@ -119,7 +122,7 @@ class CleanCheckpoints:
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """Effect: end the job."""
+    """An order to the leader to end the job."""
 
     outcome: str
     reason: str

@@ -38,7 +38,7 @@ class Failures:
         self._first_failure: FailureEvent | None = None
 
     def record_incident(self, incident: Incident) -> bool:
-        """Record an incident, and return whether it is new.
+        """Record an agent's failure report, and return whether it is new.
 
         An agent repeats a report if the store does not confirm it.
         """
@@ -47,12 +47,12 @@ class Failures:
         return is_new
 
     def record_component_fault(self, fault: ComponentFault) -> None:
-        """Record a fault that was injected into a component, which may explain a lost agent."""
+        """Record a fault injected into a runtime process, which may explain a lost agent."""
         if fault.node is not None:
             self._agent_faults[fault.node, fault.life] = fault
 
     def record_losses(self, lost: Collection[Member], evidence: str, now: float) -> list[Effect]:
-        """Record workers that were lost with their agents, so that no agent reports them."""
+        """Record the failures of workers whose agents were lost too and cannot report them."""
         job = self._job
         effects: list[Effect] = []
         for member in sorted(lost):

@@ -1,8 +1,9 @@
-"""The controller's state of a job, and its steps from one generation to the next.
+"""The controller's state of a job, and how the job moves from one plan generation to the next.
 
-This module is pure. A generation is announced, its workers stop (quiesce), it is planned, and its
-workers adopt the plan. Each method returns its effects and advances the job's phase. The table in
-`elastic.controller.controller` has the handler of each event.
+This module is pure. A generation is the period during which one plan applies. The controller
+announces a new generation, the workers stop (quiesce), the controller makes a plan, and the workers
+switch to that plan. Each method returns actions for the leader (effects) and advances the job's
+phase. The table in `elastic.controller.controller` has the handler of each event.
 """
 
 from __future__ import annotations
@@ -79,9 +80,9 @@ from everstep.health.events import DeviceId
 
 
 class Job:
-    """A job on everstep's loop, built from its stored state, and the base class of `MegatronJob`.
+    """The controller's state of a job on everstep's loop, and the base class of `MegatronJob`.
 
-    `plans` has the plans of the latest generations.
+    The state is built from the store. `plans` has the most recent plans, by generation number.
     """
 
     def __init__(
@@ -153,7 +154,7 @@ class Job:
     def recall(
         self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
     ) -> list[Effect]:
-        """Restore the state that a subclass needs in addition to `elastic.controller.takeover`."""
+        """Restore a subclass's state on a new leader, beyond `elastic.controller.takeover`."""
         return []
 
     @property
@@ -163,25 +164,28 @@ class Job:
 
     @property
     def is_announced(self) -> bool:
-        """Whether a generation is announced that has no plan yet."""
+        """Whether the workers were told to stop for a new plan that has not been made yet."""
         return self._announced is not None
 
     @property
     def survives_a_pause(self) -> bool:
-        """Whether the job keeps its state from one generation to the next."""
+        """Whether the training state survives when the workers stop for a new plan."""
         return True
 
     def involved(self) -> frozenset[Member]:
-        """Return the workers that the latest plan needs, which include its donors until it runs."""
+        """Return the workers that the latest plan needs.
+
+        Until training resumes, they include the workers that only hand over their shards (donors).
+        """
         plan = self.plan
         return self.placed if plan and plan.generation == self.ran else self._participants
 
     def nodes_in_use(self) -> frozenset[int]:
-        """Return the nodes that may not leave."""
+        """Return the nodes that the latest plan needs, which may not leave the job."""
         return frozenset(member.device.node for member in self.involved())
 
     def suspect(self, member: Member, now: float, building: str = "") -> None:
-        """Record that `member` lost a connection in this generation.
+        """Record that the worker `member` lost a connection under the current plan.
 
         `building` is the error, if the loss occurred while process groups were being created.
         """
@@ -200,7 +204,7 @@ class Job:
         self.stalls.watch(max(self.plans))
 
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
-        """Announce the next generation if the `awaited` workers all wait for each other."""
+        """Start a recovery if the `awaited` workers are deadlocked, all waiting for each other."""
         known = self.stalls.hang
         # After a failure, the workers wait for a culprit that is already known.
         names = self._announced is None or not self._announced.urgent
@@ -213,7 +217,7 @@ class Job:
         return [entry, *self.announce(cause, True, now, ask_agents=True, abort_all=True)]
 
     def _reported(self, plan: Plan) -> int:
-        """Return the last committed step, from which the steps that `plan` loses are counted.
+        """Return the last committed step, for counting how many steps `plan` loses.
 
         If `plan` repeats a committed step without a rollback, only the commits of live workers
         count.
@@ -233,12 +237,12 @@ class Job:
         abort_all: bool = False,
         consolidates: bool = False,
     ) -> list[Effect]:
-        """Begin the next generation by stopping all involved workers that are alive.
+        """Start a recovery or another change of plan by telling the plan's live workers to stop.
 
-        If no worker has to stop, the generation is planned at once. `ask_agents` makes all agents
-        answer, because it is unknown which worker is gone. `abort_all` discards all process groups,
-        because it is unknown which one is at fault. `consolidates` makes the plan consolidate
-        failures.
+        This begins the next plan generation. If no worker has to stop, the plan is made at once.
+        `ask_agents` makes all agents answer, because it is unknown which worker is gone.
+        `abort_all` discards all process groups, because it is unknown which one is at fault.
+        `consolidates` makes the plan consolidate the failed GPUs into as few replicas as possible.
         """
         self.generation += 1
         self._consolidates = consolidates
@@ -262,7 +266,7 @@ class Job:
         return self.recoveries.count(cause, urgent)
 
     def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
-        """Await the answers of all involved workers that are alive."""
+        """Begin waiting for the plan's live workers to stop and report their progress."""
         self._announced = quiesce
         alive, involved = self.members.alive(), self.involved()
         limits = self.limits
@@ -276,7 +280,7 @@ class Job:
         return quiesce_entry(quiesce, len(self.quiescence.awaited))
 
     def plan_if_quiesced(self, now: float) -> list[Effect]:
-        """Plan the announced generation if no worker is awaited."""
+        """Make the next plan if all workers have stopped and reported."""
         if not self.plans:
             is_due = can_start(self)
         else:
@@ -371,8 +375,8 @@ class Job:
     def _replica_speeds(self) -> Mapping[int, ReplicaSpeed]:
         """Return the speed of each replica, for dividing the global batch.
 
-        While a GPU is slow, the speeds are derived from those of the GPUs, which have no noise and
-        no delay.
+        While a GPU is slow, the replicas' speeds are derived from the GPUs' slowdown factors, which
+        have no noise and no delay.
         """
         plan = self.plan
         if (
@@ -387,7 +391,7 @@ class Job:
         return speeds_by_devices(self.shape, plan.layout, plan.rows, slowness)
 
     def begin_after(self, generation: int) -> None:
-        """Start with a generation after `generation`, which an earlier run of the job used."""
+        """Number this run's plans after `generation`, which an earlier run of the job used."""
         self.generation = self.recoveries.first_generation = max(self.generation, generation + 1)
 
     def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
@@ -404,7 +408,7 @@ class Job:
         return result + self.announce(cause, True, now)
 
     def _quarantined(self, now: float) -> frozenset[DeviceId]:
-        """Return the quarantined GPUs that have no involved worker.
+        """Return the quarantined GPUs, except those with a live worker that the plan needs.
 
         A quarantine never removes a running worker, and the first plan uses all GPUs.
         """
@@ -415,7 +419,7 @@ class Job:
         return held - {member.device for member in self.involved() if member in alive}
 
     def record_phase(self, done: PhaseDone) -> list[Effect]:
-        """Record that a worker finished a phase of adopting the latest plan."""
+        """Record that a worker finished a recovery phase (rebuild, reshard or resume)."""
         plan = self.plan
         # A guest may be ready before the full replicas have committed the state that they loaded.
         if done.phase is RecoveryPhase.RESUME and plan and done.member not in plan.guest_members:
@@ -449,7 +453,7 @@ class Job:
         return [effect for effects in checks for effect in effects]
 
     def clean_after(self, report: SaveReport) -> list[Effect]:
-        """Remove the remains of an abandoned save, if `report` is the last report about it."""
+        """Remove an abandoned save's files, if `report` is the last worker report about it."""
         if not isinstance(report, ShardWritten | SaveFailed):
             return []
         if self.ending is not None or report.checkpoint.step == self.shape.steps - 1:
@@ -499,7 +503,7 @@ class Job:
         return self.end_if_saved(now)
 
     def resume_ending(self, request: SaveRequested | None) -> None:
-        """Continue an end that the previous leader began by requesting a last checkpoint.
+        """Continue ending the job, if the previous leader had requested a last checkpoint.
 
         A request that was made because all steps are committed is ignored.
         """
@@ -510,7 +514,7 @@ class Job:
             self.ending = Ending(self.phases, "interrupted", request.reason, after, deadline)
 
     def _rewind_ending(self, step: int) -> None:
-        """Adjust a pending end after a rollback to `step`.
+        """Adjust where a job that is ending stops, after a rollback to `step`.
 
         A job that had finished lost its last steps before they were saved, and repeats them. A job
         that was asked to stop ends after `step`.
@@ -521,7 +525,7 @@ class Job:
             self.ending.after = min(self.ending.after, step)
 
     def end_if_saved(self, now: float) -> list[Effect]:
-        """End an ending job once its last checkpoint is complete or impossible."""
+        """Finish a job that is ending, once its last checkpoint is complete or impossible."""
         if self.ending is None:
             return []
         if not self.plans:
@@ -535,7 +539,7 @@ class Job:
         return handle_anomaly(self, anomaly, now)
 
     def halt_if_diverged(self, now: float) -> list[Effect]:
-        """End the job if too many steps in a row had no update."""
+        """End the job if too many steps in a row skipped their optimizer update."""
         steps = self.skipped.in_a_row
         if len(steps) < self.shape.max_skipped_updates:
             return []
@@ -563,7 +567,10 @@ class Job:
 
 
 def _members(plan: Plan | None) -> tuple[frozenset[Member], frozenset[Member]]:
-    """Return the workers that `plan` places, and the same workers with the plan's donors."""
+    """Return the workers that train under `plan`, and all workers that take part in resharding.
+
+    The second set adds the workers that only hand over their shards (donors).
+    """
     if plan is None:
         return frozenset(), frozenset()
     if not plan.donors:

@@ -1,8 +1,8 @@
-"""The correction of the guests' estimated speed by measured step times. This module is pure.
+"""Calibration of the estimated speed of reduced-TP guest replicas. This module is pure.
 
 All replicas wait for a guest that is slower than `elastic.planning.guest_costs` predicts. No rank
-measures that wait, so a generation with guests is compared with an earlier one without guests. Each
-generation is compared once, so only a restart can lead to another correction.
+measures that wait, so the step time of a plan with guests is compared with that of an earlier plan
+without guests. Each plan is compared once, so only a restart can lead to another correction.
 
 Slow data loading or a slow GPU would also make steps longer, so the restart serves as a test. If
 less work for the guests does not shorten the step, the correction is withdrawn.
@@ -41,7 +41,7 @@ fewer microbatches."""
 
 
 class _Uncorrected(NamedTuple):
-    """The step time in `seconds` and the guests' `slowdown` before a correction.
+    """The step time and the reduced-TP guests' `slowdown` before their estimate was corrected.
 
     The correction has helped if a step takes the expected time, or less than `to_beat`.
     """
@@ -52,7 +52,10 @@ class _Uncorrected(NamedTuple):
 
 
 class GuestCalibration:
-    """The measured step times of `job`. Each plan carries the results for the next leader."""
+    """The step times of `job`, measured to correct the estimated speed of reduced-TP guests.
+
+    Each plan carries the results for the next leader.
+    """
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -84,7 +87,7 @@ class GuestCalibration:
             self._seconds.append(report.compute_seconds)
 
     def hand_to(self, plan: Plan) -> Plan:
-        """Return the next `plan` with the measurements so far."""
+        """Return `plan` with the measured full-speed step time and reduced-TP guest slowdown."""
         before, finding = self._job.plan, self._finding
         if before is not None and not before.guests and len(self._seconds) >= MEASURED_STEPS:
             self._full_seconds = median(self._seconds) * before.throughput
@@ -109,7 +112,7 @@ class GuestCalibration:
         return replace(plan, snapshots=snapshots, reason=reason)
 
     def calibrate(self, now: float) -> list[Effect]:
-        """Check the latest plan's speed once, and announce a generation if another is faster."""
+        """Check the latest plan's step time once, and restart the ranks if another is faster."""
         job, plan = self._job, self._job.plan
         if (
             plan is None
@@ -136,7 +139,10 @@ class GuestCalibration:
     def _correct(
         self, plan: Plan, expected: float, before: _Uncorrected, now: float
     ) -> list[Effect]:
-        """Correct the estimate by assuming that the slowest guest needs the whole step time."""
+        """Correct the estimated speed of reduced-TP guest replicas from a measured step time.
+
+        The slowest guest is assumed to need the whole step time.
+        """
         seconds = before.seconds
         estimated = max(running_step(self._job.shape, plan).guest_times) * self._full_seconds
         self._set_slowdown(self._slowdown * seconds / estimated)
@@ -152,7 +158,10 @@ class GuestCalibration:
     def _withdraw(
         self, plan: Plan, seconds: float, expected: float, before: _Uncorrected, now: float
     ) -> list[Effect]:
-        """Withdraw the last correction, and use the slower full replicas as the new reference."""
+        """Undo the last correction of the reduced-TP guests' speed, because it did not help.
+
+        The replicas at full TP must have become slower, so their step time is the new reference.
+        """
         job = self._job
         self._full_seconds = seconds * plan.throughput
         self._set_slowdown(before.slowdown)
@@ -168,7 +177,7 @@ class GuestCalibration:
         return result
 
     def _restart(self, plan: Plan, seconds: float, finding: str, now: float) -> list[Effect]:
-        """Announce a generation if it gains enough, and more than the last restart has cost."""
+        """Restart the ranks if a new plan gains enough, and more than the last restart cost."""
         job, shape = self._job, self._job.shape
         situation = job.situation(now).with_degraded()
         refused = situation.guests_refused or situation.guests_paused

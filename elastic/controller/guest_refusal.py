@@ -1,4 +1,4 @@
-"""The reason why a job on Megatron's loop cannot run guests, if any. This module is pure.
+"""Why a job on Megatron's loop cannot run reduced-TP guest replicas. This module is pure.
 
 A refusal holds until the job is started again, perhaps with other flags. Every later plan carries
 the reason. Until such a plan exists, a new leader finds the reason in the workers' statuses or in
@@ -17,27 +17,26 @@ from everstep.elastic.protocol.plan import Plan
 
 
 class GuestRefusal:
-    """The refusal of guests, which starts with the reason that the job's flags give.
+    """The reason why a job cannot run reduced-TP guest replicas, at first taken from its flags.
 
-    `reason` is a clause that says why replicas that lost a GPU are dropped. If it is empty, they
-    may run as guests.
+    `reason` says why replicas that lost a GPU are dropped. If it is empty, they may run as guests.
     """
 
     def __init__(self, reason: str) -> None:
         self.reason = self._of_flags = reason
 
     def follow_flags(self, reason: str) -> None:
-        """Apply the reason from updated flags. A refusal that the ranks reported still holds."""
+        """Take the reason against reduced-TP guests from new flags, unless ranks reported one."""
         if self.reason == self._of_flags:
             self.reason = reason
         self._of_flags = reason
 
     def record(self, refused: GuestsRefused) -> list[Effect]:
-        """Record that a rank has refused guests."""
+        """Record a rank's report that the job cannot run reduced-TP guest replicas."""
         return self.refuse(refused.generation, refused.reason, str(refused.member))
 
     def refuse(self, generation: int, reason: str, member: str | None = None) -> list[Effect]:
-        """Stop running guests. Only the first reason is kept and written to the journal."""
+        """Disable reduced-TP guest replicas. Only the first reason is kept and journaled."""
         if self.reason:
             return []
         self.reason = reason
@@ -49,7 +48,10 @@ class GuestRefusal:
         statuses: Collection[WorkerStatus],
         journaled: Journaled,
     ) -> list[Effect]:
-        """Restore the previous leader's refusal, and return the entry that it may have missed."""
+        """Restore the previous leader's reason for disabling reduced-TP guest replicas.
+
+        Returns the journal entry that the previous leader may not have written.
+        """
         newest = plans[max(plans)]
         planned = newest.snapshots.why_no_guests if newest.snapshots else ""
         for entry in journaled.of(GuestsRefusedEntry):

@@ -1,4 +1,4 @@
-"""Builders of the larger journal entries: failures, injected faults, announcements and plans.
+"""Builders of the larger journal entries: failures, injected faults, orders to stop, and plans.
 
 This module is pure. The entries are defined in `elastic.protocol.journal`.
 """
@@ -65,8 +65,10 @@ def failure_entry(
     placed: bool,
     generation: int,
 ) -> JournalEntry:
-    """Return the entry for a failure reported in `phase`. `generation` is the latest plan's, or
-    0."""
+    """Return the journal entry for a failure that was reported in `phase`.
+
+    `generation` is the number of the latest plan, or 0.
+    """
     failure = event.failure
     return FailureEntry(
         id=failure.id,
@@ -91,7 +93,7 @@ def failure_entry(
 
 
 def hang_entry(hang: Hang, step: int) -> JournalEntry:
-    """Return the entry for a hang, with the stacks of the culprits and of some other workers."""
+    """Return the journal entry for a hang, with stacks of the culprits and some other workers."""
     workers = {
         str(worker.device): WorkerStack(
             waits_in=str(worker.wait) if worker.wait else None, stack=worker.stack
@@ -107,7 +109,7 @@ def hang_entry(hang: Hang, step: int) -> JournalEntry:
 
 
 def probe_entry(change: ProbeChanged) -> JournalEntry:
-    """Return the entry that a node's hardware probe works, fails, or has nothing to read."""
+    """Return the journal entry saying that a hardware probe works, fails, or has no data."""
     return ProbeEntry(
         node=change.node, probe=change.probe, state=change.state, reason=change.reason
     )
@@ -126,7 +128,7 @@ def describe_first(failure: FailureEvent) -> str:
 
 
 def fault_entry(fired: FaultFired) -> JournalEntry:
-    """Return the entry for an injected fault that fired in a worker."""
+    """Return the journal entry for an injected fault that fired in a worker."""
     return FaultInjectedEntry(
         fault=fired.fault,
         member=str(fired.member),
@@ -137,24 +139,27 @@ def fault_entry(fired: FaultFired) -> JournalEntry:
 
 
 def component_fault_entry(fault: ComponentFault) -> JournalEntry:
-    """Return the entry for an injected fault that fired in a component of the runtime."""
+    """Return the journal entry for an injected fault that fired in a component of the runtime."""
     return FaultInjectedEntry(
         fault=fault.fault, component=fault.component, step=fault.step, fired_at=fault.at
     )
 
 
 def fault_refused_entry(fault: ComponentFault) -> JournalEntry:
-    """Return the entry for a fault in the store that the job was not started with."""
+    """Return the journal entry that rejects an injected fault that the job was not started with."""
     return FaultRefusedEntry(fault=fault.fault, component=fault.component)
 
 
 def fork_server_entry(lost: ForkServerLost) -> JournalEntry:
-    """Return the entry that a node cannot start workers for a while. Running workers continue."""
+    """Return the journal entry saying that a node lost its fork server.
+
+    The node cannot start workers for a while. Running workers continue.
+    """
     return ForkServerLostEntry(node=lost.node, life=lost.life, number=lost.number, reason=lost.how)
 
 
 def profile_entry(note: ProfileProgress) -> JournalEntry:
-    """Return the entry for a rank's progress with a profile."""
+    """Return the journal entry for a rank's progress in recording a profiler trace."""
     return ProfileEntry(
         id=note.id,
         generation=note.generation,
@@ -170,7 +175,7 @@ def profile_entry(note: ProfileProgress) -> JournalEntry:
 
 
 def fault_entries(event: object) -> list[JournalEntry]:
-    """Return the entries for the injected faults, lost fork servers and profiles in any `event`."""
+    """Return journal entries for the injected faults, lost fork servers and profiles in `event`."""
     match event:
         case ComponentFault():
             return [component_fault_entry(event)]
@@ -184,7 +189,7 @@ def fault_entries(event: object) -> list[JournalEntry]:
 
 
 def quiesce_entry(quiesce: Quiesce, awaited: int) -> JournalEntry:
-    """Return the entry for an announcement. `awaited` is the number of workers that must stop."""
+    """Return the journal entry for the order that `awaited` workers stop for a new plan."""
     return QuiesceEntry(
         generation=quiesce.generation,
         urgent=quiesce.urgent,
@@ -195,7 +200,7 @@ def quiesce_entry(quiesce: Quiesce, awaited: int) -> JournalEntry:
 
 
 def drained_entry(node: int, life: int) -> JournalEntry:
-    """Return the entry that a drained agent may leave."""
+    """Return the journal entry saying that a drained node's agent may exit."""
     return DrainedEntry(node=node, life=life)
 
 
@@ -206,7 +211,7 @@ def plan_entries(
     answers: Answers,
     lost_steps: int,
 ) -> list[JournalEntry]:
-    """Return the entry for a plan, together with its related entries.
+    """Return the journal entry for a plan, together with its related entries.
 
     If workers had to stop, the first entry says when the last one did. If healthy replicas lose
     their process groups, the last entry says why.
@@ -225,7 +230,10 @@ def plan_entries(
 def plan_entry(
     plan: Plan, before: Plan | None, sizes: Sequence[AtomSizes], lost_steps: int
 ) -> PlanEntry:
-    """Return the entry for a plan. `sizes` has the atom sizes of each pipeline stage."""
+    """Return the journal entry for a plan.
+
+    `sizes` has the sizes of the sharding units (atoms) of each pipeline stage.
+    """
     kept = plan.kept_gradients.kept_samples if plan.kept_gradients else 0
     moved = list(zip(plan.moves_of_stages, sizes, strict=True))
     entry = PlanEntry(
@@ -271,7 +279,10 @@ def plan_entry(
 
 
 def _with_snapshots(entry: PlanEntry, plan: Plan) -> PlanEntry:
-    """Add what the ranks of Megatron's loop load, and on how many nodes they keep snapshots."""
+    """Add to a plan's journal entry what the ranks of Megatron's loop load.
+
+    The entry also says on how many nodes the ranks keep each snapshot.
+    """
     if (snapshots := plan.snapshots) is None:
         return entry
     return replace(
@@ -287,7 +298,7 @@ def _with_snapshots(entry: PlanEntry, plan: Plan) -> PlanEntry:
 
 
 def guests_of(plan: Plan) -> list[PlannedGuest]:
-    """Return the replicas, the TP degree and the local batch size of each guest."""
+    """Return the replica numbers, TP degree and local batch size of each reduced-TP guest."""
     samples = dict(zip(plan.rows, plan.batch_split, strict=True)) if plan.guests else {}
     return [
         PlannedGuest(
@@ -301,7 +312,7 @@ def guests_of(plan: Plan) -> list[PlannedGuest]:
 
 
 def _with_ep_groups(entry: PlanEntry, plan: Plan) -> PlanEntry:
-    """Add the active slots of each EP group in a stage, and how many a full group has."""
+    """Add to a plan's journal entry each EP group's active and full GPU count per stage."""
     if (ep_groups := plan.ep_groups) is None:
         return entry
     members = (
@@ -329,7 +340,7 @@ def _moved_experts(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
 
 
 def restored_entry(plan: Plan) -> JournalEntry:
-    """Return the entry that all workers resumed from the plan's checkpoint or from the start."""
+    """Return the journal entry saying that all workers resumed from a checkpoint or the start."""
     checkpoint = plan.checkpoint
     name = checkpoint.folder if checkpoint is not None else None
     tier: str = plan.tier if checkpoint is not None else "initial"
@@ -343,9 +354,9 @@ def restored_entry(plan: Plan) -> JournalEntry:
 
 
 def _without_groups(plan: Plan, before: Plan, answers: Answers) -> Iterator[str]:
-    """Yield where workers stopped whose process groups broke although their replica lost nobody.
+    """Yield where in the step workers stopped if their intact replica lost its process groups.
 
-    One worker represents all that gave the same answer.
+    One worker represents all workers that reported the same progress.
     """
     kinds = [alike for alike in answers.groups if not alike[0].replica_groups_intact]
     if not kinds:

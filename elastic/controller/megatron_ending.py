@@ -1,10 +1,10 @@
 """The end of a job on Megatron's loop. This module is pure.
 
 Normally the script ends the job. To end sooner, the job has its ranks save and exit. If the ranks
-are gone, as before a halt, a last generation saves the snapshot as a checkpoint. If that generation
-raises an exception, fails `SAVE_ATTEMPTS` times or has too few GPUs, the agents write the snapshot
-to disk. If the end has a deadline, the agents write the snapshot first, because new ranks may take
-too long to start.
+are gone, as before a halt, they are restarted only to save the in-memory snapshot as a checkpoint.
+If the new ranks raise an exception, fail `SAVE_ATTEMPTS` times or have too few GPUs, the agents
+write the snapshot to disk. If the end has a deadline, the agents write the snapshot first, because
+new ranks may take too long to start.
 
 A new leader learns from the stored `SaveRequested` that the job is ending.
 """
@@ -35,7 +35,7 @@ stopped and the agents write the snapshot."""
 
 
 class MegatronEnding:
-    """The steps that end `job`, either as `Job.ending` says or because its script has ended."""
+    """The procedure that ends `job`, as `Job.ending` requests or because its script has ended."""
 
     def __init__(
         self, job: Job, states: MegatronStates, errors: ScriptErrors, checkpoints: CheckpointConfig
@@ -48,7 +48,7 @@ class MegatronEnding:
         """The reason why no further generation tries to save the last checkpoint, if any."""
 
     def record_script_end(self, ended: ScriptEnded, now: float) -> None:
-        """Record that a rank's script has ended. The end of a guest's script is ignored."""
+        """Record that a rank's script has ended, unless it is in a reduced-TP guest replica."""
         plan = self._job.plans[ended.generation]
         # The first rank reports its checkpoint before it reports the end.
         if ended.member == plan.whole_placement[0].member:
@@ -79,7 +79,7 @@ class MegatronEnding:
             job.ending = Ending(job.phases, outcome, reason, self._states.committed, deadline)
 
     def take_over(self, request: SaveRequested | None) -> None:
-        """Continue an end that the previous leader began."""
+        """Continue ending the job, if the previous leader had begun to."""
         job = self._job
         if request is None or not request.last:
             return
@@ -89,7 +89,7 @@ class MegatronEnding:
             job.ending.deadline = request.at + self._checkpoints.grace_seconds
 
     def store(self, now: float, generation: int = 0) -> list[Effect]:
-        """Ask the ranks of `generation` to save and exit.
+        """Ask the ranks of plan `generation` to save a checkpoint and exit.
 
         The request also tells the next leader that the job is ending, so it is stored even without
         ranks.
@@ -104,7 +104,7 @@ class MegatronEnding:
         return [Send(replace(request, outcome=ending.outcome))]
 
     def advance(self, now: float) -> list[Effect]:
-        """End the job if its script has ended, or take the next step toward a pending end."""
+        """End the job if its script has ended, or make progress on a requested shutdown."""
         job = self._job
         ending, plan = job.ending, job.plan
         if self._ended is not None:
@@ -138,12 +138,12 @@ class MegatronEnding:
         return self.store(now)
 
     def _is_short_of_time(self, now: float) -> bool:
-        """Return whether the remaining time is needed to write the snapshot."""
+        """Return whether all time until the deadline is needed to write the snapshot to disk."""
         seconds = WRITING_FRACTION * self._checkpoints.grace_seconds
         return self._job.ending is not None and now >= self._job.ending.deadline - seconds
 
     def without_ranks(self, state: State, now: float) -> list[Effect]:
-        """Return the effects that end the job without new ranks, or none if ranks must save."""
+        """End the job without restarting ranks. Return no actions if new ranks must save first."""
         assert self._job.ending is not None
         has_deadline = self._job.ending.deadline < math.inf
         # torchrun cannot load a snapshot, so the time that is left is used to make it a checkpoint.
@@ -155,12 +155,12 @@ class MegatronEnding:
         return self._write(state, now) if has_deadline else []
 
     def _write(self, state: State, now: float) -> list[Effect]:
-        """Have the agents write the snapshot, unless they already have or cannot."""
+        """Have the agents write the in-memory snapshot to disk, unless they have or cannot."""
         order = self._states.writes.begin(state, now) if self._states.is_unsaved(state) else []
         return self.store(now) + order if order else []
 
     def _why_not_save(self, now: float) -> str:
-        """Return why no generation should save the last checkpoint, or "" if one should."""
+        """Return why ranks should not restart to save the last checkpoint, or an empty string."""
         if self._is_short_of_time(now):
             return "saving took too long"
         newest_first = (self._job.plans[number] for number in sorted(self._job.plans, reverse=True))
@@ -172,7 +172,7 @@ class MegatronEnding:
         return self._cannot_save
 
     def by_writing(self, state: State, why: str, now: float) -> list[Effect]:
-        """Have the agents write the snapshot. `why` says why no ranks can save a checkpoint."""
+        """Have the agents write the snapshot to disk. `why` says why no ranks can save it."""
         if order := self._write(state, now):
             return order
         problem = f"{why}; the snapshot could not be written either: {self._states.writes.problem}"
@@ -188,9 +188,10 @@ class MegatronEnding:
         return self.finish(State(ended.step))
 
     def finish(self, state: State | None, problem: str = "") -> list[Effect]:
-        """End the job now, with `state` or else with the state of the last committed step.
+        """End the job now, and report whether its training `state` is saved.
 
-        If that state is not saved, `problem` says why.
+        None stands for the state of the last committed step. If the state is not saved, `problem`
+        says why.
         """
         job = self._job
         assert job.ending is not None

@@ -2,17 +2,18 @@
 
 Such a job has the same phases as any `Job`, with these differences:
 
-- **State** is in the agents' memory (`megatron_states`), so a plan waits for every agent's report.
-  It waits for a silent agent for health.lease_seconds, or for health.quiesce_timeout_seconds if
-  committed steps depend on that agent.
-- **A generation restarts all ranks**, so it is worth waiting for `replacements`. The job grows only
-  if steps become shorter, a guest becomes a full replica, or scaling was requested.
+- **Training state** is in the agents' memory (`megatron_states`), so a plan waits for every agent's
+  report. It waits for a silent agent for health.lease_seconds, or for
+  health.quiesce_timeout_seconds if committed steps depend on that agent.
+- **A new plan restarts all ranks**, so it is worth waiting for `replacements`. The job grows only
+  if steps become shorter, a reduced-TP replica returns to full TP, or scaling was requested.
 - **With too few GPUs**, the agents write the snapshot to disk. The job waits for GPUs for
   cluster.return_timeout_seconds, and then ends as saved.
-- **Guests** hold no state, and their speed is measured (`guest_calibration`). A plan has no guests
-  if it only saves, or if it reruns a step on other GPUs.
+- **Reduced-TP guest replicas** hold no optimizer state, and their speed is measured
+  (`guest_calibration`). A plan has no guests if it only saves, or if it reruns a step on other
+  GPUs.
 - **Guests are given up** until the job's next start (`guest_refusal`) if a rank rejects them, after
-  `GUEST_ATTEMPTS` generations in a row without a committed step, or before the job would halt for a
+  `GUEST_ATTEMPTS` plans in a row without a committed step, or before the job would halt for a
   repeated error. No GPU is blamed, and replicas that lost a GPU are then dropped.
 - **The command may change** while the job runs (`updates`).
 - **The script ends the job** (`megatron_ending`).
@@ -84,7 +85,7 @@ RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Me
 
 
 class MegatronJob(Job):
-    """A job on Megatron's loop, built from its stored state."""
+    """The controller's state of a job on Megatron's loop, built from the store."""
 
     saves: MegatronSaves
     updates: CommandUpdates
@@ -127,7 +128,7 @@ class MegatronJob(Job):
     def record_script_report(
         self, note: ScriptReport | SnapshotDamaged | SnapshotWritten, now: float
     ) -> list[Effect]:
-        """Record a report that only jobs on this loop have. `complete_if_done` acts on it."""
+        """Record a report about the user's script or a snapshot. `complete_if_done` acts on it."""
         is_current = getattr(note, "generation", None) == max(self.plans, default=0)
         match note:
             case ScriptEnded() if is_current:
@@ -155,7 +156,7 @@ class MegatronJob(Job):
         return []
 
     def _fail_trial(self, reason: str, traceback: str = "") -> None:
-        """Blame the update on trial for an error, and neither a GPU nor the old command."""
+        """Blame an error on the `everstep update` being tried, not on a GPU or the old command."""
         self.updates.record_failure(reason, traceback)
         self._restart_for = self._restart_for or reason
 
@@ -175,8 +176,8 @@ class MegatronJob(Job):
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
         """Record a wrong result that Megatron's rerun state machine found.
 
-        `complete_if_done` acts on it. The report counts even if a failure has announced the next
-        generation in the meantime, because no rank survives to remember it.
+        `complete_if_done` acts on it. The report counts even if a failure has started a recovery in
+        the meantime, because no rank survives to remember it.
         """
         if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
             self._fail_trial(f"{describe(anomaly)}: {anomaly.reason}")
@@ -261,7 +262,7 @@ class MegatronJob(Job):
         return result + self.announce(self._restart_for, True, now)
 
     def _judge_suspects(self) -> list[Effect]:
-        """Clear or fence the suspected GPUs, once other GPUs have rerun the step."""
+        """Readmit or remove the GPUs suspected of an error, once other GPUs have rerun the step."""
         plan = self.plan
         if plan is None or self.committed < plan.resume_step:
             return []
@@ -286,10 +287,10 @@ class MegatronJob(Job):
         return []
 
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
-        """Break a deadlock, and also fence the hung ranks that all others wait for.
+        """Break a deadlock, and also kill (fence) the hung ranks that all others wait for.
 
-        Otherwise their workers would kill them and answer like all others, and a GPU that hangs
-        repeatedly would never be quarantined.
+        Otherwise their worker processes would kill those ranks and report a normal stop, and a GPU
+        that hangs repeatedly would never be quarantined.
         """
         hang, generation = self.stalls.hang, self.generation
         result = super().break_stall(awaited, now)
@@ -337,12 +338,12 @@ class MegatronJob(Job):
         return nodes.union(plan.snapshots.servers)
 
     def begin_after(self, generation: int) -> None:
-        """Start after `generation`, and after the generation of the snapshot that the job loads."""
+        """Number this run's plans after `generation`, and after that of the snapshot it loads."""
         on_disk = self._rules.snapshot_on_disk
         super().begin_after(max(generation, on_disk.generation if on_disk else 0))
 
     def plan_if_quiesced(self, now: float) -> list[Effect]:
-        """Plan the announced generation once all workers have stopped and all agents reported."""
+        """Make the next plan once all workers have stopped and all agents have reported."""
         if not self.plans:
             return super().plan_if_quiesced(now)
         if self.quiescence.awaited or self._awaits_agents(now):
@@ -423,7 +424,7 @@ class MegatronJob(Job):
         return result
 
     def _judge_errors(self, state: State, now: float) -> list[Effect]:
-        """Halt for a repeated script error, unless other GPUs or a plan without guests may help.
+        """Halt for a repeated script error, unless other GPUs or dropping reduced TP may help.
 
         A change of the job's size also gets another attempt.
         """
@@ -448,7 +449,7 @@ class MegatronJob(Job):
         return []
 
     def _judge_recoveries(self) -> list[Effect]:
-        """Give up guests if no generation with them commits a step, as when they always hang."""
+        """Disable reduced-TP guests if several plans with them commit no step, as in a hang."""
         attempts = min(GUEST_ATTEMPTS, self.limits.max_fruitless_recoveries)
         newest = [self.plans[number] for number in sorted(self.plans)[-attempts:]]
         if self.recoveries.fruitless < attempts or not all(plan.guests for plan in newest):
@@ -460,7 +461,7 @@ class MegatronJob(Job):
         return self._refusal.refuse(max(self.plans), reason)
 
     def _await_devices(self, state: State, reason: str, now: float) -> list[Effect]:
-        """Write the snapshot and wait for GPUs, because the job can neither shrink nor swap."""
+        """Write the snapshot to disk and wait for GPUs, as the job cannot shrink or use spares."""
         if not self.plans:
             may_start = self.shortage.may_get_workers(now, self.limits.corroboration_seconds)
             return [] if may_start else self.halt(reason, now)
@@ -487,21 +488,24 @@ class MegatronJob(Job):
         return self._end.halt(reason, now)
 
     def halt_for_crashes(self, reason: str, now: float) -> list[Effect]:
-        """End the job because a step always crashes, but first try the step without guests."""
+        """End the job because a step always crashes, but first try without reduced-TP guests."""
         if not self.plans[max(self.plans)].guests:
             return super().halt_for_crashes(reason, now)
         entries = self._refuse_guests(f"{reason} while the job had guests")
         return entries + self.announce(reason, True, now)
 
     def _exhausted(self, cause: str, urgent: bool) -> str | None:
-        """Count a recovery, unless the job is ending, when `SAVE_ATTEMPTS` is its limit."""
+        """Count a recovery, and return the reason to halt if it exceeds a limit.
+
+        A job that is ending is limited by `SAVE_ATTEMPTS` instead.
+        """
         return super()._exhausted(cause, urgent) if self.ending is None else None
 
     def resume_ending(self, request: SaveRequested | None) -> None:
-        """Continue an end that the previous leader began."""
+        """Continue ending the job, if the previous leader had begun to."""
         self._end.take_over(request)
 
     def end_if_saved(self, now: float) -> list[Effect]:
-        """End the job if its script has ended, or take the next step toward a pending end."""
+        """End the job if its script has ended, or make progress on a requested shutdown."""
         # The run must know of an update before it ends with a checkpoint of the new command.
         return self.updates.record_commit(self.committed) + self._end.advance(now)

@@ -3,7 +3,7 @@
 Megatron writes the checkpoints, and the first rank reports each complete one. They belong to the
 user, so the controller neither lists nor removes them. A checkpoint's directory is named by its
 iteration alone, and a user may have trained under torchrun between two starts of the job. So
-checkpoints are ordered by step, whichever generation saved them.
+checkpoints are ordered by step, whichever plan generation saved them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from everstep.elastic.protocol.messages import Finalized, StepDone
 
 
 def journaled_checkpoints(journaled: Journaled) -> list[CheckpointId]:
-    """Return the checkpoints in the journal, ordered by step and then by generation."""
+    """Return the checkpoints in the journal, ordered by step and then by plan generation."""
     saves = (entry for entry in journaled.of(CheckpointEntry) if entry.tier == Tier.SHARED)
     return sorted(CheckpointId(entry.step, entry.generation) for entry in saves)
 
@@ -33,7 +33,7 @@ class CorruptSteps:
         self._entries = journaled.of(StepsCorruptEntry)
 
     def include(self, generation: int, step: int) -> bool:
-        """Return whether the state that `generation` saved of `step` is corrupt."""
+        """Return whether the weights of `step`, as saved under plan `generation`, are corrupt."""
         return any(
             generation <= entry.generation and entry.step <= step <= entry.last_step
             for entry in self._entries
@@ -68,14 +68,14 @@ class MegatronSaves(Saves):
         return any(saved.step > after for saved in self._usable)
 
     def is_discarded(self, generation: int, step: int) -> bool:
-        """Return whether a later generation repeated `step`, which voids this one's state of it."""
+        """Return whether a rollback discarded `step` as it was trained under plan `generation`."""
         return any(generation < later and step >= first for later, first in self._discarded_steps)
 
     def recall(self, journaled: Journaled) -> None:
         """Record the checkpoints that the journal, the plans and the launcher name.
 
-        Checkpoints of earlier starts count only if this start resumes from --save, and only if they
-        are older than the state that it loads.
+        Checkpoints from earlier launches of the job count only if this launch resumes from --save,
+        and only if they are older than the state that it loads.
         """
         rules, is_running = self._rules, bool(self._plans)
         continues = rules.saved is not None or rules.snapshot_on_disk is not None

@@ -62,7 +62,7 @@ class MegatronStates:
         return [entry] if is_news else []
 
     def loadable(self) -> list[State]:
-        """Return all states that new ranks could load."""
+        """Return all snapshots and checkpoints that new ranks could load."""
         job = self._job
         agents, reported = job.members.agents, job.quiescence.snapshots
         in_memory = states_in_memory({n: held for n, held in reported.items() if n in agents})
@@ -81,7 +81,7 @@ class MegatronStates:
         return states
 
     def to_load(self) -> State | NoPlan:
-        """Return the state from which the next generation starts, or the reason for none."""
+        """Return the snapshot or checkpoint that restarted ranks load, or why there is none."""
         rules, plan = self._rules, self._job.plan
         if (state := newest_state(self.loadable())) is not None:
             return state
@@ -98,12 +98,12 @@ class MegatronStates:
         return State(rules.first_step - 1)
 
     def is_saved(self, state: State | None) -> bool:
-        """Return whether --save has the step of `state`, or for None the last committed step."""
+        """Return whether --save has the step of `state` (if None, the last committed step)."""
         step = self.committed if state is None else state.step
         return any(saved.is_on_disk and saved.step >= step for saved in self.loadable())
 
     def is_unsaved(self, state: State) -> bool:
-        """Return whether `state` is only in memory although the job has a --save directory."""
+        """Return whether a training state is only in memory although the job has --save."""
         return bool(state.holders) and self._saves.is_on and not self.is_saved(state)
 
     def _is_refused(self, snapshot: SnapshotId) -> bool:

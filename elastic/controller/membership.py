@@ -1,7 +1,7 @@
 """The worker processes that are ready, and those that have failed. This module is pure.
 
-A worker's identity is never reused. A failed member stays failed, even if a late record of its node
-lists it as ready.
+A worker's identity is never reused. A failed worker stays failed, even if a late status record from
+its agent lists it as ready.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from everstep.ntp.layout.groups import Coordinate
 class Membership:
     """The job's agents, and the ready worker of each GPU.
 
-    `homes` has the preferred GPU of each position, and all other GPUs are spares. `changes` counts
-    how often a worker became ready or was lost, or its node began to drain or was asked to. `idle`
-    has the ready workers that were not active at the last `set_active`.
+    `homes` has the preferred GPU of each position (replica, pipeline stage, TP slot), and all other
+    GPUs are spares. `changes` counts how often a worker became ready or was lost, or its node began
+    to drain or was asked to. `idle` has the ready workers that were not active at the last
+    `set_active`.
 
     A draining node is released once none of its workers is needed. Its agent is then dismissed, its
     workers count as gone, and later records from that agent process are ignored.
@@ -46,7 +47,7 @@ class Membership:
         self._missing = set(self._preferred).difference(self._ready)
 
     def add_record(self, record: AgentRecord) -> set[Member]:
-        """Add an agent's record, and return the workers lost with the node's previous agent."""
+        """Add an agent's status record. Return the workers lost with the node's previous agent."""
         known = self._agents.get(record.node)
         ended: set[Member] = set()
         if (record.node, record.life) in self._dismissed:
@@ -72,7 +73,7 @@ class Membership:
         return ended
 
     def remove(self, member: Member) -> None:
-        """Remove a member that failed and whose process is dead."""
+        """Remove a worker that failed and whose process is dead."""
         self._gone.add(member)
         if self._ready.get(member.device) == member:
             del self._ready[member.device]
@@ -82,7 +83,7 @@ class Membership:
             self.changes += 1
 
     def set_active(self, members: Set[Member]) -> None:
-        """Mark `members` as active, and all other ready workers as idle."""
+        """Mark the workers in `members` as active, and all other ready workers as idle."""
         self.idle = self.alive() - members
 
     def remove_node(self, node: int) -> set[Member]:
@@ -95,12 +96,12 @@ class Membership:
         return lost
 
     def life(self, node: int) -> int | None:
-        """Return the life number of the node's current agent, or None if it has no agent."""
+        """Return the start count (life) of the node's current agent, or None if it has no agent."""
         record = self._agents.get(node)
         return record.life if record is not None else None
 
     def dismiss(self, node: int, life: int) -> None:
-        """Record that the agent of `node` with the number `life` may leave or has left."""
+        """Record that the agent process number `life` of `node` may exit or has exited."""
         self._dismissed.add((node, life))
         agent = self._agents.get(node)
         if agent is not None and agent.life == life:
@@ -130,7 +131,7 @@ class Membership:
         return frozenset(device for device in self._devices if self._asked.get(device.node))
 
     def degraded(self) -> frozenset[DeviceId]:
-        """Return the GPUs that are used only if there are no others."""
+        """Return the GPUs that agents report as degraded, which are used only as a last resort."""
         return frozenset(device for agent in self._agents.values() for device in agent.degraded)
 
     @property
@@ -151,13 +152,14 @@ class Membership:
 
     @property
     def agents(self) -> Mapping[int, AgentRecord]:
-        """A live view of the latest record of each node that has an agent."""
+        """A live view of each agent's latest status record, by node."""
         return MappingProxyType(self._agents)
 
     def starting(self) -> set[DeviceId]:
         """Return the GPUs without a ready worker on the nodes that may be starting one.
 
-        An agent reports a failure before its next record says whether it replaces the worker.
+        An agent reports a failure before its next status record says whether it replaces the
+        worker.
         """
         return {
             device
@@ -172,7 +174,7 @@ class Membership:
         return device in self._ready
 
     def is_gone(self, member: Member) -> bool:
-        """Return whether the member failed or was lost with its node."""
+        """Return whether the worker failed or was lost with its node."""
         return member in self._gone
 
     def workers(self) -> Mapping[DeviceId, Member]:
@@ -185,11 +187,11 @@ class Membership:
 
     @property
     def complete(self) -> bool:
-        """Whether every preferred device has a ready worker and does not drain."""
+        """Whether every GPU that the job prefers to spares is ready and not draining."""
         return not self._missing and not self._preferred & self.leaving()
 
     def missing(self) -> list[DeviceId]:
-        """Return the preferred GPUs that have no ready worker or are draining."""
+        """Return the job's preferred (non-spare) GPUs that have no ready worker or are draining."""
         return sorted(self._missing | (self._preferred & self.leaving()))
 
     @property

@@ -1,4 +1,4 @@
-"""The demands of numerical faults on the next plan: other GPUs for a step, or an older state.
+"""What the next plan must do after a numerical fault: rerun a step on other GPUs, or roll back.
 
 This module is pure. `elastic.controller.anomalies` records what the workers found.
 """
@@ -27,7 +27,7 @@ class PendingReruns:
     """The rerun or rollback that the next plan must carry out. `plan` is the latest plan.
 
     `open` is the pending rerun, `rollback` has the checkpoint to roll back to and the reason, and
-    `left_out` has the data steps that training skips.
+    `left_out` has the global batches (data steps) that training skips.
     """
 
     def __init__(self, shape: JobShape, plan: Plan | None) -> None:
@@ -37,7 +37,7 @@ class PendingReruns:
 
     @property
     def devices(self) -> frozenset[DeviceId]:
-        """The suspected GPUs, which others must replace to show whether they compute wrongly."""
+        """The GPUs suspected of wrong results, whose step must be rerun on other GPUs."""
         suspects = self.open.suspects if self.open is not None else ()
         return frozenset(member.device for member in suspects)
 
@@ -47,7 +47,7 @@ class PendingReruns:
         """Make the next plan roll back to `checkpoint`.
 
         Unless the weights were corrupt, the data from the first to the last of `steps` is skipped.
-        These steps count full batches.
+        `steps` counts in units of the full global batch.
         """
         self.rollback = checkpoint, cause
         if anomaly.kind is AnomalyKind.WEIGHTS:
@@ -65,7 +65,7 @@ class PendingReruns:
         ]
 
     def hand_to(self, plan: Plan, workers: Mapping[DeviceId, Member]) -> Plan:
-        """Return `plan` with the pending rerun, and clear all demands.
+        """Add the pending rerun of a step to `plan`, and clear the pending rerun and rollback.
 
         The plan records the current workers on the suspected GPUs, and whether it avoids those
         GPUs.
@@ -84,7 +84,7 @@ class PendingReruns:
 
 
 def _resumed_rerun(record: PendingRerunRecord | None) -> PendingRerun | None:
-    """Return the pending rerun for which the previous run ended, for this run's first plan."""
+    """Return the rerun of a suspect step that the previous run left to this run's first plan."""
     if record is None:
         return None
     suspects = tuple(Member(device, 0) for device in record.devices)

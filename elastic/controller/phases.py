@@ -2,7 +2,7 @@
 
 `NEXT` names the phase that each transition leads to, and any other transition is a ProtocolError.
 One event may cause several transitions. For example, the last worker's report may end two phases of
-a recovery, and a generation for which no worker has to stop is planned at once.
+a recovery, and a recovery in which no worker has to stop gets its plan at once.
 """
 
 from enum import StrEnum
@@ -30,7 +30,7 @@ class Phase(StrEnum):
 
 
 class Transition(StrEnum):
-    """The cause of a phase's end: a controller's decision, or a finished `RecoveryPhase`."""
+    """The reason why a job leaves a phase: a controller decision, or a finished `RecoveryPhase`."""
 
     ANNOUNCE = "announce"
     PLAN = "plan"
@@ -61,13 +61,13 @@ NEXT: dict[Phase, dict[Transition, Phase]] = {
 
 
 class ProtocolError(RuntimeError):
-    """An event or transition that the job's phase forbids, due to a bug or a foreign message."""
+    """An event or transition that the job's phase forbids, due to a bug or a stray message."""
 
 
 class Phases:
     """The `current` phase of a job, and its phase when the latest event arrived (`at_event`).
 
-    `is_interrupted` means that this event has announced a generation or ended the job, so its
+    `is_interrupted` means that this event has started a change of plan or ended the job, so its
     handler must skip the rest of its work for the old phase.
     """
 
@@ -76,7 +76,7 @@ class Phases:
         self.begin_event()
 
     def begin_event(self) -> None:
-        """Start to handle the next event."""
+        """Remember the job's phase as the controller starts to handle an event."""
         self.at_event = self.current
         self.is_interrupted = False
 

@@ -10,7 +10,10 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Profiles:
-    """The ranks and steps that a profiler delays. `ProfileProgress.pause` counts in `seconds`."""
+    """The ranks and steps that a profiler delays.
+
+    `seconds` is the length of one unit of `ProfileProgress.pause`.
+    """
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
@@ -18,7 +21,7 @@ class Profiles:
         self._generation = self._last_step = 0
 
     def record(self, note: ProfileProgress, now: float) -> None:
-        """Record a rank's progress with a profile."""
+        """Record a rank's progress in taking a profiler trace."""
         self._blocked_until.pop(note.member, None)
         if note.pause:
             self._blocked_until[note.member] = now + note.pause * self._seconds
@@ -31,5 +34,5 @@ class Profiles:
         return report.generation == self._generation and report.step <= self._last_step
 
     def blocks_any(self, members: Collection[Member], now: float) -> bool:
-        """Return whether the profiler blocks one of `members`, and so the ranks that await it."""
+        """Return whether the profiler blocks any of these workers, and so their peers too."""
         return any(now < at and member in members for member, at in self._blocked_until.items())

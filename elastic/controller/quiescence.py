@@ -1,10 +1,10 @@
-"""The workers that still have to stop for an announced generation. This module is pure.
+"""The wait for the workers to stop (quiesce) before a new plan is made. This module is pure.
 
-Every involved worker that is alive reports where it stopped. A worker that does not report in time
-is fenced, and its failure is awaited instead.
+Every live worker of the current plan reports where it stopped. A worker that does not report in
+time is killed (fenced), and its failure is awaited instead.
 
-If no failure explains the announcement, an agent may have vanished unnoticed. Every agent is then
-asked to answer at once, and a node whose agent stays silent is lost.
+If no failure explains why the workers must stop, an agent may have vanished unnoticed. Every agent
+is then asked to answer at once, and a node whose agent stays silent is lost.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Quiescence:
-    """The answers to one announcement. Times are in seconds.
+    """The workers' answers to one order to stop for a new plan. Times are in seconds.
 
     The `awaited` workers must answer within `timeout_seconds` from `now`, and the `lost` workers
-    cannot answer. The state of the `unsound` workers is ignored whatever they answer, because the
-    announcement may abort the collective that finds their state corrupt before they see its result.
+    cannot answer. The state of the `unsound` workers is ignored whatever they answer, because it is
+    corrupt. They may not know that, since the order may abort the collective that would tell them.
     """
 
     def __init__(
@@ -51,16 +51,16 @@ class Quiescence:
         self._agent_deadline = math.inf
 
     def expect_agents(self, nodes: Iterable[int], deadline: float) -> None:
-        """Require the agents of `nodes` to answer by `deadline`."""
+        """Require the agents of `nodes` to show that they are alive by `deadline`."""
         self._silent_nodes, self._agent_deadline = set(nodes), deadline
 
     @property
     def awaited(self) -> Set[Member]:
-        """The workers that have not answered yet."""
+        """The workers that have not yet reported that they stopped."""
         return self._awaited.keys()
 
     def add_report(self, report: NodeReport) -> None:
-        """Add a node's answers, ignoring those of workers that are not awaited."""
+        """Add a node's report of where its workers stopped. Ignore workers that are not awaited."""
         for answer in report.workers:
             if (member := self._awaited.pop(answer.member, None)) is not None:
                 counted = (
@@ -87,33 +87,33 @@ class Quiescence:
             )
 
     def record_agent_alive(self, node: int) -> None:
-        """Record that the agent of `node` has answered."""
+        """Record that the agent of `node` has answered the liveness check."""
         self._silent_nodes.discard(node)
 
     def record_lost(self, member: Member) -> None:
-        """Stop waiting for `member`, which has failed."""
+        """Stop waiting for the worker `member`, which has failed."""
         if self._awaited.pop(member, None) is not None:
             self.lost.add(member)
 
     def postpone(self, seconds: float) -> None:
-        """Extend all deadlines by a time in which no report could arrive."""
+        """Extend all deadlines by the length of a store outage, in which nobody could report."""
         self._began_at += seconds
         self._deadline += seconds
         self._agent_deadline += seconds
 
     def waited(self, now: float) -> float:
-        """Return the seconds since the announcement, excluding outages of the store."""
+        """Return the seconds since the workers were told to stop, excluding store outages."""
         return now - self._began_at
 
     def is_late(self, now: float) -> bool:
-        """Return whether the workers' deadline has passed."""
+        """Return whether the deadline for the workers to stop has passed."""
         return now >= self._deadline
 
     def extend(self, now: float, timeout_seconds: float) -> None:
-        """Give the late workers another `timeout_seconds` from `now`."""
+        """Give the workers that have not stopped yet another `timeout_seconds` from `now`."""
         self.timeout_seconds = timeout_seconds
         self._deadline = now + timeout_seconds
 
     def silent_nodes(self, now: float) -> list[int]:
-        """Return the nodes whose agents did not answer in time."""
+        """Return the nodes whose agents did not answer the liveness check in time."""
         return sorted(self._silent_nodes) if now >= self._agent_deadline else []

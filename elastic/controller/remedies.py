@@ -1,4 +1,4 @@
-"""The remedies for anomalies on everstep's loop: rerun, repair, roll back or halt.
+"""The remedies for numerical faults on everstep's loop: rerun, repair, roll back or halt.
 
 This module is pure. `elastic.controller.anomalies` keeps the record of the workers' reports.
 """
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def handle_anomaly(job: Job, anomaly: Anomaly, now: float) -> list[Effect]:
-    """Record an anomaly, and apply the remedy on which the workers have agreed."""
+    """Record a numerical fault, and apply the remedy on which the workers have agreed."""
     result = job.anomalies.record(anomaly)
     is_current = anomaly.generation == job.generation and not job.is_announced
     if not result or not is_current:
@@ -70,7 +70,7 @@ def _roll_back(job: Job, anomaly: Anomaly, cause: str, now: float) -> list[Effec
 
 
 def _steps_to_skip(job: Job, checkpoint: CheckpointId, anomaly: Anomaly) -> tuple[int, int]:
-    """Return the first and the last data step to skip, counted in full batches.
+    """Return the first and the last global batch to skip after a rollback, at full batch size.
 
     The range covers all samples that were consumed since `checkpoint`.
     """

@@ -1,6 +1,6 @@
 """The wait of a job on Megatron's loop for workers that are starting. This module is pure.
 
-A generation restarts all ranks, so waiting for a replacement is cheaper than shrinking now and
+A new plan restarts all ranks, so waiting for a replacement is cheaper than shrinking now and
 growing again a moment later. The job waits for health.spawn_timeout_seconds if it would otherwise
 shrink, and for health.rebuild_timeout_seconds if a rank would only change its node.
 """
@@ -56,7 +56,7 @@ class Replacements:
         ]
 
     def _worth_waiting(self, plan: Plan | NoPlan, hoped: Plan | NoPlan) -> float:
-        """Return how many seconds to wait for the plan `hoped` if `plan` is possible now."""
+        """Return how long to wait for workers that allow the plan `hoped` instead of `plan`."""
         if isinstance(hoped, NoPlan):
             return 0.0
         job = self._job
@@ -69,5 +69,5 @@ class Replacements:
 
 
 def _moved(nodes: Mapping[Coordinate, int], plan: Plan) -> int:
-    """Return the number of positions that `plan` puts on another node than before."""
+    """Return the number of ranks that `plan` puts on another node than before."""
     return sum(nodes.get(place, m.device.node) != m.device.node for place, m in plan.placement)

@@ -22,7 +22,7 @@ _OF_HARDWARE = re.compile(r"\b(ECC|NVLink|Xid)\b", re.IGNORECASE)
 
 
 class SameError:
-    """The crashes of a job with the given numbers of `workers` and `nodes`."""
+    """A detector of crashes that repeat at one step, given the job's worker and node counts."""
 
     def __init__(self, workers: int, nodes: int) -> None:
         self._workers, self._nodes = workers, nodes

@@ -1,12 +1,12 @@
-"""The saves of a job in one tier: which workers have written, and when the next save is due.
+"""The checkpoint saves of a job to one storage tier: who has written, and when a save is due.
 
-This module is pure. Each placed worker writes its checkpoint shard and reports that. After the last
-report, the first rank is told to finalize the checkpoint by writing its manifest. Training waits
-for none of this.
+This module is pure. Each training worker writes its checkpoint shard and reports that. After the
+last report, the first rank is told to finalize the checkpoint by writing its manifest. Training
+waits for none of this.
 
 A save is abandoned if a worker cannot write it or if it takes too long, and the next save is due as
-if it had succeeded. A worker drops its write when it adopts a plan. So once all workers run a new
-generation, the saves of earlier generations are abandoned, and another save is due at once.
+if it had succeeded. A worker drops its write when it switches to a new plan. So once all workers
+run that plan, the saves begun under earlier plans are abandoned, and another save is due at once.
 
 A checkpoint's directory is never removed while a worker may write to it. Incomplete saves from
 before the latest complete checkpoint are removed, because all workers have since written a later
@@ -14,8 +14,8 @@ shard. An abandoned save is removed once every worker has written its shard or f
 failing saves do not fill the disk.
 
 The leader lists the existing checkpoints in the background, because the location may be slow. Only
-a job that cannot continue without them waits for the list. The agents' records list the node-local
-checkpoints, of which only those in the journal belong to the job.
+a job that cannot continue without them waits for the list. The agents' status records list the
+node-local checkpoints, of which only those in the journal belong to the job.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ NO_SAVES = CheckpointConfig(every_steps=None, every_seconds=None)
 
 @dataclass(slots=True)
 class _Save:
-    """A save in progress."""
+    """A checkpoint save in progress."""
 
     began_at: float
     awaited: set[Member]
@@ -89,7 +89,7 @@ class _Save:
 
 
 class Saves:
-    """The saves of a job in one `tier`. `now` is in seconds on the job's clock."""
+    """A job's checkpoint saves to one storage `tier`. `now` is in seconds on the job's clock."""
 
     def __init__(
         self,
@@ -171,7 +171,7 @@ class Saves:
 
     @property
     def location_fails(self) -> str:
-        """A clause that says why the existing checkpoints are unknown."""
+        """A phrase for messages that says why the existing checkpoints could not be listed."""
         why = self.problem or "the location does not answer"
         return f"checkpoint.location ({self._settings.location}) cannot be read: {why}"
 
@@ -186,7 +186,10 @@ class Saves:
         return checkpoint in self._excluded
 
     def discard_steps(self, generation: int, step: int) -> None:
-        """Discard the older checkpoints of `step` and later steps, which `generation` repeats."""
+        """Invalidate the checkpoints from `step` on, because plan `generation` rolled back.
+
+        Only checkpoints saved under earlier plans are affected.
+        """
         self._discarded_steps.add((generation, step))
 
     @property
@@ -202,7 +205,7 @@ class Saves:
         }
 
     def record_found(self, found: CheckpointsFound) -> list[Effect]:
-        """Record the leader's listing of the location."""
+        """Record the checkpoints that the leader found in the checkpoint location."""
         self.is_listed, self.problem = True, None
         self.next_samples |= found.next_samples
         for found_id in (*found.complete, *found.other):
@@ -228,7 +231,7 @@ class Saves:
         return refused + (effects or self._clean())
 
     def record_problem(self, problem: str) -> list[Effect]:
-        """Record that the leader cannot list or clean the location."""
+        """Record that the leader cannot list or remove checkpoints in the checkpoint location."""
         self.problem = problem
         return [CheckpointLocationFailsEntry(problem=problem)]
 
@@ -256,7 +259,7 @@ class Saves:
         return [CleanCheckpoints(self._ignored | self._complete, frozenset(gone), before)]
 
     def clean_after(self, checkpoint: CheckpointId, member: Member) -> list[Effect]:
-        """Remove the remains of an abandoned save, if `member` is the last to report on it.
+        """Remove an abandoned save's files, if `member` is the last worker to report on it.
 
         The caller must be sure that no worker saves that step again.
         """
@@ -273,13 +276,13 @@ class Saves:
     # Saves.
 
     def follow(self, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
-        """Expect later saves from the workers that the latest of `plans` has `placed`."""
+        """Expect future checkpoint shards from `placed`, the latest plan's training workers."""
         self._generation, self._placed, self._plans = max(plans, default=0), placed, plans
         self._left_out = plans[self._generation].left_out if plans else ()
         self._history_since = max((n for n, plan in plans.items() if plan.rolls_back), default=0)
 
     def run(self) -> list[Effect]:
-        """Abandon the saves of earlier generations, because all workers run the latest plan."""
+        """Abandon the saves begun under earlier plans, because all workers run the latest plan."""
         if self._request is not None:
             self._retry = self._request.reason
             self._request = None
@@ -402,7 +405,7 @@ class Saves:
         failed_at: Collection[float],
         now: float,
     ) -> list[Effect]:
-        """Continue the previous leader's save from the stored orders and the latest shards."""
+        """Continue the previous leader's save from its stored requests and the workers' reports."""
         self._interval.take_over(failed_at)
         shards = [report for report in written if report.checkpoint.generation == self._generation]
         newest = max((shard.checkpoint for shard in shards), default=INITIAL)
@@ -431,7 +434,7 @@ class Saves:
         return effects
 
     def postpone(self, seconds: float) -> None:
-        """Extend the saves' deadlines by a time in which no report could arrive."""
+        """Extend the saves' deadlines by the length of a store outage."""
         for save in self._under_way.values():
             save.began_at += seconds
 
@@ -446,7 +449,7 @@ class Saves:
         return True
 
     def _settle_request(self, checkpoint: CheckpointId) -> None:
-        """Drop the pending request if the save of `checkpoint` answers it, even by failing."""
+        """Drop the pending save request if the save of `checkpoint` answers it, even by failing."""
         request = self._request
         if request is not None and (request.after < checkpoint.step or request.last):
             self._request = None
@@ -512,7 +515,7 @@ class Saves:
         return self._count_failure(checkpoint.step, checkpoint.generation, reason)
 
     def _give_up_late(self, committed: int, now: float) -> list[Effect]:
-        """Abandon the saves and the request that have exceeded checkpoint.timeout_seconds."""
+        """Abandon the saves and the save request that exceeded checkpoint.timeout_seconds."""
         timeout, effects = self._settings.timeout_seconds, list[Effect]()
         for checkpoint, save in list(self._under_way.items()):
             if now - save.began_at >= timeout:
@@ -549,7 +552,7 @@ class Saves:
     def _record_skip(
         self, checkpoint: CheckpointId, writing: int, other_tier_is_busy: bool
     ) -> list[Effect]:
-        """Record that workers skipped a save. A requested save stays pending, and is noted once."""
+        """Record that workers skipped a save. A requested save stays pending and is logged once."""
         if self._under_way.pop(checkpoint, None) is None:
             # The save was requested, and not due by checkpoint.every_steps.
             self._request_is_left_out = True

@@ -1,12 +1,12 @@
 """The size of a running job: the requested size, and when the job changes to it.
 
 This module is pure. `JobShape.replicas` is the current size, so planning, repairs and throughput
-need not know about other sizes. The size changes only when a generation is announced, and each plan
-records it. It does not change before the first plan, while a step is being rerun, while an update
-is on trial, or once the job is ending.
+need not know about other sizes. The size changes only when the workers are told to stop for a new
+plan, and each plan records it. It does not change before the first plan, while a step is being
+rerun, while an `everstep update` is being tried, or once the job is ending.
 
-- **With a request**, the job shrinks at once, and grows as far as there are nodes. It then keeps
-  that size whatever fails.
+- **With a scaling request**, the job shrinks at once, and grows as far as there are nodes. It then
+  keeps that size whatever fails.
 - **Without a request**, the job follows its nodes, between its initial and its largest size.
 - **If the job commits no step at a new size**, for example for lack of memory, it returns to the
   previous size.
@@ -15,8 +15,8 @@ When the job shrinks, the planner keeps the replicas that have the most GPUs lef
 of the other replicas hand over their state.
 
 After a request, the job moves onto the fewest nodes. During the move, the GPUs of the other nodes
-count as degraded, so the planner moves work off them unless a position would stay empty. Afterward
-they are ordinary spares until their agents leave.
+count as degraded, so the planner moves work off them unless a rank would be left without a GPU.
+Afterward they are ordinary spares until their agents leave.
 
 The accepted request is stored as a `ScaleState`. The request's own key is not enough, because the
 next request overwrites it even if that request is refused.
@@ -61,7 +61,7 @@ may be bad luck."""
 
 
 def scale_entry(state: ScaleState) -> JournalEntry:
-    """Return the journal entry for the latest change to `state`."""
+    """Return the journal entry for the latest change to the job's scaling `state`."""
     if state.refused:
         return ScaleRefusedEntry(request=state.request, reason=state.refused)
     request, wanted, reason = state.request, state.wanted, state.reason
@@ -82,7 +82,7 @@ def scale_entry(state: ScaleState) -> JournalEntry:
 
 
 class Scaling:
-    """The size of `job`, whose cluster may have these `devices`.
+    """The number of replicas of `job` as it is scaled. Its cluster may have these `devices`.
 
     `vacated` has the GPUs of the nodes that the job is moving off.
     """
@@ -103,7 +103,7 @@ class Scaling:
     def take_over(
         self, state: ScaleState | None, request: ScaleRequested | None, now: float
     ) -> list[Effect]:
-        """Continue from what an earlier leader stored, once the job's members are known."""
+        """Continue scaling from what an earlier leader stored, once the job's workers are known."""
         job, self._state = self._job, state or self._state
         effects: list[Effect] = [scale_entry(state)] if state else []
         effects += self.record_request(request) if request else []
@@ -114,7 +114,7 @@ class Scaling:
         return effects
 
     def record_request(self, request: ScaleRequested) -> list[Effect]:
-        """Accept a request or refuse it, unless it was answered before."""
+        """Accept or refuse a scaling request, unless it was answered before."""
         if request.id == self._state.request:
             return []
         wanted = request.replicas
@@ -127,7 +127,7 @@ class Scaling:
         return self._store(ScaleState(request.id, wanted, request.reason, self._state.replicas))
 
     def record_failure(self, cause: str) -> list[Effect]:
-        """Record an interrupted plan, and revert a new size at which that happens repeatedly."""
+        """Count a failed plan at a new job size, and revert that size after repeated failures."""
         job, state, size = self._job, self._state, self._job.shape.replicas
         is_chosen = size > state.replicas or state.wanted == size < state.replicas
         if not is_chosen or self._planned_size != size or self._has_trained or job.ending:
@@ -142,7 +142,7 @@ class Scaling:
         return self._store(replace(back, returns_in=job.generation))
 
     def resize(self, now: float) -> None:
-        """Give the generation that is being announced the size that the job should have now."""
+        """Set the number of replicas for the next plan to the size that the job should have."""
         job, replicas = self._job, self._target(now)
         if replicas != job.shape.replicas or replicas != self._planned_size:
             job.shape = dataclasses.replace(job.shape, replicas=replicas)
@@ -150,7 +150,7 @@ class Scaling:
             self._pack(now)
 
     def announce_if_due(self, now: float) -> list[Effect]:
-        """Announce a generation if the job should have another size.
+        """Start a change of plan if the job should have another number of replicas.
 
         If the job already has the requested size, choose the GPUs that it should move off.
         """
@@ -162,7 +162,7 @@ class Scaling:
         return []
 
     def settle(self) -> list[Effect]:
-        """Report the size that the job has reached, once it trains there and no move is due."""
+        """Report the job's new size, once it trains at that size and need not change nodes."""
         job, state = self._job, self._state
         is_packed = self._packed_for == (state.request, job.shape.replicas)
         if not (self._is_pending and is_packed and self._has_trained):
@@ -173,7 +173,7 @@ class Scaling:
         return self._store(replace(state, refused="", **reached))
 
     def hand_to(self, plan: Plan) -> Plan:
-        """Return `plan` with the job's size. A new size also shows in its action and its reason."""
+        """Return `plan` with the job's size, and mention a new size in its action and reason."""
         job = self._job
         before, size = self._planned_size, job.shape.full_replicas
         if not self.is_resized:
@@ -185,7 +185,7 @@ class Scaling:
         return replace(plan, full_replicas=size, action=action, reason=f"{change}; {plan.reason}")
 
     def _target(self, now: float) -> int:
-        """Return the size that the job should have now."""
+        """Return the number of replicas that the job should have now."""
         job, limits, wanted = self._job, self._range, self._state.wanted
         size, members = job.shape.replicas, job.members
         is_fixed = not wanted and size == limits.first == limits.most
@@ -226,7 +226,7 @@ class Scaling:
 
     @property
     def _has_trained(self) -> bool:
-        """Whether the newest plan has committed a step."""
+        """Whether a step has been committed under the newest plan."""
         plan = self._job.plan
         return plan is not None and self._job.step_in_flight() > plan.resume_step
 
@@ -234,8 +234,8 @@ class Scaling:
     def may_change(self) -> bool:
         """Whether the job may change its size now.
 
-        A job starts at its initial size. A rerun must repeat its step unchanged, and the trial of
-        an update would fail if it were interrupted.
+        A job starts at its initial size. A rerun must repeat its step unchanged, and an `everstep
+        update` that is being tried would fail if it were interrupted.
         """
         job, plan = self._job, self._job.plan
         if plan is None or job.ending or job.pending_reruns.open or not job.survives_a_pause:
@@ -249,7 +249,7 @@ class Scaling:
 
     @property
     def _is_pending(self) -> bool:
-        """Whether the journal is yet to say that the job has reached its present size."""
+        """Whether the journal does not yet record that the job has reached its current size."""
         state, size = self._state, self._job.shape.replicas
         return state.replicas != size or (state.wanted == size and not state.generation)
 
@@ -274,7 +274,7 @@ class Scaling:
         members.changes += 1
 
     def _choose_nodes(self, now: float) -> set[int]:
-        """Choose the nodes for the current size, and make their GPUs the preferred ones."""
+        """Choose the nodes for the job's current size, and prefer their GPUs to all others."""
         job = self._job
         kept = set(nodes_to_keep(self._usable(now), self._needed_devices))
         devices = sorted(self._devices, key=lambda device: device.node not in kept)

@@ -22,7 +22,7 @@ from everstep.health.events import DeviceId
 
 @dataclass(slots=True)
 class ScriptError:
-    """An error at one step, with the generations and the GPUs in which it occurred."""
+    """A script's exception at one step, with the plan generations and GPUs in which it occurred."""
 
     step: int
     text: str
@@ -65,13 +65,13 @@ class ScriptErrors:
         )
 
     def recall(self, journaled: Journaled, generations: Collection[int]) -> None:
-        """Restore the errors of `generations` from the journal."""
+        """Restore from the journal the script errors raised under these plan `generations`."""
         for entry in journaled.of(ScriptErrorEntry):
             if entry.generation in generations:
                 self._error(entry.step, entry.error).generations.add(entry.generation)
 
     def raised_in(self, generation: int) -> list[ScriptError]:
-        """Return the errors of a generation, with the most frequent one first."""
+        """Return the script errors of one plan generation, with the most frequent one first."""
         errors = (error for error in self._errors.values() if generation in error.generations)
         return sorted(errors, key=lambda error: (-len(error.generations), error.step, error.text))
 
@@ -82,7 +82,7 @@ class ScriptErrors:
         self.suspects |= {device}
 
     def take_confirmed_suspects(self, committed: int) -> list[tuple[DeviceId, ScriptError]]:
-        """Return each suspect whose step has now been committed, and stop tracking it."""
+        """Return and forget each suspected GPU whose failing step has since been committed."""
         found = [(device, e) for device, e in self._on_trial.items() if e.step <= committed]
         for device, _ in found:
             del self._on_trial[device]

@@ -13,7 +13,7 @@ from everstep.elastic.protocol.messages import StepDone
 
 
 class SkippedUpdates:
-    """The skipped updates since the latest step that updated the weights."""
+    """The skipped optimizer updates since the latest step that updated the weights."""
 
     def __init__(self) -> None:
         self._newest_update = -1
@@ -21,7 +21,7 @@ class SkippedUpdates:
 
     @property
     def in_a_row(self) -> tuple[int, ...]:
-        """The steps after the latest update, in order."""
+        """The steps skipped since the latest optimizer update, in order."""
         return tuple(sorted(self._skipped))
 
     def record(self, report: StepDone) -> None:
@@ -40,7 +40,7 @@ class SkippedUpdates:
         self._skipped = {skipped for skipped in self._skipped if skipped < step}
 
     def take_over(self, journaled: Journaled, newest: int) -> None:
-        """Restore the count from the journal. `newest` is the last committed step.
+        """Restore the skipped steps from the journal. `newest` is the last committed step.
 
         If the journal does not reach that step, the count starts again from zero.
         """

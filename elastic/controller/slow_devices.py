@@ -1,6 +1,6 @@
 """The job's stragglers, and the slow GPUs that are excluded for a while. This module is pure.
 
-`health.stragglers` finds them in the reports of all ranks, and
+`health.stragglers` finds stragglers in the reports of all ranks, and
 `elastic.planning.straggler_mitigation` decides what is worth doing about them.
 
 A GPU's speed cannot be judged while it is idle, or while rebalancing gives it other work than all

@@ -26,11 +26,11 @@ class SlowUserCode:
 
     @property
     def reason(self) -> str | None:
-        """A clause that names the worker that delays the job and its activity, if there is one."""
+        """A phrase for messages that says which worker delays the job and why, if any does."""
         return describe_wait(self._newest) if self._newest else None
 
     def record(self, slow: UserCodeSlow) -> list[Effect]:
-        """Record that a worker is still waiting."""
+        """Record that a worker is still waiting for data or for a callback."""
         if self._newest is None or slow.at > self._newest.at:
             self._newest = slow
         if (slow.activity, slow.step) in self._journaled:
@@ -48,7 +48,7 @@ class SlowUserCode:
         ]
 
     def record_commit(self, done: StepDone) -> list[Effect]:
-        """End the wait if a step was committed after the latest report of it."""
+        """End the wait for user code if a step was committed after the wait was last reported."""
         slow = self._newest
         if slow is None or done.at < slow.at:
             return []
@@ -57,6 +57,6 @@ class SlowUserCode:
 
 
 def describe_wait(slow: UserCodeSlow) -> str:
-    """Describe a worker's wait for data or for a callback, as a clause."""
+    """Describe a worker's wait for data or for a callback, for use inside a message."""
     doing = "waiting for the data" if slow.activity is Activity.DATA else "running the callback"
     return f"{slow.member.device} has been {doing} of step {slow.step} for {duration(slow.seconds)}"

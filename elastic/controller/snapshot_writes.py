@@ -1,8 +1,8 @@
 """Snapshots that the agents write to disk because no ranks can run to save a checkpoint.
 
 This module is pure. For each rank, one node that holds its shard writes it. If a writer is lost or
-finds its copy damaged, the order is repeated for the remaining holders. That happens only after all
-other writers have answered, because an answer does not name its order.
+finds its copy damaged, the write request is repeated for the remaining nodes with a copy. That
+happens only after all other writers have answered, because an answer does not identify its request.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ class SnapshotWrites:
 
     @property
     def is_under_way(self) -> bool:
-        """Whether agents are writing."""
+        """Whether agents are writing a snapshot to disk."""
         return self._order is not None
 
     def states(self) -> list[State]:
-        """Return the written snapshots as states that ranks can load."""
+        """Return the snapshots on disk as training states that ranks can load."""
         return [
             State(saved.step, saved, folder=saved.folder_in(self._save)) for saved in self.written
         ]
 
     def begin(self, state: State, now: float) -> list[Effect]:
-        """Order the write of a snapshot in memory, unless the same agents have failed at it."""
+        """Tell agents to write an in-memory snapshot to disk, unless they already failed to."""
         assert state.snapshot is not None
         writers, load = [], Counter[int]()
         for holders in state.holders:
@@ -70,7 +70,10 @@ class SnapshotWrites:
                 self.problem = f"node{answer.node}: {answer.problem}"
 
     def check(self, holding: Collection[int], now: float) -> list[Effect]:
-        """End the write if no answer is awaited. `holding` has the nodes with intact memory."""
+        """End the snapshot write if no agent's result is outstanding.
+
+        `holding` has the nodes whose memory is intact.
+        """
         order = self._order
         if order is None:
             return []

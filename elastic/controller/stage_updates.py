@@ -1,12 +1,12 @@
 """Updates of the training stages of a job on everstep's loop. This module is pure.
 
 `elastic.controller.updates` describes the steps of an update. On this loop, no worker restarts and
-the job keeps its shape. An update's first step is known only once the workers have paused, so a
-function of the trainer builds the plan's stages at that point. The stages describe the whole run,
-so a rollback to an earlier step has nothing to undo.
+the job keeps its parallel layout. An update's first step is known only once the workers have
+paused, so a function of the trainer builds the plan's stages at that point. The stages describe the
+whole run, so a rollback to an earlier step has nothing to undo.
 
-A plan that rolls back, reruns a step or keeps gradients has no trial, and no plan keeps the
-gradients of a failed trial.
+A plan that rolls back, reruns a step or reuses the gradients of an interrupted step never tries an
+update. No plan reuses gradients that were computed under a reverted update.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def _refused(order: CheckUpdate, checked: Update) -> UpdateChecked:
 
 @dataclass(frozen=True, slots=True)
 class Staging:
-    """The trainer's support for training stages, of which the controller knows nothing."""
+    """The trainer's hooks for training stages, whose contents are opaque to the controller."""
 
     restaged: Callable[[CheckUpdate, Update], UpdateChecked] = _refused
     """A pure, fast function that rebuilds a checked update for the step of the order."""
@@ -48,7 +48,7 @@ NO_STAGING = Staging()
 
 
 class StageUpdates(Updates):
-    """The updates of the training stages of `job`."""
+    """The handling of `everstep update` for the training stages of a `job` on everstep's loop."""
 
     def __init__(self, job: Job, staging: Staging) -> None:
         super().__init__(job, staging.first)
@@ -58,7 +58,10 @@ class StageUpdates(Updates):
         return TOO_LATE if self._job.step_in_flight() >= self._job.shape.steps - 1 else ""
 
     def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
-        """Add the training stages to `plan`, and end a trial that `cause` has interrupted."""
+        """Add the training stages to `plan`, and revert an update that was still on trial.
+
+        `cause` says what interrupted the trial before it committed a step.
+        """
         entries = self.record_commit(max(self._job.commits.newest, plan.resume_step - 1))
         trial, passed = None, self._next_trial
         # A rerun must repeat its step unchanged.
@@ -79,12 +82,15 @@ class StageUpdates(Updates):
         return plan, entries + reverted
 
     def recall(self, requests: Iterable[UpdateRequested], journaled: Journaled) -> list[Effect]:
-        """Restore the previous leader's state, and apply a trial that has committed a step."""
+        """Restore the previous leader's `everstep update` state.
+
+        An update that was being tried becomes permanent if it has committed a step.
+        """
         # The trial is settled first, because an open trial would make the requests fail.
         entries = super().recall((), journaled) + self.record_commit(self._job.commits.newest)
         return entries + [entry for request in requests for entry in self.record_request(request)]
 
 
 def _keeps(plan: Plan) -> set[int]:
-    """Return the generations from which `plan` keeps gradients."""
+    """Return the plan generations whose gradients `plan` reuses for the interrupted step."""
     return {kept.generation for kept in plan.kept_gradients.kept} if plan.kept_gradients else set()

@@ -1,13 +1,13 @@
 """The detection of a deadlock, in which all workers wait for each other. This module is pure.
 
 A node whose workers all wait for others cannot know for which worker they wait. It reports that it
-is stalled, and in which generation (`health.liveness`). If a node with an awaited worker is not
-stalled, then either a worker there is computing under its own deadlines, or the agent is gone and
-its lease will end. If all such nodes are stalled, a message was lost without a broken connection,
-and only the backend's timeout would end the wait.
+is stalled, and in which plan generation (`health.liveness`). If a node with an awaited worker is
+not stalled, then either a worker there is computing under its own deadlines, or the agent is gone
+and its lease will end. If all such nodes are stalled, a message was lost without a broken
+connection, and only the backend's timeout would end the wait.
 
-A node continues before its report of that arrives, and a worker that has committed the last step is
-not awaited. So all nodes must be stalled for longer than a report takes.
+A node's report that its stall is over arrives with a delay, and a worker that has committed the
+last step is not awaited. So all nodes must be stalled for longer than a report takes.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from everstep.health.liveness import Stalled
 
 
 class Stalls:
-    """The stalls that nodes report, and whether all nodes are stalled in the watched generation.
+    """The nodes' reports that all their workers are waiting (stalls), which reveal a deadlock.
 
-    `now` is a reading of one clock, in seconds.
+    Only stalls in the watched plan generation count. `now` is a reading of one clock, in seconds.
     """
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class Stalls:
         self._all_stalled_at: float | None = None
 
     def watch(self, generation: int) -> None:
-        """Count the stalls in `generation`, including those already reported. 0 counts none.
+        """Count only stalls in plan `generation`, including those already reported. 0 is none.
 
         After an outage of the store, all reports arrive at once and in any order. A stall in a
         generation's first steps may then be reported before the creation of its process groups.
@@ -43,14 +43,14 @@ class Stalls:
         self._all_stalled_at = self.hang = None
 
     def record_stall(self, node: int, stall: Stalled | None) -> None:
-        """Record the current stall of `node`, or None if the node is not stalled."""
+        """Record that all workers of `node` are waiting, or with None that they are not."""
         if stall is not None:
             self._stalled[node] = stall
         else:
             self._stalled.pop(node, None)
 
     def postpone(self, seconds: float) -> None:
-        """Extend the deadline by a time in which no report could arrive."""
+        """Delay the detection of a deadlock by the length of a store outage."""
         if self._all_stalled_at is not None:
             self._all_stalled_at += seconds
 
@@ -81,7 +81,7 @@ class Stalls:
         ) + (f"; {self.hang}" if self.hang else "")
 
     def _longest(self, awaited: Iterable[Member]) -> Stalled | None:
-        """Return the longest wait, or None if `awaited` is empty or a worker may continue."""
+        """Return the longest wait of the `awaited` workers, or None unless they are all stuck."""
         if not self._watched or not self._stalled:
             return None
         stalls = []

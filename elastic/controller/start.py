@@ -1,4 +1,4 @@
-"""The start of a job: when its first generation is planned, and with which workers.
+"""The start of a job: when its first plan is made, and with which workers.
 
 This module is pure.
 """
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 
 def can_start(job: Job) -> bool:
-    """Return whether the first generation can be planned.
+    """Return whether the job's first plan can be made.
 
-    It waits for the list of checkpoints, because the job may resume from one, and for spares if
-    some GPUs are suspects. It does not wait for a GPU that will get no new worker, if a spare is
-    ready.
+    The job waits for the list of checkpoints, because the job may resume from one, and for spares
+    if some GPUs are suspected of wrong results. It does not wait for a GPU that will get no new
+    worker, if a spare is ready.
     """
     if job.members.may_grow:
         has_workers = job.members.complete and not job.pending_reruns.devices
@@ -31,9 +31,9 @@ def can_start(job: Job) -> bool:
 
 
 def start_without_late_workers(job: Job, now: float) -> list[Effect]:
-    """Start or halt a job whose preferred GPUs were not all ready in time.
+    """Start or halt a job whose preferred (non-spare) GPUs were not all ready in time.
 
-    The job starts if spares fill all positions, or if it may start with fewer workers. A job
+    The job starts if spares replace all missing GPUs, or if it may start with fewer workers. A job
     with a checkpoint resumes with the workers that it has.
     """
     if not job.saves.is_listed:

@@ -6,8 +6,8 @@ whichever phase the previous leader was lost in. The keys lack only the measured
 number of failed recoveries in a row.
 
 The previous leader may have been lost between a write to the store and its journal entry. So
-`take_over` repeats the entries for everything in the store, and `Journaled` identifies those
-already written.
+`take_over` repeats the journal entries for everything in the store, and `Journaled` identifies
+those already written.
 
 A standby controller does not follow events. It would see them in another order than the leader, and
 its state could differ in ways that no test covers. All deadlines restart with each leader.
@@ -73,7 +73,7 @@ Message = TypeVar("Message")
 
 @dataclass(frozen=True, slots=True)
 class JobSnapshot:
-    """A job, as its keys in the store describe it."""
+    """The control state of a job, as read from its keys in the store at one revision."""
 
     plans: Mapping[int, Plan]
     outdated: tuple[int, ...]
@@ -111,7 +111,7 @@ class JobSnapshot:
 
     @property
     def generation(self) -> int:
-        """The newest generation that was announced or planned; 0 if the job has not begun."""
+        """The newest plan generation, with or without its plan, or 0 if the job has not begun."""
         planned = max(self.plans, default=0)
         return self.announced.generation if self.announced is not None else planned
 
@@ -123,7 +123,7 @@ EMPTY_SNAPSHOT = JobSnapshot(
 
 
 def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
-    """Build a job's snapshot from the values of its keys, given in any order.
+    """Build a job's control state from the values of its store keys, given in any order.
 
     Raises ValueError if the plans are inconsistent.
     """
@@ -197,14 +197,14 @@ def _committed(
 
 @dataclass(frozen=True, slots=True)
 class TakeOver:
-    """The event with which a leader begins. `journaled` identifies the entries in the journal."""
+    """A new leader's first event. `journaled` identifies the existing journal entries."""
 
     recorded: JobSnapshot
     journaled: Journaled
 
 
 def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
-    """Continue from the recorded state, from which `job` was built."""
+    """Continue as the new leader from the `recorded` store contents, from which `job` was built."""
     recorded, members = event.recorded, job.members
     job.skipped.take_over(event.journaled, job.commits.newest)
     for fault in recorded.component_faults:
@@ -262,7 +262,7 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
 
 
 def _learn_history(job: Job, recorded: JobSnapshot, journaled: Journaled) -> list[Effect]:
-    """Restore past rollbacks, node-local and refused checkpoints, and the first generation."""
+    """Restore past rollbacks, node-local and unloadable checkpoints, and the first plan number."""
     for plan in recorded.plans.values():
         if plan.rolls_back:
             job.tiers.discard_steps(plan.generation, plan.resume_step)
@@ -289,7 +289,7 @@ def _learn_history(job: Job, recorded: JobSnapshot, journaled: Journaled) -> lis
 def _await_answers(
     job: Job, recorded: JobSnapshot, announced: Quiesce, gone: Collection[Member], now: float
 ) -> list[Effect]:
-    """Continue an announcement that has no plan yet, with the stored answers."""
+    """Continue a recovery that has no plan yet, with the workers' stored reports of stopping."""
     entry = job.quiesce(announced, now)
     if job.plans and not announced.abort_all:
         job.watch_stalls()
@@ -304,7 +304,7 @@ def _await_answers(
 
 
 def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effect]:
-    """Continue the adoption of the latest plan, from the phases that its workers reported."""
+    """Continue the recovery under the latest plan, from the phases that its workers reported."""
     job.phases.move(Transition.PLAN)
     if job.shape.megatron is not None:
         # Megatron builds its groups without a timeout that would help.
@@ -346,10 +346,10 @@ def _announce_lost(job: Job, lost: Iterable[Member], now: float) -> list[Effect]
 def _missing_plan_entries(
     recorded: JobSnapshot, journaled: Journaled, sizes: Sequence[AtomSizes]
 ) -> list[JournalEntry]:
-    """Return the plan entries that previous leaders could not write to the journal.
+    """Return the journal entries for plans that previous leaders could not write.
 
-    The answers to those plans' announcements are gone. A plan that is still being adopted is
-    omitted, because its answers exist and `newest_plan_entries` uses them.
+    The workers' reports on which those plans were based are gone. A plan whose recovery is still in
+    progress is omitted, because its reports exist and `newest_plan_entries` uses them.
     """
     plans = list(recorded.plans.values())
     known = plans if recorded.announced is not None else plans[:-1]
@@ -362,7 +362,10 @@ def _missing_plan_entries(
 
 
 def newest_plan_entries(recorded: JobSnapshot, sizes: Sequence[AtomSizes]) -> list[JournalEntry]:
-    """Return the entries for the latest stored plan. `sizes` has each stage's atom sizes."""
+    """Return the journal entries for the latest stored plan.
+
+    `sizes` has the sizes of the sharding units (atoms) of each pipeline stage.
+    """
     *earlier, plan = recorded.plans.values()
     answers = [answer for report in recorded.reports for answer in report.workers]
     progress = (answer.step_progress for answer in answers)

@@ -33,7 +33,7 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Tiers(dict[Tier, Saves]):
-    """The saves of each tier. `members` lists the node-local checkpoints."""
+    """The checkpoint saves of each storage tier. `members` lists the node-local checkpoints."""
 
     def __init__(
         self, settings: CheckpointConfig, workers: int, members: Membership, now: float
@@ -68,12 +68,15 @@ class Tiers(dict[Tier, Saves]):
         return tuple(chain.from_iterable(self._members.parts.values()))
 
     def discard_steps(self, generation: int, step: int) -> None:
-        """Discard the older checkpoints of `step` and later steps, which `generation` repeats."""
+        """Invalidate the checkpoints from `step` on, because plan `generation` rolled back.
+
+        Only checkpoints saved under earlier plans are affected.
+        """
         for saves in self.values():
             saves.discard_steps(generation, step)
 
     def exclude(self, refused: CheckpointRefused) -> list[Effect]:
-        """Never roll back to a checkpoint that a worker refused."""
+        """Never roll back to a checkpoint that a worker could not load."""
         if not self[refused.tier].exclude(refused.checkpoint):
             return []
         step, generation = refused.checkpoint
@@ -88,13 +91,13 @@ class Tiers(dict[Tier, Saves]):
         ]
 
     def follow(self, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
-        """Expect later saves from the workers that the latest of `plans` has `placed`."""
+        """Expect future checkpoint shards from `placed`, the latest plan's training workers."""
         for saves in self.values():
             saves.follow(plans, placed)
 
     def record(
         self, report: ShardWritten | Finalized | SaveFailed | SaveSkipped, now: float
     ) -> list[Effect]:
-        """Pass a worker's report to its tier, which may have had to wait for the other one."""
+        """Pass a worker's save report to its storage tier, noting if the other tier is saving."""
         is_busy = any(saves.is_under_way for tier, saves in self.items() if tier != report.tier)
         return self[report.tier].record(report, now, other_tier_is_busy=is_busy)

@@ -1,8 +1,8 @@
-"""Generations that speed up a job with lost GPUs, using the same workers. This module is pure.
+"""Changes of plan that speed up a job with lost GPUs, on the same workers. This module is pure.
 
 A recovery is as fast as possible. Afterward there is time to consolidate the failures of several
 replicas (`elastic.planning.consolidation`), and to measure the real speed of reduced-TP replicas
-(`elastic.planning.pace`). Either generation begins after the current step.
+(`elastic.planning.pace`). Either change begins after the current step.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ MEASURED_STEPS, MEASURED_SECONDS = 20, 60.0
 
 
 class Tuning:
-    """The consolidations and calibrations that were already considered for `job`."""
+    """The speedups already considered for `job`: consolidating failures, and rebalancing."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -30,10 +30,10 @@ class Tuning:
         self._calibrated = 0
 
     def consolidate(self, now: float) -> list[Effect]:
-        """Announce a generation that consolidates failures, if it gains more than it costs.
+        """Replan to put the failed GPUs into fewer replicas, if that gains more than it costs.
 
-        The cost is the time of the last change of generation plus one step. The gain lasts until
-        the job ends or until the next expected failure, which may undo it.
+        The cost is the time of the last change of plan plus one step. The gain lasts until the job
+        ends or until the next expected failure, which may undo it.
         """
         job, plan = self._job, self._job.plan
         if plan is None or plan.snapshots or job.ending or plan.stages == 1 or plan.throughput == 1:

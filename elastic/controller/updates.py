@@ -1,15 +1,15 @@
-"""The steps of an update of a running job that both loops have in common. This module is pure.
+"""The steps of `everstep update` that both training loops share. This module is pure.
 
 Only one update is in progress at a time:
 
 1. A worker checks the update while the job trains.
 2. The ranks pause after their step, and the next plan has the update as its `trial`. A failure
    during the pause postpones the trial to another pause.
-3. The update is applied once that generation commits a step. Every later plan has it as `update`,
-   so new leaders and workers know it.
-4. If the generation ends sooner, for whatever reason, the next one has the old command again.
+3. The update is applied once a step is committed under that plan. Every later plan has it as
+   `update`, so new leaders and workers know it.
+4. If that plan is replaced sooner, for whatever reason, the next plan has the old command again.
 
-So a trial is exactly one generation, and a new leader finds its outcome in the plans.
+So a trial lasts for exactly one plan, and a new leader finds its outcome in the plans.
 `elastic.controller.command_updates` has the specifics of Megatron's loop, and
 `elastic.controller.stage_updates` has those of everstep's loop.
 """
@@ -44,7 +44,10 @@ if TYPE_CHECKING:
 
 
 class Updates(ABC):
-    """The updates of `job`. `first` is the update in effect from an earlier start, if any."""
+    """The handling of `everstep update` for `job`.
+
+    `first` is the update in effect from an earlier launch, if any.
+    """
 
     def __init__(self, job: Job, first: Update | None) -> None:
         self._job, self._current = job, first
@@ -63,16 +66,19 @@ class Updates(ABC):
 
     @abstractmethod
     def _validation_error(self, update: Update, now: float) -> str:
-        """Return why the job cannot apply `update` now, or "" if it can."""
+        """Return why the job cannot apply this `everstep update` now, or "" if it can."""
 
     @abstractmethod
     def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
-        """Add the command to `plan`, and end a trial that `cause` has interrupted."""
+        """Add the job's command or stages to `plan`, and revert an update still on trial.
+
+        `cause` says what interrupted the trial before it committed a step.
+        """
 
     # The check.
 
     def record_request(self, request: UpdateRequested) -> list[Effect]:
-        """Record a user's request for an update. `advance` acts on it."""
+        """Record a request from `everstep update`. `advance` acts on it."""
         if request.id in self._known:
             return []
         self._known.add(request.id)
@@ -84,7 +90,7 @@ class Updates(ABC):
         return [asked]
 
     def record_check(self, checked: UpdateChecked) -> list[Effect]:
-        """Record the result of a worker's check of the request."""
+        """Record the result of a worker's validation of an `everstep update` request."""
         request = self._request
         if request is None or request.id != checked.id or self._checked is not None:
             return []
@@ -102,7 +108,7 @@ class Updates(ABC):
         return [shown]
 
     def advance(self, now: float) -> list[Effect]:
-        """Have a worker check the request while the job trains, and then pause the ranks."""
+        """Have a worker validate an `everstep update` during training, then pause the ranks."""
         job, request = self._job, self._request
         if request is None:
             return []
@@ -137,12 +143,14 @@ class Updates(ABC):
     # The trial.
 
     def is_on_trial(self, generation: int) -> bool:
-        """Return whether `generation` runs an update that has not committed a step yet."""
+        """Return whether plan `generation` tries an `everstep update` and has no commit yet."""
         return self._trial is not None and self._trial.generation == generation
 
     def was_reverted(self, generation: int) -> bool:
-        """Return whether the trial in `generation` failed, or that generation is too old to
-        tell."""
+        """Return whether the `everstep update` tried in plan `generation` was reverted.
+
+        The result is also True if that plan is too old to tell.
+        """
         plans = self._job.plans
         if generation not in plans:
             return generation < min(plans, default=0)
@@ -151,11 +159,11 @@ class Updates(ABC):
         return tried is not None and following is not None and following.update != tried
 
     def record_failure(self, reason: str, traceback: str = "") -> None:
-        """Record the error that stopped the ranks of the trial."""
+        """Record the error that stopped the ranks while they tried an `everstep update`."""
         self._failure = self._failure or (reason, traceback)
 
     def record_commit(self, step: int) -> list[Effect]:
-        """Record that `step` is committed, which may complete the trial."""
+        """Record that `step` is committed, which may make a tried `everstep update` permanent."""
         plan = self._trial
         if plan is None or step < plan.resume_step:
             return []
@@ -165,7 +173,10 @@ class Updates(ABC):
     def _with_trial(
         self, plan: Plan, trial: Update | None, cause: str
     ) -> tuple[Plan, list[Effect]]:
-        """Add the applied update and `trial` to `plan`, and revert an interrupted trial."""
+        """Add the `everstep update` in effect, and the one to try (`trial`), to `plan`.
+
+        An earlier update that was interrupted before it committed a step is reverted.
+        """
         entries: list[Effect] = []
         if self._trial is not None:
             entries.append(_reverted(self._trial, *(self._failure or (cause, ""))))
@@ -182,9 +193,10 @@ class Updates(ABC):
 
     @property
     def _next_trial(self) -> Update | None:
-        """The update that the announced generation tries, if it was announced for that update.
+        """The `everstep update` that the next plan tries, if the ranks paused for that update.
 
-        After a failure, the state may be on one node only, and must first be committed again.
+        After a failure, the training state may be on one node only, and must first be committed
+        again.
         """
         job = self._job
         is_clean = self._paused_in == job.generation and job.ending is None
@@ -193,7 +205,10 @@ class Updates(ABC):
     # A new leader.
 
     def recall(self, requests: Iterable[UpdateRequested], journaled: Journaled) -> list[Effect]:
-        """Restore the previous leader's state, and return the entries that it may have missed."""
+        """Restore the previous leader's `everstep update` state.
+
+        Returns the journal entries that the previous leader may not have written.
+        """
         plans = list(self._job.plans.values())
         applied = {entry.id for entry in journaled.of(UpdateAppliedEntry)}
         self._known = applied | {entry.id for entry in journaled.of(UpdateRevertedEntry)}
@@ -214,7 +229,7 @@ class Updates(ABC):
 
 
 def _commands(plan: Plan) -> Plan | SnapshotPlan:
-    """Return the part of a plan that has its `update` and its `trial`."""
+    """Return the part of a plan that holds the `everstep update` in effect and the one on trial."""
     return plan.snapshots or plan
 
 

@@ -1,8 +1,8 @@
 """The logic of `everstep chaos`: which faults a job supports, their order, and their outcomes.
 
 The module does no I/O: random numbers and journal entries are passed in. Faults are injected one at
-a time into a fully recovered job, so every entry until the next full recovery is either about that
-fault or a false alarm.
+a time into a fully recovered job, so every journal entry until the next full recovery is either
+about that fault or a false alarm.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ LACKS = {
 
 
 def shuffled(names: Sequence[str], rng: Random) -> Iterator[str]:
-    """Yield the names endlessly in random order, each once before any is repeated."""
+    """Yield the fault names endlessly in random order, each once before any is repeated."""
     while True:
         yield from rng.sample(names, len(names))
 

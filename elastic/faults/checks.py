@@ -77,7 +77,7 @@ def check_allowed(faults: Collection[Fault], allowing: FaultsConfig, store: Stor
 
 
 def check_launcher(faults: Collection[Fault], store: StoreConfig) -> None:
-    """Check that the launcher of a single-machine run can inject the faults that are its job.
+    """Check that a single-machine run's launcher can inject the faults that it is in charge of.
 
     Raises FaultsError if a fault needs a private store and the run has none, and NetworkRefused if
     a partition needs network namespaces that cannot be created.

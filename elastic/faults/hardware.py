@@ -1,4 +1,4 @@
-"""The signals that a node's probes report for an injected hardware fault.
+"""The hardware signals, such as XIDs, that a node's probes report for an injected fault.
 
 The health rules judge these signals exactly like real ones.
 """
@@ -19,7 +19,7 @@ READINGS = {
 
 
 def signs_of(fault: Fault, device: DeviceId) -> tuple[HardwareSignal, ...]:
-    """Return the signals that the probes read from `device` once the fault has fired.
+    """Return the hardware signals that probes read from `device` once the fault has fired.
 
     An XID that targets a whole node is reported by one of its NVSwitches.
     """

@@ -2,7 +2,7 @@
 
 The worker announces a fault before injecting it, so that the journal has the time at which the
 failure began. A fault fires once: the replacement process starts without it, and any other worker
-that takes the target's position learns that it has fired.
+that takes the target's rank learns that it has fired.
 
 A fault in the phase rebuild or reshard fires in the first recovery that includes its target and
 resumes at or after the fault's step. The exact step cannot be required, because nobody knows in
@@ -56,7 +56,7 @@ class InjectedFault(RuntimeError):
 
 
 class FaultHook:
-    """The pending faults of one worker and its checkpoint writer. All methods are thread-safe.
+    """The faults still to inject in one worker and its checkpoint writer. It is thread-safe.
 
     `announce` is called with the fault, the step and the phase before the fault is injected.
     """
@@ -115,8 +115,8 @@ class FaultHook:
     ) -> Fault | None:
         """Return the fault that is due in the process at `coordinate` in this step and phase.
 
-        In a recovery, `step` is the generation's first step. In a save, it is the saved step. `run`
-        counts the runs of the step, which is rerun after a numerical fault.
+        In a recovery, `step` is the step at which training resumes. In a save, it is the saved
+        step. `run` counts the runs of the step, which is rerun after a numerical fault.
         """
         waits = phase in WAITING_PHASES
         for fault in self._faults:
@@ -170,7 +170,7 @@ class FaultHook:
                     carry_out(fault)
 
     def take_for_local_disk(self, step: int, now: float) -> Fault | None:
-        """Announce and return the fault that is due in a save of `step` to this node's disk."""
+        """Report and return the fault to inject into a save of `step` to this node's disk."""
         here = NodeTarget(self._node)
         return self._take(
             step,
@@ -184,7 +184,7 @@ class FaultHook:
     def take(
         self, kinds: Collection[FaultInjection], coordinate: Coordinate, step: int, now: float
     ) -> Fault | None:
-        """Announce and return a due fault of one of these `kinds`, which the caller injects."""
+        """Report and return a due fault of one of these `kinds`, which the caller injects."""
         return self._take(
             step,
             FaultPhase.FORWARD,
@@ -197,7 +197,7 @@ class FaultHook:
         )
 
     def factors(self, step: int, samples: Collection[int]) -> dict[int, float]:
-        """Return the loss multiplier of each bad sample among these `samples` of a data step.
+        """Return the loss multiplier of each of a step's `samples` that a fault makes bad.
 
         A bad sample stays bad on any worker. This worker announces each such fault once.
         """
@@ -218,7 +218,7 @@ class FaultHook:
         now: float,
         fits: Callable[[Fault], bool] = lambda _: True,
     ) -> Fault | None:
-        """Announce and return the writer's fault that is due at this moment of a save, if any.
+        """Report and return the checkpoint writer's fault due at this moment of a save, if any.
 
         The caller injects the fault.
         """

@@ -23,7 +23,10 @@ FOLDER, WAITS = "injected", ".waits"
 
 
 def hand_in(run_dir: Path, fault: Fault) -> Path:
-    """Submit a fault, and return a file that exists until the job takes it. Raises OSError."""
+    """Submit a fault to inject. Return a file that exists until the job takes the fault.
+
+    Raises OSError.
+    """
     (folder := run_dir / FOLDER).mkdir(exist_ok=True)
     (partial := folder / f"{uuid4().hex}.partial").write_text(dump_faults([fault]))
     for number in count(FIRST_INJECTED + len(list(folder.glob("*.yaml")))):
@@ -34,7 +37,7 @@ def hand_in(run_dir: Path, fault: Fault) -> Path:
 
 
 def take(run_dir: Path) -> Iterator[NewFault]:
-    """Yield each waiting fault once. Files that hold no valid fault stay where they are."""
+    """Yield each fault submitted to the run directory once. Invalid files stay where they are."""
     with suppress(OSError):
         for path in sorted((run_dir / FOLDER).glob(f"*{WAITS}")):
             with suppress(OSError, ValueError):

@@ -229,7 +229,7 @@ SECONDS: Final = "must be a number of seconds"
 
 @validated(frozen=True, slots=True, config=NO_OTHERS)
 class SlotTarget:
-    """A target that is one worker, given by its replica, slot (TP rank) and pipeline stage."""
+    """A fault's target that is one worker, given by its replica, TP slot and pipeline stage."""
 
     replica: Whole
     slot: Whole
@@ -238,14 +238,14 @@ class SlotTarget:
 
 @validated(frozen=True, slots=True, config=NO_OTHERS)
 class NodeTarget:
-    """A target that is all workers of one node."""
+    """A fault's target that is all workers of one node."""
 
     node: Whole
 
 
 @validated(frozen=True, slots=True, config=NO_OTHERS)
 class SampleTarget:
-    """A target that is some samples of the global batch. They act as bad data on any GPU."""
+    """A fault's target that is some samples of the global batch, which are bad on any GPU."""
 
     samples: Annotated[
         tuple[Whole, ...],
@@ -270,7 +270,7 @@ class Component(StrEnum):
 
 @validated(frozen=True, slots=True, config=NO_OTHERS)
 class ComponentTarget:
-    """A target that is a process of the runtime. For an agent, `node` says which one."""
+    """A fault's target that is a process of the runtime. For an agent, `node` says which one."""
 
     component: Annotated[Component, or_explain(f"must be one of {', '.join(Component)}")]
     node: Whole | None = None
@@ -289,7 +289,7 @@ TARGETS: Final = {
 
 
 def _target_kind(value: object) -> str | None:
-    """Return the key in TARGETS that a mapping describes, or None if the value is no mapping."""
+    """Return which kind of fault target (a key of TARGETS) a mapping is, or None for no mapping."""
     if not isinstance(value, dict):
         return None
     return next((name for name in reversed(TARGETS) if name in value), "slot")

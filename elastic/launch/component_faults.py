@@ -169,7 +169,7 @@ class ComponentFaults:
         await self._store.put(key_of(self._job, announcement), encode(announcement))
 
     async def _find_process(self, component: Component, node: int | None) -> ProcessKeeper | None:
-        """Return the process of the agent of `node` or of the leader. None means no leader."""
+        """Return the process of `node`'s agent or of the leader, or None without a leader."""
         if component is Component.AGENT:
             return self._processes[f"agent{node}"]
         leader = await self._store.get(leader_key(self._job))

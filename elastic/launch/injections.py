@@ -1,4 +1,4 @@
-"""The relay of injected faults and requests from a run's directory to the job's store."""
+"""The relay of injected faults and user requests from a run's directory to the job's store."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LOOK_SECONDS = 0.5
 
 @asynccontextmanager
 async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> AsyncIterator[None]:
-    """Relay pending faults and requests to the store during the block, while `leads` is true."""
+    """Copy submitted faults and user requests to the store in the block, while `leads` is true."""
 
     def look() -> tuple[list[NewFault], list[tuple[Path, HandedIn]]]:
         return [*take(run.run_dir)], requests.waiting(run.run_dir)

@@ -48,7 +48,7 @@ Notify = Callable[[str], None]
 
 
 def _say_end(task: asyncio.Task[None], notify: Notify) -> None:
-    """Report an error in the node watch. Training does not need the watch, so it continues."""
+    """Report an error in the watch on Kubernetes nodes. Training continues without the watch."""
     if not task.cancelled() and (error := task.exception()) is not None:
         notify(f"Stopped watching the Kubernetes nodes because of {type(error).__name__}: {error}")
 
@@ -169,7 +169,7 @@ class KubeNodes:
             self._news.put_nowait(change)
 
     async def _learn_news(self) -> None:
-        """Wait for an update or for the next deadline, and then apply all queued updates."""
+        """Wait for a Kubernetes node event or the next deadline, then apply all queued events."""
         loop = asyncio.get_running_loop()
         due = min((self._look_at, *self._deletions.values())) if self._leads else math.inf
         with suppress(TimeoutError):

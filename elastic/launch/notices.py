@@ -1,7 +1,7 @@
 """Notices that the leader sends to the launcher through the store when it cannot write files.
 
 The launcher normally displays what the run's files record (`elastic.run_files.tail`). If the files
-cannot be written, a notice says so, and the buffered entries are displayed later.
+cannot be written, a notice says so, and the buffered journal entries are displayed later.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class NoticeSender:
         self._sending: set[asyncio.Task[int]] = set()
 
     def listen(self, entry: JournalEntry | StepLine) -> None:
-        """Send the entry through the store if it is a notice that files cannot be written."""
+        """Send a journal entry through the store if it says that run files cannot be written."""
         if isinstance(entry, FilesWaitNotice):
             put = asyncio.create_task(self._store.put(self._key, encode_entry(entry)))
             self._sending.add(put)

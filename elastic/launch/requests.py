@@ -1,4 +1,4 @@
-"""Requests to a job from a client that has access only to the run's directory.
+"""Requests, such as to update or scale a job, from a client with only the run's directory.
 
 A request waits there as a file until the leader has copied it to the store
 (`elastic.launch.injections.relayed`).
@@ -19,7 +19,7 @@ FOLDER, WAITS = "requests", ".waits"
 
 
 def hand_in(run_dir: Path, request: HandedIn) -> Path:
-    """Submit a request, and return its file, which exists until the job takes the request.
+    """Submit a user's request to a job. Return its file, which exists until the job takes it.
 
     Raises OSError.
     """
@@ -31,7 +31,7 @@ def hand_in(run_dir: Path, request: HandedIn) -> Path:
 
 
 def waiting(run_dir: Path) -> list[tuple[Path, HandedIn]]:
-    """Return the pending requests with their files, oldest first. Other files are ignored."""
+    """Return the pending user requests with their files, oldest first. Ignore other files."""
     found: list[tuple[Path, HandedIn]] = []
     with suppress(OSError):
         for path in sorted((run_dir / FOLDER).glob(f"*{WAITS}")):
@@ -41,7 +41,7 @@ def waiting(run_dir: Path) -> list[tuple[Path, HandedIn]]:
 
 
 def remove(path: Path) -> None:
-    """Delete a request's file, which tells the sender that the request is in the store.
+    """Delete the file of a user's request, which tells the sender that it reached the store.
 
     If the deletion fails, the request is harmlessly written to the store again.
     """

@@ -82,7 +82,7 @@ class RunSpec:
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:
-        """The devices that the job starts with, in order. Devices beyond the grid are spares."""
+        """The devices that the job starts with, in order. Any beyond its world size are spares."""
         return cluster_devices(self.cluster.nodes, self.cluster.devices_per_node)
 
     @property
@@ -142,7 +142,7 @@ def rack_of(environment: Mapping[str, str]) -> str:
 
 
 def record_restart(run: RunSpec, clock: JobClock) -> RestartEntry:
-    """Append the restart entry to the journal before there is a leader, and return it."""
+    """Append the `restart` entry to the journal before there is a leader, and return it."""
     entry = _restart_entry(run, clock)
     with suppress(OSError):  # As with any other entry, a failed write does not stop the job.
         LineFile(run.run_dir / JOURNAL).append(encode_entry(entry))
@@ -155,7 +155,7 @@ def _restart_entry(run: RunSpec, clock: JobClock) -> RestartEntry:
 
 
 def _start_fields(run: RunSpec, clock: JobClock) -> dict[str, Any]:
-    """Return the fields that the `start` and `restart` entries have in common."""
+    """Return the fields that the `start` and `restart` journal entries have in common."""
     return {
         "format": FORMAT,
         "workers": len(run.devices),

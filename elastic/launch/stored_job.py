@@ -149,7 +149,7 @@ async def claimed(
 
 
 async def empty_job(store: Store, job: str, guard: Guard, *kept: str) -> None:
-    """Delete all keys of a job, except the guard's key and the keys in `kept`."""
+    """Delete all store keys of a job, except the key that `guard` checks and those in `kept`."""
     # The token goes first, so that a user without permission to delete it deletes nothing.
     for key in (token_key(job), *(await store.get_prefix(job_prefix(job))).values):
         if key not in (guard.key, *kept):

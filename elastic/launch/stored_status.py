@@ -95,7 +95,7 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
 
 
 def _why_no_guests(job: JobSnapshot, planned: str) -> str | None:
-    """Return why the job has no guests, from the plan or else from a worker's status.
+    """Return why the job runs no reduced-TP guest replicas, from the plan or a worker's status.
 
     A worker's rejection appears in its status until the next plan includes it.
     """
@@ -106,7 +106,7 @@ def _why_no_guests(job: JobSnapshot, planned: str) -> str | None:
 def _condition(
     job: JobSnapshot, plan: Plan | None, is_led: bool, last: StepDone | None, now: float
 ) -> tuple[Condition, str]:
-    """Return the job's condition and the reason for it."""
+    """Return the job's overall state, such as starting or recovering, and the reason for it."""
     if job.stop is not None:
         return Condition(job.stop.outcome), job.stop.reason
     if not is_led and not job.nodes:
@@ -132,7 +132,7 @@ def _condition(
 
 
 def _vacant(plan: Plan) -> tuple[str, ...]:
-    """Return the coordinates in the plan's grid that have no worker."""
+    """Return the (replica, stage, TP slot) coordinates in the plan's layout that have no worker."""
     return tuple(
         str(Coordinate(replica.replica, stage, slot))
         for replica in plan.layout.replicas

@@ -1,9 +1,9 @@
 """Background writes of a run's files, for which the leader's event loop never waits long.
 
-While the files are writable, every entry is written before the leader's next write to the store, so
-a successor finds them complete. Files that cannot be written do not block the job. The recorder
-buffers the lines, the leader retries every `RETRY_SECONDS`, and its listener is notified once a
-minute.
+While the files are writable, every journal entry is written before the leader's next write to the
+store, so a successor finds them complete. Files that cannot be written do not block the job. The
+recorder buffers the lines, the leader retries every `RETRY_SECONDS`, and its listener is notified
+once a minute.
 
 Unlike the store, files have no guard against an old leader. So `write` takes the event loop's time
 until which the leader's lease is certain to last, and starts no line after that time.
@@ -34,7 +34,10 @@ END_SECONDS = 10.0
 
 
 class BackgroundWrites:
-    """The writes of one recorder. `now` is the job's clock, for entries."""
+    """The background writes of a run's journal and step log.
+
+    `now` is the job's clock, which dates the journal entries.
+    """
 
     def __init__(self, recorder: Recorder, now: Callable[[], float]) -> None:
         self._recorder = recorder
@@ -46,7 +49,7 @@ class BackgroundWrites:
         self._retry_at = self._notify_at = -math.inf
 
     async def write(self, leads_until: float, *, at_once: bool = True) -> None:
-        """Write the buffered lines, unless a write has just failed.
+        """Write the buffered journal and step lines, unless a write has just failed.
 
         Without `at_once`, the lines may wait for a later call.
         """
@@ -75,7 +78,7 @@ class BackgroundWrites:
             self._succeeded()
 
     async def conclude(self) -> str | None:
-        """Write the remaining lines and the summary. Return the reason if that fails."""
+        """Write the remaining lines and the run's summary. Return the reason if that fails."""
         if self._attempt is not None:
             await asyncio.wait([self._attempt], timeout=END_SECONDS)
             if not self._attempt.done():

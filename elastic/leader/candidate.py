@@ -1,8 +1,8 @@
 """A candidate for the leadership of a job, which stands by until it is elected.
 
-A term begins by reading the job's keys at one revision and building a controller from them. If a
-failed write or the end of the lease shows that the leadership is lost, the candidate stands by
-again. `run` returns when the job has ended, whichever candidate ended it.
+A term (one period of leadership) begins by reading the job's keys at one revision and building a
+controller from them. If a failed write or the end of the lease shows that the leadership is lost,
+the candidate stands by again. `run` returns when the job has ended, whichever candidate ended it.
 
 If the job has already ended when a term begins, the term only completes the run's files. A job
 whose files cannot be written at its end has failed, whatever its outcome was.
@@ -80,7 +80,7 @@ class Candidate:
             self._term.enqueue(self._stop)
 
     def note(self, event: PodTrouble) -> None:
-        """Pass an event to the controller, if this candidate is the leader."""
+        """Pass an event to the controller's state machine, if this process is the leader."""
         if self._term is not None:
             self._term.enqueue(event)
 

@@ -69,7 +69,10 @@ class FolderLocation:
 
 
 class LocationKeeper:
-    """The upkeep of one location during a term. `deliver` passes events to the controller."""
+    """The leader's background listing and cleanup of one checkpoint location.
+
+    `deliver` passes events to the controller.
+    """
 
     def __init__(self, location: FolderLocation, deliver: Callable[[Event], None]) -> None:
         self._location = location
@@ -80,7 +83,7 @@ class LocationKeeper:
         self._is_failing = False
 
     def clean(self, order: CleanCheckpoints) -> None:
-        """Schedule the removals of `order`, together with the unfinished ones of earlier orders."""
+        """Schedule the checkpoint removals in `order`, along with unfinished earlier ones."""
         if self._order is not None and not self._done.is_set():
             order = replace(order, surplus=order.surplus | self._order.surplus)
         self._order = order
@@ -88,7 +91,7 @@ class LocationKeeper:
         self._ordered.set()
 
     async def run(self) -> None:
-        """Find the checkpoints, and then clean as ordered, until cancelled."""
+        """List the checkpoints, and then remove those that `clean` schedules, until canceled."""
         self._deliver(await self._until_done(self._location.read))
         while True:
             await self._ordered.wait()
@@ -98,7 +101,7 @@ class LocationKeeper:
                 self._done.set()
 
     async def finish(self) -> None:
-        """Wait for all ordered removals, for at most `END_SECONDS`."""
+        """Wait for all scheduled checkpoint removals, for at most `END_SECONDS`."""
         waiting = asyncio.ensure_future(self._done.wait())
         await asyncio.wait([waiting], timeout=END_SECONDS)
         waiting.cancel()

@@ -19,7 +19,7 @@ from everstep.elastic.store.port import Guard, Lease, Store, create_when_free
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """The right to lead, for as long as the lease lasts."""
+    """A controller's right to act as the job's leader, for as long as its lease lasts."""
 
     guard: Guard
     lease: Lease

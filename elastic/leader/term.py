@@ -1,9 +1,9 @@
-"""One term of a leader: the event loop that feeds the controller and performs its effects.
+"""The leader's event loop, which feeds events to the controller and carries out its decisions.
 
-The controller is built from the job's keys at one revision, and the term passes it every later
-change. Effects are performed in the controller's order. All writes to the store finish before the
-next event is handled, so a successor finds every decision there. The same holds for the run's files
-while they are writable.
+A term is one period of leadership. The controller is built from the job's keys at one revision, and
+the term passes it every later change. The controller's actions (effects) are performed in order.
+All writes to the store finish before the next event is handled, so a successor finds every decision
+there. The same holds for the run's files while they are writable.
 
 Every write to the store carries the leadership's guard, so a leader that was paused for too long
 and then replaced changes nothing. Files have no guard, so a leader writes them only while its lease
@@ -17,8 +17,8 @@ deadlines.
 Only the leader writes the run's files. It records in the store the revision up to which all reports
 are in the files, which excludes reports that still wait for others. A successor rereads the changes
 after that revision, and adds what the files lack. Its controller already knows those changes from
-the snapshot, and does not handle them. `_replay` adds them all at once if there will be no
-successor, because the job has already ended or ends before the term has read them.
+the keys that it was built from, and does not handle them. `_replay` adds them all at once if there
+will be no successor, because the job has already ended or ends before the term has read them.
 
 This module uses neither the machine's clocks nor its network directly. Time comes from `clock` and
 the event loop, connections to agents from `agent_refuses`, and checkpoints from `checkpoints`. The
@@ -91,7 +91,7 @@ AwaitRefusal = Callable[[str], Coroutine[Any, Any, None]]
 
 
 class Term:
-    """One leader's term, from its election until the job ends or the leadership is lost.
+    """One period of leadership, from the election until the job ends or the leadership is lost.
 
     `controller` was built from the keys at the revision `begins_at`, when `agents` were alive. The
     run's files have all reports up to the revision `written_to`. `faults` has the ids of the faults
@@ -138,7 +138,7 @@ class Term:
         self._connections: dict[int, tuple[int, asyncio.Task[None]]] = {}
 
     def enqueue(self, event: Event) -> None:
-        """Append an event that does not come from the store to the queue."""
+        """Queue an event for the controller that does not come from the store."""
         self._events.put_nowait((0, event))
 
     async def run(self) -> Finish:
@@ -199,7 +199,7 @@ class Term:
         return finish
 
     def _handle(self, revision: int, event: Event) -> list[Effect]:
-        """Record a report in the run's files, and pass the event on if the controller lacks it."""
+        """Record a report in the run's files, and pass the event to the controller if it is new."""
         now = self._clock.now()
         if is_foreign(event, self._faults):
             return [fault_refused_entry(event)]
@@ -214,7 +214,7 @@ class Term:
         return self._controller.handle(event, now)
 
     def _note_wall_clock(self, now: float) -> None:
-        """Record how the times of the journal differ from a wall clock that was set."""
+        """Write a journal entry if the wall clock has jumped relative to the job's clock."""
         ahead = self._clock.wall_ahead()
         if abs(ahead - self._wall_ahead) > CLOCK_SECONDS:
             self._wall_ahead = ahead
@@ -253,7 +253,7 @@ class Term:
         await self._writes.write(self._leadership.lease.lasts_until, at_once=at_once)
 
     async def _replay(self) -> None:
-        """Write to the run's files all reports that they lack."""
+        """Write the workers' reports that are in the store but missing from the run's files."""
         prefix = job_prefix(self._job)
         changes = self._store.watch(prefix, after=self._written)
         last = await self._note_position()
@@ -267,13 +267,15 @@ class Term:
 
     @property
     def _written(self) -> int:
-        """The revision up to which the run's files are written."""
+        """The store revision up to which all reports are in the run's files."""
         waits_since = self._recorder.waits_since
         return self._handled if waits_since is None else min(self._handled, waits_since - 1)
 
     async def _note_position(self) -> int:
-        """Store the revision up to which the files are written, and return this write's
-        revision."""
+        """Record in the store the revision up to which all reports are in the run's files.
+
+        Returns the revision of this write itself.
+        """
         self._noted = self._written
         value = str(self._noted).encode()
         guard = self._leadership.guard
@@ -296,7 +298,7 @@ class Term:
                 self._events.put_nowait((change.revision, event))
 
     def _hold_connection(self, record: AgentRecord) -> None:
-        """Connect to the agent of `record`, replacing the connection to an earlier agent."""
+        """Hold a connection to an agent to detect its exit, replacing one to an earlier agent."""
         life, _ = self._connections.get(record.node, (0, None))
         if record.life <= life:
             return
@@ -305,7 +307,7 @@ class Term:
         self._connections[record.node] = (record.life, held)
 
     def _release_connection(self, node: int) -> None:
-        """Close the connection to a node whose record has expired or was deleted."""
+        """Close the connection to an agent whose key in the store has expired or was deleted."""
         if (held := self._connections.pop(node, None)) is not None:
             held[1].cancel()
 

@@ -2,8 +2,8 @@
 
 All values are computed from the run's files, which the next leader reads too. Its counters
 therefore continue where the previous leader's ended, and Prometheus sees one job. A counter never
-decreases: if a later entry takes time away from a state, that counter pauses until the state has
-caught up.
+decreases: if a later journal entry reassigns time from one state to another, the first state's
+counter pauses until its true total has caught up.
 
 Every label has few values. Each series exists from the start with the value 0, so that `rate` sees
 the first failure. The ids of failures are in exemplars.
@@ -66,7 +66,7 @@ NO_COPY, ROLLBACK = "no_copy", "rollback"
 
 
 class JobMetrics:
-    """The Prometheus metrics of one job. One thread may add entries while others read."""
+    """The Prometheus metrics of one job. One thread may add journal entries while others read."""
 
     def __init__(self, version: str) -> None:
         self._version = version
@@ -174,9 +174,10 @@ class JobMetrics:
                 counted[entry.event] += 1
 
     def _lose(self, generation: int, steps: int) -> None:
-        """Record how many committed steps a generation repeats.
+        """Record how many committed steps are repeated after one recovery.
 
-        The generation's plan reports this number first, and its `taken_back` entry may raise it.
+        The recovery's `plan` journal entry reports this number first, and its `taken_back` entry
+        may raise it.
         """
         known = (key for key in self._lost if key[0] == generation)
         key = next(known, (generation, ROLLBACK if self._rolls_back else NO_COPY))

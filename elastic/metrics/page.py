@@ -47,7 +47,7 @@ class JobFeed(threading.Thread):
         self._is_over = threading.Event()
 
     def run(self) -> None:
-        """Read the new lines once a second."""
+        """Read the new journal and step lines once a second."""
         try:
             while True:
                 is_last = self._is_over.is_set()
@@ -62,7 +62,7 @@ class JobFeed(threading.Thread):
             _log.exception("The run's files cannot be read, so the job's metrics are not updated.")
 
     def finish(self) -> None:
-        """Read the remaining lines, and stop the thread."""
+        """Read the remaining journal and step lines, and stop the thread."""
         self._is_over.set()
         self.join(END_SECONDS)
 

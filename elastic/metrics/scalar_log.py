@@ -53,7 +53,7 @@ class ScalarLog(threading.Thread):
         self._skip_to_end()
 
     def run(self) -> None:
-        """Log the new lines every few seconds."""
+        """Log the scalars of new journal and step lines every few seconds."""
         while not self._is_over.wait(READ_SECONDS):
             self.poll(time.monotonic())
         # The last attempt does not wait for its backoff.
@@ -67,12 +67,12 @@ class ScalarLog(threading.Thread):
         self._close_writer()
 
     def finish(self) -> None:
-        """Log the remaining lines, and stop the thread."""
+        """Log the scalars of the remaining journal and step lines, and stop the thread."""
         self._is_over.set()
         self.join(END_SECONDS)
 
     def poll(self, now: float) -> None:
-        """Log the new lines, unless the backoff after a failure is still running. Never raises."""
+        """Log new scalars, unless the backoff after a failure is still running. Never raises."""
         try:
             if not self._leads():
                 self._close_writer()
@@ -125,7 +125,7 @@ class ScalarLog(threading.Thread):
         return batch
 
     def _read_batch(self) -> bool:
-        """Queue the points of the next batch of lines. Return False at the end of the files."""
+        """Queue the scalars of the next lines of the run's files. Return False at their end."""
         if (batch := self._next_batch()) is None:
             return False
         match batch:

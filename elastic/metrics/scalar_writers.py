@@ -38,7 +38,7 @@ class ScalarWriter(Protocol):
     """A writer for one logging tool, which is used as long as its process leads the job."""
 
     def write(self, points: deque[Point]) -> None:
-        """Write the points, and remove from `points` those that are written."""
+        """Log the scalar data points, and remove from `points` those that were written."""
 
     def close(self) -> None:
         """Write what is buffered, and release all resources."""
@@ -58,7 +58,7 @@ class TensorBoardWriter:
         self._has_steps = False
 
     def write(self, points: deque[Point]) -> None:
-        """See `ScalarWriter.write`."""
+        """Append the scalars to the event file, and remove the written ones from `points`."""
         from tensorboard.summary.writer.record_writer import RecordWriter
 
         if self._path is None or not self._path.exists():
@@ -114,7 +114,7 @@ class WandbWriter:
         self._run: Any = None
 
     def write(self, points: deque[Point]) -> None:
-        """See `ScalarWriter.write`."""
+        """Log the scalars to W&B, and remove the logged ones from `points`."""
         try:
             if self._run is None:
                 self._start()
@@ -129,7 +129,7 @@ class WandbWriter:
             raise
 
     def close(self) -> None:
-        """See `ScalarWriter.close`."""
+        """Send the buffered scalars to W&B, and release all resources."""
         import wandb
 
         run, self._run = self._run, None

@@ -1,7 +1,7 @@
 """The rendezvous store, through which workers exchange the addresses of their communicators.
 
 Each agent serves one store for the job, and a plan names the store to use. The store holds the
-small values that torch writes while it builds process groups. Each key is prefixed with its
+small values that torch writes while it builds process groups. Each key is prefixed with its plan
 generation.
 
 The store is a dictionary with a few request types. It replaces torch's TCPStore, which would die
@@ -30,7 +30,7 @@ MOST_BYTES = 16 << 20
 
 
 class Put(msgspec.Struct, frozen=True, tag="Put"):
-    """A request to write a value."""
+    """A request to write a value to the rendezvous store."""
 
     key: str
     value: bytes
@@ -59,7 +59,7 @@ class Has(msgspec.Struct, frozen=True, tag="Has"):
 
 
 class Value(msgspec.Struct, frozen=True, tag="Value"):
-    """The response to every request."""
+    """The rendezvous store's response to every request."""
 
     value: bytes
 
@@ -69,7 +69,7 @@ Request = Put | Add | Await | Has
 
 @dataclass(slots=True)
 class _Generation:
-    """The keys under one generation's prefix, and the connections that have used them."""
+    """The rendezvous keys of one plan generation, and the connections that have used them."""
 
     keys: set[str] = field(default_factory=set)
     clients: set[asyncio.StreamReader] = field(default_factory=set)

@@ -1,8 +1,8 @@
 """A cache of a run's statistics, so that a long run need not be read from the start.
 
 A reader that has read many bytes saves the statistics and its position in the run directory, and
-the leader makes sure that one does. The cache file is not a stable format. It is valid only for the
-exact code that wrote it, and only while the run's files still contain the last bytes read.
+the leader runs such a reader itself. The cache file is not a stable format. It is valid only for
+the exact code that wrote it, and only while the run's files still contain the last bytes read.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class CachedStats:
         self.cached_bytes = sum(offset for offset, _ in self._reader.position.ends)
 
     def read(self, now: float) -> JobStats:
-        """Read the new lines, and return the updated statistics. Raises NewerJournal."""
+        """Read new journal and step lines, and return the statistics. Raises NewerJournal."""
         for batch in self._reader.batches():
             self._stats.add_batch(batch, now)
         position = self._reader.position

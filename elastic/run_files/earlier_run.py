@@ -121,7 +121,7 @@ def read_config(run_dir: Path) -> Mapping[str, Any]:
 
 
 def _count_lives(lives: dict[int, int], members: Sequence[str]) -> None:
-    """Update the latest life of each node's agent from the names of these workers."""
+    """Update how often each node's agent has started (`lives`), from these worker names."""
     for member in members:
         if found := _MEMBER.fullmatch(member):
             node, incarnation = int(found[1]), int(found[2])

@@ -17,9 +17,9 @@ ENOUGH = 2
 
 
 class Strength(NamedTuple):
-    """A plan's `throughput` relative to that with all GPUs, and the `share` of the batch per step.
+    """A plan's `throughput` relative to having all GPUs, and its `share` of the global batch.
 
-    The share is below 1 only with `train.batch_tolerance`.
+    The share that a step processes is below 1 only with `train.batch_tolerance`.
     """
 
     throughput: float = 1.0
@@ -33,19 +33,19 @@ class Strength(NamedTuple):
 
 @dataclass(slots=True)
 class FullSpeed:
-    """The full-speed time of steps that do the same work on the same number of GPUs."""
+    """The step time with no GPU lost, for steps with the same work and the same job size."""
 
     measured: RunningMedian = field(default_factory=RunningMedian)
     _estimated: RunningMedian = field(default_factory=RunningMedian)
 
     @property
     def steps(self) -> int:
-        """The number of steps that the full-speed time is based on."""
+        """The number of measured steps behind the estimate of the step time at full speed."""
         return max(self.measured.number, self._estimated.number)
 
     @property
     def seconds(self) -> float:
-        """The full-speed time of a step with the whole batch. It is infinite before any step."""
+        """The time of a whole-batch step with all GPUs. It is infinite before any step."""
         median = self.measured if self.measured.number >= ENOUGH else self._estimated
         return median.value or math.inf
 
@@ -56,7 +56,7 @@ class FullSpeed:
         return min(work, self.seconds * strength.share)
 
     def add(self, work: Sequence[float], strength: Strength) -> list[float]:
-        """Record the durations of uninterrupted steps, and return their productive seconds."""
+        """Record durations of uninterrupted steps, and return their seconds at full speed."""
         found: list[float] = []
         while len(found) < len(work) and self.measured.number < ENOUGH:
             seconds = work[len(found)]

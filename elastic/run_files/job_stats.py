@@ -71,7 +71,7 @@ class NewerJournal(ValueError):
 
 
 class Condition(StrEnum):
-    """The overall state of a job. The members from COMPLETED on say how it ended."""
+    """The overall state of a job. The values from COMPLETED on say how the job ended."""
 
     STARTING = "starting"
     STEPPING = "stepping"
@@ -101,9 +101,10 @@ _NEXT_PHASE = {"rebuild": "resharding", "reshard": "resuming"}
 
 
 def of_size(members: Mapping[str, str | None], replicas: int) -> dict[str, str | None]:
-    """Return the workers by slot, limited to the job's current number of replicas.
+    """Return the workers by position, limited to the job's current number of replicas.
 
-    Slots that the job had only at a larger size are dropped, so that they do not count as vacant.
+    A position is a replica, a pipeline stage and a TP slot. Positions that the job had only at a
+    larger size are dropped, so that they do not count as vacant.
     """
     numbers = {slot: int(slot.split()[1]) for slot in members}
     active = {numbers[slot] for slot, member in members.items() if member}
@@ -273,7 +274,7 @@ class JobStats:
                 self._add_steps((line,))
 
     def seconds_of_last_hour(self, now: float) -> dict[State, float]:
-        """Return the seconds in each state during the hour before `now`, or since the launch."""
+        """Return the time breakdown of the hour before `now`, or since the launch if shorter."""
         before = dict.fromkeys(State, 0.0)
         begun = now - HOUR
         if self._hour and self._hour[0][0] <= begun + MINUTE:

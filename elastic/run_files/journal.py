@@ -1,10 +1,10 @@
 """The recorder, which writes a run's journal.jsonl, steps.jsonl and final summary.json.
 
-The recorder receives the messages that the leading controller reads, and the effects of its
-decisions. It makes one journal entry for each change and one line of steps.jsonl for each committed
-step, and passes both to its listener (the live view). Lines wait in memory until `write` succeeds
-(`elastic.run_files.writer`), so no worker and no decision ever waits for a file. A new leader
-continues its predecessor's files in whatever state they are. It reports damaged lines in the
+The recorder receives the messages that the leading controller reads, and the actions that it
+decides on. It makes one journal entry for each change and one line of steps.jsonl for each
+committed step, and passes both to its listener (the live view). Lines wait in memory until `write`
+succeeds (`elastic.run_files.writer`), so no worker and no decision ever waits for a file. A new
+leader continues its predecessor's files in whatever state they are. It reports damaged lines in the
 journal, and recreates torn or unwritten lines from the store.
 
 The recorder keeps no steps in memory, and only the entries that must not be written twice. The
@@ -13,8 +13,8 @@ leader, which continues after the last line, misses none of them.
 
 steps.jsonl has each step of the job's history once. When a plan rolls back to a checkpoint, the
 lines of the repeated steps are removed after all earlier writes, and the `taken_back` entry says
-how many there were. A new leader recognizes such lines by their generation, and removes any that
-remain.
+how many there were. A new leader recognizes such lines by their plan generation, and removes any
+that remain.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class Recorder:
     def record(
         self, at: float, seen: StoreMessage | JournalEntry | Finish, revision: int = 0
     ) -> None:
-        """Record the entries and step lines that follow from a message or an effect.
+        """Record the journal entries and step lines for a store message or a controller action.
 
         `at` is when the leader read or performed it, on the job's clock. `revision` is the store
         revision of the message's key.
@@ -190,7 +190,7 @@ class Recorder:
             self._add_once(at, entry)
 
     def record_findings(self, at: float) -> None:
-        """Record the damaged lines found when opening the files, and finish pending rollbacks."""
+        """Journal the damaged lines found on opening the files, and drop rolled-back step lines."""
         for problem in self._damage:
             self._add_once(at, DamagedFileEntry(problem=problem))
         for generation, step in list(self._returns.items()):
@@ -246,7 +246,7 @@ class Recorder:
         return (entry for entry in entries if not isinstance(entry, CallbackOutputEntry))
 
     def _read(self, name: str, kind: type[Record]) -> Iterator[Record]:
-        """Yield the records of a file. Damaged lines are noted and skipped."""
+        """Yield the parsed lines of the journal or steps.jsonl. Note and skip damaged lines."""
 
         def note(damage: DamagedFile) -> None:
             self._damage.append(str(damage))
@@ -289,7 +289,7 @@ class Recorder:
             self.add_entry(at, entry)
 
     def _resume_steps(self, plans: Mapping[int, Plan]) -> StepAssembler:
-        """Return an assembler that continues after the last valid line of steps.jsonl."""
+        """Return a `StepAssembler` that continues after the last valid line of steps.jsonl."""
         discarded = tuple(
             (entry.generation, entry.step) for entry in self.journaled.of(TakenBackEntry)
         )

@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 
 class FollowedDir:
-    """The directory that is at `path` at the first write, wherever it is moved later."""
+    """A run directory that is at `path` at the first write, and is followed if it is renamed."""
 
     def __init__(self, path: Path) -> None:
         self._path = path.resolve()

@@ -19,8 +19,8 @@ WINDOW = 50
 class Progress(msgspec.Struct, frozen=True):
     """The training progress at `step` (counted from 0) of `steps`. Unknown values are None.
 
-    Rates and shares cover the recent steps of the latest generation. `elastic.run_files.speed`
-    defines the rates.
+    Rates and shares cover the recent steps under the latest plan. `elastic.run_files.speed` defines
+    the rates.
     """
 
     step: int
@@ -50,13 +50,13 @@ class Progress(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class RecentSteps:
-    """The last `WINDOW` step lines, and the last `WINDOW` lines of steps with validation."""
+    """The last `WINDOW` lines of steps.jsonl, and the last `WINDOW` that include validation."""
 
     _lines: deque[StepLine] = field(default_factory=lambda: deque(maxlen=WINDOW))
     _validated: list[StepLine] = field(default_factory=list)
 
     def add(self, lines: Sequence[StepLine]) -> None:
-        """Add a line, or a batch from `RunReader.batches`. Steps may repeat after a rollback."""
+        """Add a step line, or a batch from `RunReader.batches`. Rollbacks may repeat steps."""
         first = lines[0]
         while self._validated and self._validated[-1]["step"] >= first["step"]:
             self._validated.pop()

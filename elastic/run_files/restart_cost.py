@@ -61,7 +61,8 @@ def restart_cost(
     """Compare the run with a restarting job, or return None if no failure has stopped the run.
 
     `seconds` are the current totals of `time_breakdown`. Only the starts, plans and checkpoints
-    among the `entries` are read. `stalls` are the seconds for which each save blocked training.
+    among the journal `entries` are read. `stalls` are the seconds for which each save blocked
+    training.
     """
     # Failures that one recovery handled need one restart.
     failed = [recovery for recovery in time_breakdown.recoveries if recovery.failures]
@@ -117,7 +118,7 @@ def restart_cost(
 
 
 def _starts(entries: Sequence[JournalEntry]) -> Iterator[tuple[float, list[CheckpointEntry]]]:
-    """Yield the time and the checkpoints of each launch that got a plan.
+    """Yield the start time and the checkpoints of each launch of the job that got a plan.
 
     Node-local checkpoints do not count, because they are lost with their node.
     """

@@ -4,8 +4,8 @@ Files are read in parts, so a run of a million steps needs no more memory than a
 line may be written slightly later than an entry with the same time, which callers can notice.
 
 The clocks of hosts differ, so a new leader's entries may appear to be earlier or much later than
-the steps that they follow. A step is therefore always ordered after the plan of its generation, and
-before the next plan.
+the steps that they follow. A step is therefore always ordered after the plan under which it ran,
+and before the next plan.
 """
 
 from __future__ import annotations
@@ -66,8 +66,10 @@ _Shown = msgspec.defstruct(
 
 
 class Position(msgspec.Struct, frozen=True):
-    """The position of a reader. `ends` has the offset in each file, and the bytes just before
-    it."""
+    """A reader's position in the journal and in steps.jsonl.
+
+    `ends` has the offset in each file, and the bytes just before that offset.
+    """
 
     ends: tuple[tuple[int, bytes], ...] = ((0, b""), (0, b""))
     seen: frozenset[int] = frozenset()
@@ -93,7 +95,7 @@ class RunReader:
 
     @property
     def position(self) -> Position:
-        """The reader's position. It is valid only between two reads."""
+        """The reader's offsets in the run's files. They are valid only between two reads."""
         ends = tuple(
             (source.tail.offset, source.tail.last) for source in (self._journal, self._steps)
         )
@@ -105,7 +107,7 @@ class RunReader:
             yield from batch if isinstance(batch, list) else (batch,)
 
     def batches(self) -> Iterator[JournalEntry | list[StepLine]]:
-        """Yield each new journal entry, and consecutive step lines of one generation as a list.
+        """Yield each new journal entry, and consecutive step lines under one plan as a list.
 
         Only the first step of a list can include validation or follow a save.
         """
@@ -174,7 +176,7 @@ class RunReader:
         yield entry
 
     def _time_of(self, line: Any) -> float:
-        """Return the commit time of a step. It is estimated for early versions, which omit it."""
+        """Return the commit time of a step, or an estimate for files of early everstep versions."""
         return float(self._last_at + line.seconds if line.at is None else line.at)
 
 
@@ -188,7 +190,7 @@ class _Source:
         self.tail = Tail(path, offset, kind)
 
     def read_part(self) -> None:
-        """Read the next part, if there is any."""
+        """Read the next chunk of the file, if there is any."""
         self.waiting.extend(self.tail.read(PART_BYTES))
         self.may_have_more = bool(self.waiting)
 

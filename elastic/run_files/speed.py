@@ -29,7 +29,7 @@ def training_seconds(line: StepLine) -> float:
 
 
 def speed_of(lines: Sequence[StepLine]) -> Speed:
-    """Return the combined throughput of some step lines. Older lines have only token counts."""
+    """Return the combined throughput of step lines. Older versions wrote only token counts."""
     tokens = seconds = gpu_tokens = gpu_seconds = flops = flop_seconds = used = possible = 0.0
     for line in lines:
         if (took := training_seconds(line)) <= 0:
@@ -48,7 +48,7 @@ def speed_of(lines: Sequence[StepLine]) -> Speed:
 
 
 def speed_scalars(lines: Sequence[StepLine]) -> dict[str, float]:
-    """Return the known throughput scalars of these lines, by their TensorBoard and W&B names."""
+    """Return the known throughput scalars of step lines, by their TensorBoard and W&B names."""
     speed = speed_of(lines)
     points = {
         "tokens_per_second": speed.tokens_per_second,

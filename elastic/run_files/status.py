@@ -97,7 +97,7 @@ class JobStatus(msgspec.Struct, frozen=True):
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
-    """Return the status of a job with `steps` steps at `now`, which must not precede any entry."""
+    """Return the status at `now` of a job with `steps` steps. No journal entry may be later."""
     condition, since, reason = _condition(stats, now)
     plan, line = stats.plan, stats.line
     saved = max(stats.saved.values(), key=attrgetter("at"), default=None)
@@ -160,7 +160,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
 
 
 def _condition(stats: JobStats, now: float) -> tuple[Condition, float, str]:
-    """Return the job's condition, the time at which it began, and its reason."""
+    """Return the job's overall state, such as recovering, with its start time and its reason."""
     found = stats.condition, stats.since, stats.reason
     if stats.condition in ENDED:
         return found

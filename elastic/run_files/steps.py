@@ -2,8 +2,8 @@
 
 Every rank reports every step that it commits, but only some reports are sent immediately, and the
 last reports of a dying rank may never arrive. A step's metrics are equal on all ranks, so any one
-report provides them. The line is due once two ranks have reported immediately: the first and the
-last, because no single failure takes both.
+report provides them. The first and the last rank report immediately, because no single failure
+takes both. The line is ready to write (due) once both have reported.
 
 A replica's weights digest is the sum of its ranks' digests, so a step with digests needs the
 reports of all ranks. If one is missing, the line is due with that of the next step. A rank that
@@ -43,7 +43,7 @@ DiscardedSteps = tuple[tuple[int, int], ...]
 
 
 def is_void(generation: int, step: int, discarded: DiscardedSteps) -> bool:
-    """Return whether a later rollback discarded the `step` that `generation` committed."""
+    """Return whether a later rollback discarded the `step` committed under plan `generation`."""
     return any(generation < later and step >= first for later, first in discarded)
 
 
@@ -94,7 +94,7 @@ class StepLine(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class CommittedStep:
-    """The line of a committed step, with the additional facts that the journal needs.
+    """A committed step's line of steps.jsonl, with the additional facts that the journal needs.
 
     `replica_digests` covers the replicas that reported completely. `since` is the store revision of
     the first report.
@@ -106,13 +106,13 @@ class CommittedStep:
 
     @property
     def replicas_equal(self) -> bool | None:
-        """Whether all known replica digests agree, or None if none is known."""
+        """Whether the replicas' known weight digests all agree, or None if none is known."""
         digests = {digest for _, digest in self.replica_digests}
         return len(digests) == 1 if digests else None
 
 
 class StepAssembler:
-    """A collector of step reports, which returns steps in order once their lines are due.
+    """A collector of the ranks' step reports, which returns each step's line in order when ready.
 
     Reports are dropped if their step's line was already returned, if the step is not later than
     `after`, or if a rollback has discarded the step.
@@ -137,11 +137,11 @@ class StepAssembler:
 
     @property
     def waits_since(self) -> int | None:
-        """The store revision of the oldest report whose line is not due yet, or None."""
+        """The store revision of the oldest step report whose line is not ready yet, or None."""
         return min(self._since.values(), default=None)
 
     def add_report(self, report: StepDone, revision: int = 0) -> list[CommittedStep]:
-        """Add a report that has this store `revision`, and return the steps that became due."""
+        """Add a rank's step report with its store `revision`. Return the steps now ready to log."""
         computed = report.generation, report.step, report.compute_seconds
         self._computed[report.replica] = max(computed, self._computed.get(report.replica, computed))
         self._fullest = max(self._fullest, (report.generation, report.peak_memory_bytes or 0))
@@ -156,9 +156,9 @@ class StepAssembler:
         return self._assemble(report.step) if self._is_due(report.step) else []
 
     def discard_steps(self, generation: int, step: int) -> tuple[list[CommittedStep], int]:
-        """Discard `step` and all later steps, which `generation` repeats.
+        """Discard `step` and all later steps, which are repeated under plan `generation`.
 
-        Returns the earlier steps whose lines were not due yet, and the number of discarded steps.
+        Returns the earlier steps whose lines were not ready yet, and the number of discarded steps.
         """
         self.discarded = (*self.discarded, (generation, step))
         void = max(0, max(self._after, *self._reports, step - 1) + 1 - step)
@@ -299,7 +299,7 @@ def _replica_digests(plan: Plan, reports: Sequence[StepDone]) -> tuple[tuple[int
 def _with_experts(
     plan: Plan, reports: Sequence[StepDone], dense: tuple[tuple[int, str], ...]
 ) -> tuple[tuple[int, str], ...]:
-    """Add the experts of the expert-parallel groups to the digests of the dense weights.
+    """Add the digests of the EP groups' expert weights to the digests of the dense weights.
 
     Each copy of the experts that differs from the first one adds another digest.
     """

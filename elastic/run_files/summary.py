@@ -168,14 +168,14 @@ def _line(failure: Mapping[str, Any], evidence: str) -> str:
 
 
 class _ByGeneration(Generic[OfGeneration]):
-    """An index of entries by generation, because a run may have 10,000 entries and lookups."""
+    """An index of journal entries by plan generation, for runs with 10,000 entries and lookups."""
 
     def __init__(self, entries: Sequence[OfGeneration]) -> None:
         self._entries: Sequence[OfGeneration] = entries
         self._highest = list(accumulate((entry.generation for entry in entries), max))
 
     def first(self, least: int) -> OfGeneration | None:
-        """Return the first entry whose generation is at least `least`, or None."""
+        """Return the first journal entry whose plan generation is at least `least`, or None."""
         index = bisect_left(self._highest, least)
         return self._entries[index] if index < len(self._entries) else None
 
@@ -229,7 +229,7 @@ def _skipped_updates(entries: Sequence[JournalEntry]) -> int:
 
 
 def _failures(entries: Sequence[JournalEntry]) -> list[FailureEntry]:
-    """Return one entry per failure, which merges all reports of that failure."""
+    """Return one journal entry per failure, which merges all reports of that failure."""
     found: list[list[FailureEntry]] = []
     groups: dict[str, list[FailureEntry]] = {}
     for entry in entries:
@@ -253,9 +253,9 @@ def _names(failure: FailureEntry) -> tuple[str, ...]:
 
 
 def _joined(group: Sequence[FailureEntry]) -> FailureEntry:
-    """Merge the reports of one failure into one entry.
+    """Merge the journal entries that report the same failure into one.
 
-    The kind, GPU and evidence come from the worst report. The time and the position come from the
+    The kind, GPU and evidence come from the worst report. The time and the step come from the
     report of the process that ended.
     """
     if len(group) == 1:

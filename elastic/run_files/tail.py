@@ -71,9 +71,9 @@ class Tail:
 
 
 class RunTail:
-    """A reader that passes a run's new entries and step lines to a listener.
+    """A reader that passes a run's new journal entries and step lines to a listener.
 
-    It gives other processes what the recorder gives to the listener in its own process.
+    Other processes thus get the same stream as the listener in the leader's own process.
     """
 
     def __init__(self, run_dir: Path, listener: Listener) -> None:
@@ -90,7 +90,7 @@ class RunTail:
         """The ids of the injected faults that the delivered entries report as fired."""
 
     def deliver(self) -> None:
-        """Pass the new step lines and entries to the listener."""
+        """Pass the new step lines and journal entries to the listener."""
         for step in self._steps.read():
             # A rollback removes lines, after which the file is read again from its start.
             if (newest := (step["generation"], step["step"])) > self._newest:

@@ -3,10 +3,10 @@
 Every second since the launch belongs to exactly one state, so the states add up to the wall time.
 Every view of a run takes its times from here, so that no two disagree. The module does no I/O.
 
-Time is settled (assigned to states) from commit to commit. In between, entries leave marks, each of
-which says that the job entered a state at some time. Entries are written later than the events that
-they describe, so a commit is settled only when the next one is known. By then all marks of its
-interval have arrived, in whatever order.
+Time is settled (assigned to states) from commit to commit. In between, journal entries leave marks,
+each of which says that the job entered a state at some time. Entries are written later than the
+events that they describe, so a commit is settled only when the next one is known. By then all marks
+of its interval have arrived, in whatever order.
 
 Apart from validation, the remaining time between two commits is work. The part of it that the step
 would take at full speed is productive (`elastic.run_files.full_speed`). The rest is the cost of
@@ -105,9 +105,10 @@ _AFTER_PHASE = {
 
 
 class _Mark(NamedTuple):
-    """A change of the job to `state` at the time `at`.
+    """The moment `at` which the job switched to the activity `state`, such as recovering.
 
-    In the mark of a plan, `dropped` is the fraction of the preceding work that was discarded.
+    If a new plan caused the switch, `dropped` is the fraction of the preceding work that was
+    discarded.
     """
 
     at: float
@@ -116,7 +117,7 @@ class _Mark(NamedTuple):
 
 
 class _Generation(NamedTuple):
-    """The properties that a plan gives to its steps.
+    """The properties of a plan that affect how the time of its steps is accounted.
 
     `size` is the number of replicas, or 0 in a job of fixed size. `defers` says whether a step may
     defer samples to the next one.
@@ -140,7 +141,7 @@ class _Workload(NamedTuple):
 
 
 class _Commit(NamedTuple):
-    """A committed step whose time is not settled yet.
+    """A committed step whose time has not been assigned to activities yet.
 
     At the end of a run, `step` is None, and the work after the last step counts as `rest`.
     """
@@ -173,7 +174,7 @@ class Recovery:
 
 @dataclass(slots=True)
 class TimeBreakdown:
-    """The seconds that one run has spent in each state.
+    """The seconds that one run has spent on each activity (`State`).
 
     `add` takes journal entries and step lines in the order in which they were written. A line may
     arrive `late_steps` steps after its step, even after the entries of a later recovery.
@@ -214,7 +215,7 @@ class TimeBreakdown:
         return not math.isnan(self._settled_to)
 
     def seconds(self, now: float | None = None) -> dict[State, float]:
-        """Return the seconds in each state until `now`, or else until the second-last commit."""
+        """Return the seconds per activity until `now`, or else until the second-last commit."""
         totals = dict(self._totals)
         if now is None or not self._has_begun or self._is_over:
             return totals
@@ -280,7 +281,7 @@ class TimeBreakdown:
         self._last_at = max(self._last_at, entry.at)
 
     def add_steps(self, lines: Sequence[Any]) -> None:
-        """Add a batch of lines from `RunReader.batches`, much faster than `add` would."""
+        """Add a batch of step lines from `RunReader.batches`, much faster than `add` would."""
         self._last_at = max(self._last_at, lines[-1]["at"])
         for index, line in enumerate(lines):
             before = self._next
@@ -350,7 +351,7 @@ class TimeBreakdown:
         self._state = State.STARTUP
 
     def _stall(self, step: int, seconds: float) -> None:
-        """Record that a save blocked `step`, which may already be settled.
+        """Record that a save blocked `step`, whose time may already be accounted for.
 
         The stall is taken first from the time by which the step exceeded its full-speed time.
         """
@@ -361,7 +362,7 @@ class TimeBreakdown:
             self._stalls[step] = self._stalls.get(step, 0.0) + seconds
 
     def _move(self, step: int, source: State, target: State, most: float) -> float:
-        """Move up to `most` seconds of a settled step to another state, and return how many."""
+        """Reassign up to `most` seconds of a past step to another activity, and return how many."""
         moved = min(most, self._worth[source][step])
         self._worth[source][step] -= moved
         self._totals[source] -= moved
@@ -381,13 +382,13 @@ class TimeBreakdown:
     # Settling.
 
     def _settle_next(self, following: _Commit | None) -> None:
-        """Settle the pending commit, and make `following` the pending one."""
+        """Account for the time up to the pending commit, and make `following` the pending one."""
         if self._next is not None:
             self._settle(self._next)
         self._next = following
 
     def _settle(self, commit: _Commit) -> None:
-        """Assign all time up to this commit to states."""
+        """Assign all time up to this commit to activities."""
         until = max(commit.at, self._settled_to)
         if self.late_steps and commit.step is not None and commit.at < self._settled_to:
             # A snapshot carried this step over from the previous start, whose time is settled.
@@ -424,7 +425,7 @@ class TimeBreakdown:
             self._take_out_warm_up()
 
     def _take_out_warm_up(self) -> None:
-        """Count the first steps' time above full speed as slow.
+        """Count as slow the time by which the first steps exceeded the full-speed step time.
 
         Those steps had nothing to be compared with, and may have compiled kernels.
         """
@@ -435,20 +436,20 @@ class TimeBreakdown:
             )
 
     def _is_plain(self, commit: _Commit) -> bool:
-        """Return whether a step directly follows the settled ones, as nearly all steps do."""
+        """Return whether a step directly follows those already accounted, as nearly all do."""
         is_next = self._state is WORK and commit.step == len(self._worth[WORK])
         is_known = commit.workload == self._workload and self._speed.steps >= WARM_STEPS
         pauses = commit.valid_seconds or commit.save_seconds
         return is_next and is_known and not self._marks and not pauses
 
     def _measure(self, work: Sequence[float], strength: Strength) -> list[float]:
-        """Record the durations of uninterrupted steps, and return their productive seconds."""
+        """Record durations of uninterrupted steps, and return their seconds at full speed."""
         productive = self._speed.add(work, strength)
         self.usual_seconds = self._speed.measured.value or self.usual_seconds
         return productive
 
     def _settle_work(self, commits: Iterable[float], strength: Strength) -> None:
-        """Settle uninterrupted steps, given the times of their commits."""
+        """Account for the time of uninterrupted steps, given the times of their commits."""
         times = [self._settled_to, *commits]
         if times != sorted(times):
             times = list(accumulate(times, max))
@@ -464,7 +465,7 @@ class TimeBreakdown:
             self._stall(step, self._stalls.pop(step))
 
     def _spans(self, until: float) -> tuple[list[tuple[State, float]], State]:
-        """Return the states and lengths of the spans since the last commit, and the final state."""
+        """Return the (activity, seconds) spans since the last commit, and the final activity."""
         spans: list[tuple[State, float]] = []
         state, since = self._state, self._settled_to
         for mark in sorted(self._marks, key=itemgetter(0)):
@@ -482,7 +483,7 @@ class TimeBreakdown:
     def _divided(
         self, spans: Sequence[tuple[State, float]], commit: _Commit
     ) -> Iterator[tuple[State, float]]:
-        """Yield the spans, with work divided into productive time and the kinds of lost time."""
+        """Yield (activity, seconds) spans, with training split into productive and lost time."""
         *before, (last, length) = spans
         yield from (span for span in spans if span[0] is not WORK)
         interrupted = sum(seconds for state, seconds in before if state is WORK)
@@ -528,6 +529,6 @@ def time_breakdown_of(entries: Sequence[JournalEntry], steps: Iterable[StepLine]
 
 
 def _finished(spans: Sequence[tuple[State, float]]) -> list[tuple[State, float]]:
-    """Return the spans, with everything after the last span of work also counted as work."""
+    """Return the (activity, seconds) spans, with the last training span extended to the end."""
     last = max((index for index, span in enumerate(spans) if span[0] is WORK), default=0)
     return [*spans[:last], (WORK, sum(seconds for _, seconds in spans[last:]))]

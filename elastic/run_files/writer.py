@@ -22,7 +22,7 @@ MOST_WAITING_BYTES = 16 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True, eq=False)
 class WaitingLine:
-    """A buffered line for `file`.
+    """A journal or step line that is waiting to be written to `file`.
 
     The line can be recreated from the store's changes since the revision `since`. That is None if
     the line does not come from the store.
@@ -62,7 +62,7 @@ class Dropped:
 
 
 class LineWriter:
-    """A queue that accepts lines at any time, and writes them when the files allow it."""
+    """A queue that accepts journal and step lines at any time, and writes them when it can."""
 
     def __init__(self, most_bytes: int = MOST_WAITING_BYTES) -> None:
         self._most_bytes = most_bytes
@@ -80,7 +80,8 @@ class LineWriter:
     def since(self) -> int | None:
         """The oldest store revision whose lines are not safely written, or None if all are.
 
-        The latest step line never counts as safe, because it may turn out to be torn.
+        The latest step line never counts as safe, because it may turn out to be only partly
+        written.
         """
         with self._lock:
             lines = (item for item in self._lines if isinstance(item, WaitingLine))
@@ -96,7 +97,7 @@ class LineWriter:
                 self._drop()
 
     def add_cut(self, cut: WaitingCut) -> None:
-        """Add a truncation to the end of the queue."""
+        """Add the truncation of a file to the end of the write queue."""
         with self._lock:
             self._lines.append(cut)
 

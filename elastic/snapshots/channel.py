@@ -42,7 +42,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OpenSlot(Message, frozen=True, tag="OpenSlot"):
-    """A rank's request to clear a snapshot slot for writing.
+    """A rank's request to clear one of its snapshot buffers (slots) for writing.
 
     The response is Done, followed by the file descriptor of the slot's memory.
     """
@@ -52,9 +52,10 @@ class OpenSlot(Message, frozen=True, tag="OpenSlot"):
 
 
 class FinalizeSlot(Message, frozen=True, tag="SealSlot"):
-    """A rank's request to keep a filled slot, and to copy it to the address `buddy` if given.
+    """A rank's request to keep a filled snapshot buffer, and to copy it to `buddy` if given.
 
-    The shard's index follows as raw bytes.
+    `buddy` is the address of the node that keeps the backup. The shard's index follows as raw
+    bytes.
     """
 
     slot: SlotId
@@ -65,9 +66,9 @@ class FinalizeSlot(Message, frozen=True, tag="SealSlot"):
 
 
 class CopySlot(Message, frozen=True, tag="CopySlot"):
-    """An agent's request to its buddy node to store a copy of a snapshot shard.
+    """An agent's request to its backup (buddy) node to store a copy of a snapshot shard.
 
-    After the buddy's first Done, the agent sends the index, the buffer and a Described. A second
+    After the buddy's first Done, the agent sends the index, the buffer and a ShardInfo. A second
     Done confirms that the copy is verified and stored.
     """
 
@@ -91,7 +92,7 @@ class Release(Message, frozen=True, tag="Release"):
 class Describe(Message, frozen=True, tag="Describe"):
     """A reader's request for a snapshot shard's checksums, and optionally for its index.
 
-    The response is Described, followed by the index if `with_index` is set.
+    The response is ShardInfo, followed by the index if `with_index` is set.
     """
 
     snapshot: SnapshotId

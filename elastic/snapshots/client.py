@@ -1,7 +1,8 @@
 """The clients with which a rank writes snapshots to its agent and reads earlier snapshots.
 
 All calls block. They raise ConnectionError if an agent is gone or rejects the request, as it does
-once a new generation is announced. They raise OSError with ENOMEM if a node is out of memory.
+once the ranks are told to stop for a new plan. They raise OSError with ENOMEM if a node is out of
+memory.
 """
 
 from __future__ import annotations
@@ -53,10 +54,10 @@ class SnapshotLost(OSError):
 
 
 class SnapshotWriter:
-    """The writer of one rank's snapshots in one generation. The rank runs on `node`.
+    """The writer of one rank's snapshots while one plan applies. The rank runs on `node`.
 
     Different threads may call different methods at the same time. The calls block each other only
-    if they use the same slot.
+    if they use the same snapshot buffer (slot).
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class SnapshotWriter:
         self._mapped: dict[int, tuple[int, mmap.mmap]] = {}
 
     def memory(self, slot: int, size: int) -> mmap.mmap:
-        """Make the agent discard a slot's snapshot, and return the slot's shared memory.
+        """Make the agent clear a snapshot buffer (slot), and return the buffer's shared memory.
 
         The same object is returned as long as the size does not change. For size 0, the memory has
         one unused byte.
@@ -97,9 +98,10 @@ class SnapshotWriter:
             return known[1]
 
     def finalize(self, slot: int, step: int, index: bytes) -> None:
-        """Declare that a slot contains the state after `step`.
+        """Declare that a snapshot buffer (slot) contains the training state after `step`.
 
-        Returns once the agent and its buddy node, if any, both have the buffer and the `index`.
+        Returns once the agent and its backup (buddy) node, if any, both have the buffer and the
+        `index`.
         """
         if len(index) > MOST_INDEX_BYTES:
             raise ValueError(
@@ -113,7 +115,7 @@ class SnapshotWriter:
             agent.answer(Done)
 
     def release(self, committed: int) -> None:
-        """Let the agent and its buddy node drop the snapshots from before step `committed`."""
+        """Let the agent and its backup node drop the snapshots from before step `committed`."""
         with self._releasing.use() as agent:
             agent.send(Release(SnapshotId(self._generation, committed), self._buddy))
             agent.answer(Done)
@@ -183,11 +185,11 @@ class SnapshotReader:
         self.world_size = len(self._files or plan.holders)
 
     def index(self, rank: int) -> bytes:
-        """Return the index with which `rank` finalized its shard."""
+        """Return the index that `rank` stored with its snapshot shard to describe the contents."""
         return self._from_intact_copy(rank, lambda copy: copy.index())
 
     def read(self, rank: int, ranges: Ranges) -> None:
-        """Fill the `ranges` from the buffer of `rank`. Ranges may overlap and be in any order.
+        """Fill `ranges` from the snapshot shard of `rank`. They may overlap and be in any order.
 
         Each call fetches and verifies whole blocks, once per block, so pass many ranges at once.
         """
@@ -284,7 +286,7 @@ class _CopyInMemory:
         return self._channel.answer(ShardInfo).checksums
 
     def request(self, numbers: Sequence[int]) -> None:
-        """Request several blocks at once. The caller must then read them in the same order."""
+        """Request several blocks of the shard at once. The caller must read them in that order."""
         runs: list[tuple[int, int]] = []
         for number in numbers:
             if runs and sum(runs[-1]) == number:

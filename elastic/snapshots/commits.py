@@ -8,9 +8,9 @@ previous vote. That result is already available, because no rank can finish a st
 has not started. So the ranks agree one step late, without waiting for each other.
 
 A rank's vote lists its pending snapshots that are not yet on two nodes. A snapshot that no rank
-lists is committed, which frees the memory of all older snapshots. A rank has three slots: for the
-committed snapshot, the snapshot being voted on, and the new snapshot. If the network is too slow,
-no slot is free, and the step gets no snapshot.
+lists is committed, which frees the memory of all older snapshots. A rank has three snapshot buffers
+(slots): for the committed snapshot, the snapshot being voted on, and the new snapshot. If the
+network is too slow, no slot is free, and the step gets no snapshot.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ SLOTS = 3
 
 
 class Commits:
-    """The commit state of one rank's snapshots in one generation. A step identifies a snapshot."""
+    """Which of one rank's snapshots are committed, under one plan. A step identifies a snapshot."""
 
     def __init__(self) -> None:
         self.committed: int | None = None
@@ -34,12 +34,12 @@ class Commits:
         return tuple(step for step in self._slots if step != self.committed)
 
     def begin_vote(self) -> tuple[int, ...]:
-        """Begin a commit vote, and return the steps of the snapshots that it covers."""
+        """Begin the ranks' vote on committing snapshots, and return the steps that it covers."""
         self._voted_on = self.under_way
         return self._voted_on
 
     def count(self, incomplete: Collection[int]) -> int | None:
-        """Apply the result of the current vote, and return the step that it commits, if any."""
+        """Apply the ranks' vote, and return the step whose snapshot it commits, if any."""
         complete = [step for step in self._voted_on if step not in incomplete]
         self._voted_on = ()
         if not complete:
@@ -49,7 +49,7 @@ class Commits:
         return newest
 
     def take_slot(self, step: int) -> int | None:
-        """Reserve and return a slot for the snapshot of `step`, or None if all slots are in use."""
+        """Reserve and return a free buffer (slot) for the snapshot of `step`, or else None."""
         free = sorted(set(range(SLOTS)).difference(self._slots.values()))
         if not free:
             return None

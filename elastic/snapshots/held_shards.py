@@ -1,12 +1,14 @@
 """A node's record of the snapshot shards that it holds, and of which shards may still change.
 
 This module does no I/O. A shard is one rank's part of a snapshot. It is stored in one of the rank's
-slots on the rank's own node, and in the slot with the same ID on the buddy node.
+snapshot buffers (slots) on the rank's own node, and in the slot with the same ID on the backup
+(buddy) node.
 
 The planner chooses a snapshot from the nodes' reports, and must not miss a committed snapshot. So a
-node fences earlier generations at the moment it reports. Their ranks may still be alive, but they
-cannot add, overwrite or drop a shard on this node. A step is committed only after both nodes have
-accepted each of its shards, so a committed step appears in both nodes' reports.
+node locks out (fences) the ranks of earlier plan generations at the moment it reports. Those ranks
+may still be alive, but they cannot add, overwrite or drop a shard on this node. A step is committed
+only after both nodes have accepted each of its shards, so a committed step appears in both nodes'
+reports.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ Content = TypeVar("Content")
 
 
 class SlotId(NamedTuple):
-    """The ID of one of the `commits.SLOTS` snapshot buffers that a rank has in a generation."""
+    """The ID of one of the `commits.SLOTS` snapshot buffers that a rank has under one plan."""
 
     generation: int
     rank: int
@@ -39,10 +41,10 @@ class _Shard(Generic[Content]):
 
 
 class HeldShards(Generic[Content]):
-    """The complete snapshot shards on one node, during one incarnation of its agent.
+    """The complete snapshot shards that one agent process holds in its node's memory.
 
-    Writers call `clear`, `add` and `release`, which raise Refused for a fenced generation. The
-    agent calls `fence` and `keep`.
+    Writers call `clear`, `add` and `release`, which raise Refused once their plan generation is
+    locked out (fenced). The agent calls `fence` and `keep`.
     """
 
     def __init__(self) -> None:
@@ -55,7 +57,7 @@ class HeldShards(Generic[Content]):
         return slot in self._held
 
     def clear(self, slot: SlotId) -> None:
-        """Forget the shard in a slot that is about to be overwritten."""
+        """Forget the shard in a snapshot buffer (slot) that is about to be overwritten."""
         self.admit(slot.generation)
         shard = self._held.get(slot)
         if shard is None:
@@ -72,7 +74,7 @@ class HeldShards(Generic[Content]):
         del self._held[slot]
 
     def add(self, slot: SlotId, step: int, world_size: int, content: Content) -> None:
-        """Record that a cleared slot contains the rank's complete shard for `step`."""
+        """Record that a cleared snapshot buffer contains the rank's complete shard for `step`."""
         self.admit(slot.generation)
         if slot in self._held:
             raise Refused(
@@ -93,7 +95,7 @@ class HeldShards(Generic[Content]):
         }
 
     def admit(self, generation: int) -> None:
-        """Raise Refused if the writers of `generation` are fenced."""
+        """Raise Refused if the ranks of plan `generation` may not write snapshots any more."""
         if generation < self.generation:
             raise Refused(
                 f"generation {generation} is over, because generation {self.generation} was "
@@ -101,7 +103,10 @@ class HeldShards(Generic[Content]):
             )
 
     def fence(self, generation: int) -> tuple[HeldSnapshot, ...]:
-        """Fence all generations before `generation`, and return their snapshots, oldest first."""
+        """Block writes by ranks of plans before `generation`, and return their snapshots.
+
+        The oldest snapshot comes first.
+        """
         self.generation = max(self.generation, generation)
         ranks: dict[tuple[SnapshotId, int], set[int]] = {}
         for slot, shard in self._held.items():
@@ -110,7 +115,7 @@ class HeldShards(Generic[Content]):
         return tuple(HeldSnapshot(*key, tuple(sorted(ranks[key]))) for key in sorted(ranks))
 
     def keep(self, generation: int, *kept: SnapshotId | None) -> None:
-        """Apply the plan of `generation`: drop earlier generations' snapshots, except `kept`."""
+        """Drop the snapshots taken under plans before `generation`, except `kept`."""
         if generation < self.generation:
             # This plan is stale. The next plan may rely on any snapshot that was reported since.
             return

@@ -37,8 +37,9 @@ def problem(
 ) -> str | None:
     """Return why this node lacks the host memory for its snapshots, or None if it has enough.
 
-    A node with a buddy also needs memory for the same number of ranks from another node. Slots that
-    the agent has already allocated count as used memory, so call this before any are allocated.
+    A node that keeps another node's backups also needs memory for the same number of ranks from
+    that node. Snapshot buffers that the agent has already allocated count as used memory, so call
+    this before any are allocated.
     """
     copies = 2 if has_buddy else 1
     lack = shortage(bytes_per_rank * ranks_here * SLOTS * copies, root)

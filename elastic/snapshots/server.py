@@ -1,8 +1,8 @@
 """An agent's snapshot server, which holds its ranks' snapshots and copies from another node.
 
-Each slot is an anonymous file (memfd) that the agent owns, so it outlives the rank that fills it
-and does not count against /dev/shm. Ranks get its file descriptor over a Unix socket. Buddy nodes
-and readers use TCP.
+Each snapshot buffer (slot) is an anonymous file (memfd) that the agent owns, so it outlives the
+rank that fills it and does not count against /dev/shm. Ranks get its file descriptor over a Unix
+socket. Backup copies between nodes and readers use TCP.
 
 Each connection has a thread, which hashes, sends and receives without the GIL. `HeldShards` decides
 which shards are kept, under a lock that no thread holds while it waits. The methods that the agent
@@ -74,7 +74,7 @@ _log = logging.getLogger(__name__)
 
 
 class _Memory:
-    """The memory of a slot. It is freed with its last reference, so never during a copy."""
+    """The memory of a snapshot buffer. It is freed with its last reference, never during a copy."""
 
     def __init__(self, slot: SlotId, size: int, node: int) -> None:
         self.size = size
@@ -101,7 +101,7 @@ class _Shard:
 
 @dataclass(eq=False, slots=True)
 class _Client:
-    """A client's connection, the connection that forwards its shards, and their generation."""
+    """A client's connection, its plan generation, and the connection to its backup node."""
 
     channel: Channel
     buddy: Channel | None = None
@@ -144,14 +144,14 @@ class SnapshotServer:
         return address
 
     def fence(self, generation: int) -> tuple[HeldSnapshot, ...]:
-        """Fence earlier generations, and return their snapshots. See `HeldShards.fence`."""
+        """Block writes from earlier plans, and return their snapshots. See `HeldShards.fence`."""
         with self._lock:
             held = self._shards.fence(generation)
             self._clean_up()
         return held
 
     def keep(self, generation: int, *kept: SnapshotId | None) -> None:
-        """Drop earlier generations' snapshots, except `kept`. See `HeldShards.keep`."""
+        """Drop the snapshots of earlier plans, except `kept`. See `HeldShards.keep`."""
         with self._lock:
             self._shards.keep(generation, *kept)
             self._clean_up()
@@ -177,7 +177,7 @@ class SnapshotServer:
             self._clean_up()
 
     def _clean_up(self) -> None:
-        """Abort the transfers of fenced generations, and free their empty slots.
+        """Abort the transfers of ranks of superseded plans, and free their empty buffers.
 
         The caller must hold the lock.
         """
@@ -357,7 +357,7 @@ class SnapshotServer:
 
     @contextmanager
     def _using(self, client: _Client, slot: SlotId) -> Iterator[None]:
-        """Lock one slot for exclusive use, without blocking other slots."""
+        """Lock one snapshot buffer for exclusive use, without blocking other buffers."""
         if not 0 <= slot.number < SLOTS or slot.rank < 0:
             raise ValueError(f"there is no slot {slot.number} of rank {slot.rank}")
         with self._lock:
@@ -368,7 +368,7 @@ class SnapshotServer:
             yield
 
     def _cleared(self, slot: SlotId, size: int) -> _Memory:
-        """Clear a slot and return its memory, which is reused if it already has this size."""
+        """Clear a snapshot buffer and return its memory, which is reused if it has this size."""
         with self._lock:
             self._shards.clear(slot)
             memory = self._memory.get(slot)
@@ -384,7 +384,7 @@ class SnapshotServer:
         return memory
 
     def _buddy(self, client: _Client, address: str) -> Channel:
-        """Return the client's connection to its buddy node, which is fixed for a generation."""
+        """Return the connection to the client's backup (buddy) node, which is fixed per plan."""
         if client.buddy is None:
             client.buddy = Channel.connect(address, self._token, SILENCE_SECONDS)
             with self._lock:

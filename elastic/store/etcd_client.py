@@ -75,7 +75,7 @@ class Outage:
         self.reason = "the first attempt is still pending"
 
     def failed(self, reason: str) -> None:
-        """Record that an attempt got no response."""
+        """Record that a call to etcd got no response."""
         with self._lock:
             self.reason = reason
             if self._since is not None:
@@ -84,7 +84,7 @@ class Outage:
         logger.warning("%s is not responding (%s). Retrying until it does.", self._name, reason)
 
     def answered(self) -> None:
-        """Record that an attempt got a response."""
+        """Record that a call to etcd got a response."""
         with self._lock:
             if self._since is None:
                 return
@@ -94,7 +94,7 @@ class Outage:
 
 
 def call_metadata(token: str | None) -> tuple[tuple[str, str], ...]:
-    """Return the gRPC metadata that requires a leader and carries the user's token, if any."""
+    """Return the gRPC metadata that requires an etcd leader and has the user's token, if any."""
     leader = ("hasleader", "true")
     return (leader,) if token is None else (leader, ("token", token))
 

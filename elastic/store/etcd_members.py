@@ -80,7 +80,7 @@ class EtcdMembers:
             raise OSError(f"openssl could not create a certificate for etcd: {made.stderr.strip()}")
 
     def access(self) -> StoreConfig:
-        """Return the store settings with which clients connect to the members."""
+        """Return the store settings with which clients connect to the etcd cluster."""
         return StoreConfig(
             endpoints=tuple(endpoint(host, port) for host, port, _ in self.places.values()),
             ca=self.certificate,

@@ -175,7 +175,7 @@ class MemoryStore:
                 watcher.changes.put_nowait(change)
 
     def _since(self, revision: int) -> list[Change]:
-        """Return the changes after `revision`. Each revision has exactly one change."""
+        """Return the store's writes after `revision`. Each revision has exactly one write."""
         count = self._revision - revision
         assert 0 <= count <= len(self._history), (
             f"revision {revision} is not among the last {len(self._history)} of {self._revision}"

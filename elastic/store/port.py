@@ -31,7 +31,7 @@ class AlreadyExists(ValueError):
 
 
 class GuardFailed(RuntimeError):
-    """A write was rejected because its guard's key was deleted or created again."""
+    """A conditional write was rejected because its `Guard`'s key was deleted or created again."""
 
 
 class LeaseLost(RuntimeError):
@@ -72,7 +72,7 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """The condition for a write that `key` exists and was created at `revision`."""
+    """A precondition of a write: `key` must exist and have been created at `revision`."""
 
     key: str
     revision: int
