@@ -109,7 +109,7 @@ def test_workers_whose_words_get_lost_wait_for_each_other_only_until_all_nodes_s
         swallow(started, on=True)
         started.wait_for_line("stalled: all workers wait for each other")
         swallow(started, on=False)
-        started.wait_for_line("runs")
+        started.wait_for_line("is running")
         started.wait_for_line("step ")
         started.process.send_signal(signal.SIGINT)
         started.output.read()
