@@ -39,8 +39,8 @@ GENERAL_FORMAT = 3
 """The format that allows axes of any name, tensors that are blocks or buffers, chunks that are any
 box of their tensor, and `next_sample`."""
 PLAIN_FORMAT = 2
-"""The format for plain GPTs in chunks of whole atoms. Format 1 differs only in its digest of the
-weights."""
+"""The manifest format for plain GPTs, whose chunks are whole sharding units (atoms). Format 1
+differs only in its digest of the weights."""
 
 MANIFEST = "manifest.json"
 TORCH_METADATA = ".metadata"
@@ -189,13 +189,13 @@ class TensorRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     name: str
     shape: tuple[int, ...]
-    """The global shape, with the atom dimension split out."""
+    """The global shape, with the dimension that counts sharding units (atoms) split out."""
     axis: Axis | None
     """The axis along which the parameter is sharded, or None if it is replicated."""
     atom_dim: int
-    """The dimension that counts atoms, or -1 if the parameter is replicated."""
+    """The dimension that counts sharding units (atoms), or -1 if the parameter is replicated."""
     stage: int
-    """The pipeline stage whose slots save the parameter."""
+    """The pipeline stage whose ranks save the parameter."""
     frozen: bool = False
     """Whether the parameter is frozen, and so has no Adam moments. Written only if true."""
 

@@ -38,7 +38,7 @@ class Ending:
     deadline: float
     """The time at which the job ends even without that checkpoint."""
     asked_in: int = 0
-    """The latest generation whose workers were asked for the checkpoint, at `asked_at`."""
+    """The latest plan generation whose workers were asked for the checkpoint, at `asked_at`."""
     asked_at: float = math.inf
     is_noted: bool = False
     """Whether the journal says that the job is waiting for the checkpoint."""

@@ -129,4 +129,4 @@ class Finish:
 
 
 Effect = JournalEntry | Send | ForgetNode | ForgetPlan | CleanCheckpoints | Finish
-"""An effect of the controller. A `JournalEntry` is appended to the journal."""
+"""An action that the controller asks of the leader. A `JournalEntry` is written to the journal."""

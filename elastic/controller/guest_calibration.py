@@ -35,9 +35,9 @@ fill caches."""
 KEPT_STEPS = 100
 """The largest number of recent steps from which the median is taken."""
 LATER_GAIN = 1.01
-"""The speedup that a correction after the first must achieve. The first must achieve `NOISE`, which
-proves that the guests are slow. Later ones need less, because slow transfers do not shrink with
-fewer microbatches."""
+"""The speedup that each correction of the reduced-TP guests' speed after the first must achieve.
+The first must achieve `NOISE`, which proves that the guests are slow. Later ones need less, because
+slow transfers do not shrink with fewer microbatches."""
 
 
 class _Uncorrected(NamedTuple):

@@ -28,7 +28,7 @@ from everstep.elastic.protocol.messages import SaveRequested, ScriptEnded
 from everstep.health.formatting import duration
 
 SAVE_ATTEMPTS = 3
-"""The number of generations that may fail to save before the agents write the snapshot."""
+"""The number of restarts that may fail to save before the agents write the snapshot to disk."""
 WRITING_FRACTION = 0.25
 """The final fraction of checkpoint.grace_seconds. If nothing is saved by then, the ranks are
 stopped and the agents write the snapshot."""

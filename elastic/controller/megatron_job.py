@@ -80,7 +80,7 @@ from everstep.health.formatting import duration
 from everstep.health.hangs import Cause
 
 GUEST_ATTEMPTS = 3
-"""The number of generations in a row with guests that may fail before committing a step."""
+"""The number of plans in a row with reduced-TP guests that may fail before committing a step."""
 RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Megatron's checks"
 
 

@@ -56,8 +56,8 @@ if TYPE_CHECKING:
     from everstep.elastic.controller.generations import Job
 
 ATTEMPTS = 2
-"""The number of generations at a new size that may fail before their first step. A single failure
-may be bad luck."""
+"""The number of plans at a new job size that may fail before their first step. A single failure may
+be bad luck."""
 
 
 def scale_entry(state: ScaleState) -> JournalEntry:

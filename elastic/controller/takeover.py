@@ -79,15 +79,15 @@ class JobSnapshot:
     outdated: tuple[int, ...]
     """The generations of the unneeded plans, which are older than the last `WholePlan`."""
     announced: Quiesce | None
-    """The latest announcement, if it has no plan yet."""
+    """The latest order for the workers to stop, if no plan has followed it yet."""
     reports: tuple[NodeReport, ...]
-    """The answers to the latest announcement, whether or not it has a plan."""
+    """The nodes' reports after the latest order to stop, whether or not a plan has followed."""
     answered: frozenset[int]
-    """The nodes whose agents answered the latest announcement."""
+    """The nodes whose agents showed that they are alive after the latest order to stop."""
     nodes: tuple[AgentRecord, ...]
     """The live agents, except for the dismissed ones."""
     dismissed: frozenset[tuple[int, int]]
-    """The node and life number of each agent that may leave."""
+    """The node and the start count (life) of each agent that may exit."""
     statuses: Mapping[Member, WorkerStatus]
     committed: Mapping[Member, int]
     """The last step that each worker is known to have committed."""

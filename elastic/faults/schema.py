@@ -315,7 +315,7 @@ class Fault:
     """One failure to inject."""
 
     id: int
-    """The number of the entry in its file, starting at 1."""
+    """The fault's number in its faults file, starting at 1."""
     at_step: Whole | None
     """The step in which the fault fires, starting at 0, or None if `at_seconds` is given. A fault
     in a recovery or a save fires in the first one at or after this step."""

@@ -43,7 +43,7 @@ class EarlierRun:
     fired: frozenset[int] = frozenset()
     """The ids of the injected faults that have fired."""
     lives: Mapping[int, int] = field(default_factory=dict)
-    """The latest life of each node's agent. The identifiers of earlier lives are never reused."""
+    """How often each node's agent has started. The IDs from earlier starts are never reused."""
     on_disks: frozenset[CheckpointId] = frozenset()
     """The node-local checkpoints that were completed, and may still exist."""
     left_out: tuple[Range, ...] = ()

@@ -62,7 +62,7 @@ from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, Tim
 Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry | HangEntry
 """The journal entries that describe failures and their recoveries."""
 KEPT = 256
-"""The number of recent `Told` entries that are kept."""
+"""The number of recent journal entries about failures and recoveries that are kept."""
 MINUTE, HOUR = 60.0, 3600.0
 
 
@@ -96,7 +96,7 @@ ENDED = tuple(Condition)[tuple(Condition).index(Condition.COMPLETED) :]
 PHASES = ("starting", "quiescing", "rebuilding", "resharding", "resuming", "running", *ENDED)
 """The phases of `elastic.controller.phases.Phase`, followed by the ways in which a job can end."""
 _AT_ITS_STEP = (ResumedEntry, NonFiniteEntry)
-"""Entries that carry the time of their step, which Megatron's loop reports some steps later."""
+"""Journal entries dated by their step, which Megatron's loop reports some steps later."""
 _NEXT_PHASE = {"rebuild": "resharding", "reshard": "resuming"}
 
 
@@ -131,28 +131,28 @@ class JobStats:
     line: StepLine | None = None
     """The line of the latest committed step."""
     saved: dict[str, CheckpointEntry] = field(default_factory=dict)
-    """The entry of the latest checkpoint, by tier."""
+    """The journal entry of the latest checkpoint, by storage tier."""
     last_at: float = 0.0
     workers: int = 0
     """The number of workers when all GPUs are present."""
     members: dict[str, str | None] = field(default_factory=dict)
-    """The worker in each slot, or None in a vacant slot."""
+    """The worker at each position (replica, stage, TP slot), or None if the position is vacant."""
     active: int = 0
-    """The number of slots that have a worker."""
+    """The number of positions (replica, stage, TP slot) that have a worker."""
     ready: dict[int, tuple[str, ...]] = field(default_factory=dict)
     """The workers that are ready, by node."""
     quarantined: dict[str, QuarantinedEntry] = field(default_factory=dict)
     pods: dict[int, str] = field(default_factory=dict)
     """The reason why a node has no agent, by node."""
     told: deque[Told] = field(default_factory=lambda: deque(maxlen=KEPT))
-    """The recent entries from which `elastic.run_files.summary` describes failures."""
+    """The recent journal entries from which `elastic.run_files.summary` describes failures."""
     slow: dict[str, StragglerEntry] = field(default_factory=dict)
-    """The newest entry of each straggler."""
+    """The newest journal entry about each straggler."""
     slowest: dict[str, float] = field(default_factory=dict)
     """The latest ranking of the slowest GPUs, with their slowness."""
     hang: HangEntry | None = None
     slow_user_code: UserCodeSlowEntry | None = None
-    """The entry of an ongoing wait for data or for a slow callback."""
+    """The journal entry of an ongoing wait for data or for a slow callback."""
     snapshot_interval: float = 1.0
     """The number of steps between two snapshots on Megatron's loop."""
     why_no_snapshots: str | None = None
@@ -166,15 +166,15 @@ class JobStats:
     replicas: int | None = None
     """The job's current number of replicas, or None if that is both its first and largest size."""
     asked: ScaleRequestedEntry | ScaleRevertedEntry | None = None
-    """The entry of the scaling request that is in effect, if any."""
+    """The journal entry of the scaling request that is in effect, if any."""
     has_spares: bool = False
     """Whether the job started with more GPUs than its initial size needs."""
     waits_until: float = 0.0
     """The time until which the job waits for GPUs, or 0."""
     unknown: Counter[str] = field(default_factory=Counter)
-    """The number of entries of each event that this version does not know."""
+    """The number of journal entries of each event type that this version does not know."""
     clock_skew: float = 0.0
-    """The largest backward jump between entries, or change of a wall clock, in seconds."""
+    """The largest backward jump in journal times, or change of a wall clock, in seconds."""
     _first_replicas: int | None = None
     _journal_at: float = 0.0
     _hour: deque[tuple[float, dict[State, float]]] = field(default_factory=deque)

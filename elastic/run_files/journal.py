@@ -78,8 +78,8 @@ OF_A_START = (
     DrainedEntry,
     CheckpointRefusedEntry,
 )
-"""Entries that are deduplicated only within one start of the job. In a multi-node job the numbers
-of workers and agents start over, and a checkpoint may be rejected again."""
+"""Journal entries that are deduplicated only within one start of the job. In a multi-node job the
+numbers of workers and agents start over, and a checkpoint may be rejected again."""
 Listener = Callable[[JournalEntry | StepLine], None]
 """A function that is called with each journal entry, notice and line of steps.jsonl."""
 

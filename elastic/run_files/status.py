@@ -20,7 +20,7 @@ from everstep.elastic.run_files.time_breakdown import goodput
 SILENT_SECONDS, SILENT_STEPS = 60.0, 10
 """A job is silent after both this many seconds and this many step times without a commit."""
 LONGEST_RECOVERY = 900.0
-"""The seconds without any entry after which a starting or recovering job is silent."""
+"""The seconds without a journal entry after which a starting or recovering job counts as silent."""
 SHOWN_FAILURES = 5
 
 
@@ -53,7 +53,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The TP degree by replica and pipeline stage."""
     vacant: tuple[str, ...]
     spares: tuple[str, ...]
-    """The workers that are ready but have no slot."""
+    """The workers that are ready but have no rank."""
     quarantined: tuple[Quarantined, ...]
     failures: tuple[dict[str, Any], ...]
     """The latest failures, as in summary.json."""
@@ -87,7 +87,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     guests: tuple[PlannedGuest, ...] = ()
     """The reduced-TP replicas on Megatron's loop, as in the journal's plan entry."""
     why_no_guests: str | None = None
-    """The reason why replicas that lost a GPU are dropped instead of running as guests."""
+    """The reason why replicas that lost a GPU are dropped instead of running at reduced TP."""
     why_no_snapshots: str | None = None
     replicas: int | None = None
     """The current size of a job that has a size range or was scaled."""

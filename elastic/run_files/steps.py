@@ -39,7 +39,7 @@ OPTIONAL = ("samples", "first_sample", "stage", "flops", "gpus", "peak_flops", "
 
 
 DiscardedSteps = tuple[tuple[int, int], ...]
-"""The generations that rolled back to a checkpoint, each with the first step that it repeated."""
+"""The plan generations that rolled back to a checkpoint, each with the first repeated step."""
 
 
 def is_void(generation: int, step: int, discarded: DiscardedSteps) -> bool:
@@ -75,7 +75,7 @@ class StepLine(msgspec.Struct, frozen=True):
     save_seconds: float = 0.0
     """The time for which a save blocked training before this step, on Megatron's loop."""
     peak_memory_bytes: int | None = None
-    """The highest memory use that any rank has reported so far in the step's generation."""
+    """The highest memory use that any rank has reported so far under the step's plan."""
 
     def entry(self) -> dict[str, Any]:
         """Return the fields in the order in which they are written, with the metrics inlined."""

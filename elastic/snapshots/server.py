@@ -64,7 +64,8 @@ from everstep.elastic.wire.server import MOST_TOKEN_BYTES, log_first_rejection
 TOKEN_SECONDS = 30
 """The time within which a client must send its token, or lose its connection and thread."""
 SILENCE_SECONDS = 120
-"""The timeout for a silent peer during a request. A buddy may first have to allocate the slot."""
+"""The timeout for a silent peer during a request. A backup node may first have to allocate the
+snapshot buffer."""
 ALLOCATION_BYTES = 64 << 20
 """The size of one allocation. Free memory is checked before each one, because all ranks allocate at
 the same time."""
