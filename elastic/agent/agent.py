@@ -1,8 +1,9 @@
-"""The agent of a node, which connects the node's workers to the store.
+"""The agent of a node, which connects the node's workers to the job's key-value store.
 
 This module runs one event loop and performs what `elastic.agent.machine` decides. In the store, the
-agent keeps a record under its lease, reports failures, and answers each announcement once for all
-of its workers. It passes the leader's commands on to the workers.
+agent keeps its registration record under its lease, and reports failures. When the controller
+orders the workers to stop (`Quiesce`), the agent answers once for all of them. It passes the
+leader's commands on to the workers.
 
 An agent's *life* ends when its record disappears, either because the lease expired while the store
 was unreachable or because the leader removed the node. The job then continues without the node. The
@@ -67,7 +68,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class AgentStats:
-    """The current statistics of an agent."""
+    """The current statistics of a node's agent."""
 
     node: int
     state: State | None
@@ -133,7 +134,7 @@ class Agent:
         self._asked_to_leave.set()
 
     async def run(self) -> Departure:
-        """Serve the node, in as many lives as needed, until the job ends or the agent leaves."""
+        """Serve the node until the job ends or the agent leaves, registering again if needed."""
         hardware: HardwareHealth | None = None
         while not self._asked_to_leave.is_set():
             # The job may have been restarted with another token since the last life.
@@ -160,7 +161,7 @@ class Agent:
 
 
 class _Life:
-    """One life of an agent, from its registration until its record disappears."""
+    """One registration of an agent (a *life*), which ends when its record in the store is gone."""
 
     def __init__(
         self,
@@ -195,7 +196,7 @@ class _Life:
 
     @property
     def lease_seconds(self) -> float:
-        """The time for which the agent's record is guaranteed to last."""
+        """The time for which the agent's registration in the store is guaranteed to last."""
         return self.lease.lasts_until - self._loop.time() if self.lease is not None else 0.0
 
     @property
@@ -206,10 +207,10 @@ class _Life:
     async def run(
         self, asked_to_leave: asyncio.Event, hardware: HardwareHealth | None
     ) -> Departure | None:
-        """Serve until the life ends. Return None if the job continues without this node.
+        """Serve the node until this registration of the agent ends.
 
-        `hardware` is the hardware state from the previous life. No worker survives this call,
-        however it ends.
+        Returns None if the job continues without this node. `hardware` is the hardware state from
+        the previous registration. No worker survives this call, however it ends.
         """
         store, spec = self._store, self._spec
         self.machine = AgentMachine(
@@ -413,7 +414,7 @@ def _injected(fault: Fault) -> InjectedFault:
 
 
 async def _next_life(store: Store, job: str, node: int) -> int:
-    """Claim and return a life number that no agent of this node has had before."""
+    """Claim and return a registration (life) number that no agent of this node has had before."""
     while True:
         prefix = f"{life_key(job, node)}/"
         known = (await store.get_prefix(prefix)).values

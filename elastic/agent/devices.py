@@ -2,13 +2,13 @@
 
 This module is pure, like `elastic.agent.machine`, which passes it the events that concern devices.
 
-- **Failures** are reported only after the process is gone, so a reported worker is already fenced.
-  A worker that failed by itself leaves a healthy device, which gets a new worker at once, long
-  before a plan needs it. A device that computes wrong results gets no new worker in this life of
-  the agent.
+- **Failures** are reported only after the process is gone, so a reported worker can do no more
+  harm. A worker that failed by itself leaves a healthy device, which gets a new worker at once,
+  long before a plan needs it. A device that computes wrong results gets no new worker until the
+  agent registers again.
 - **Hardware** is assessed by `health.hardware`. The worker of a failed device is killed, and the
-  device gets no new worker until the driver reports it healthy. The agent's record lists the
-  degraded devices.
+  device gets no new worker until the driver reports it healthy. The agent's record in the store
+  lists the degraded devices.
 - **Injected faults** define the step at which their device heals, unless a user heals it sooner.
 """
 
@@ -86,7 +86,7 @@ class Owner(Protocol):
 
     @property
     def is_serving(self) -> bool:
-        """Whether workers can be started at once."""
+        """Whether the agent can start worker processes at once."""
 
     @property
     def awaits_fork_server(self) -> bool:
@@ -94,14 +94,14 @@ class Owner(Protocol):
 
     @property
     def record(self) -> AgentRecord:
-        """The agent's current record."""
+        """The agent's current registration record, which lists its ready workers."""
 
     def notify(self, notice: NodeNotice) -> list[Effect]:
-        """Report a notice to the controller at once."""
+        """Send a report from the agent itself to the controller at once."""
 
 
 class NodeDevices:
-    """The devices of a node and their workers, during one life of its agent."""
+    """The devices of a node and their worker processes, during one registration of its agent."""
 
     def __init__(
         self,
@@ -127,12 +127,12 @@ class NodeDevices:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """All workers that have not ended, including those that are still starting."""
+        """All worker processes that have not ended, including those that are still starting."""
         return tuple(worker.member for worker in self._workers())
 
     @property
     def ready(self) -> tuple[Member, ...]:
-        """The workers that can take a plan."""
+        """The worker processes that have finished starting and can be given work."""
         return tuple(worker.member for worker in self._workers() if worker.ready)
 
     @property
@@ -142,12 +142,12 @@ class NodeDevices:
 
     @property
     def needs_progress(self) -> bool:
-        """Whether the agent must watch all nodes' progress, because a fault may heal at a step."""
+        """Whether the agent must follow all nodes' steps to know when an injected fault ends."""
         return any(fault.heal_at_step for fault in self._faults.values())
 
     @property
     def awaits_healing(self) -> bool:
-        """Whether a device is waiting for the step at which it heals."""
+        """Whether a device is out until the training step at which its injected fault ends."""
         return any(device.heals_at is not None for device in self.by_id.values())
 
     # Workers.
@@ -165,7 +165,7 @@ class NodeDevices:
         return self._spawn(member.device)
 
     def mark_ready(self, member: Member) -> None:
-        """Record that a worker has started successfully, which clears its device's trial."""
+        """Record that a worker has started, so its device needs no further thorough burn-in."""
         device = self.by_id[member.device]
         assert device.worker is not None
         device.worker.ready = True
@@ -180,7 +180,7 @@ class NodeDevices:
         return [events.Kill(member)]
 
     def worker_ended(self, event: events.WorkerEnded) -> tuple[Failed, list[Effect]]:
-        """Return the report of a worker's failure, and the effects that replace the worker."""
+        """Return the report of a worker's failure, and the actions that start its replacement."""
         member = event.member
         worker, device = self.worker(member), self.by_id[member.device]
         assert worker is not None, f"{member} ended twice"
@@ -233,7 +233,7 @@ class NodeDevices:
         return [events.Spawn(device.worker.member, self._may_fire, device.is_on_trial)]
 
     def worker(self, member: Member) -> WorkerEntry | None:
-        """Return the entry of a worker, or None if the worker has ended."""
+        """Return the agent's state for a worker process, or None if the process has ended."""
         device = self.by_id.get(member.device)
         worker = device.worker if device is not None else None
         return worker if worker is not None and worker.member == member else None
@@ -288,12 +288,12 @@ class NodeDevices:
         )
 
     def _count(self, failure: FailureEvent) -> None:
-        """Count a failure, unless it is the same as an earlier failure."""
+        """Count a device's failure, unless it is another report of an earlier failure."""
         if not failure.same_as:
             self._failures[failure.device, failure.kind] += 1
 
     def _readmit(self, id: DeviceId) -> list[Effect]:
-        """Return a device whose hardware is healthy again to service."""
+        """Put a device back into service once its hardware is healthy again."""
         device = self.by_id[id]
         effects: list[Effect] = []
         if device.injected is not None:
@@ -308,12 +308,18 @@ class NodeDevices:
     # Injected faults.
 
     def add_fault(self, fault: InjectedFault, waits: bool) -> None:
-        """Add a fault to a running job. If it `waits` for a step, later workers get it too."""
+        """Register a fault to inject into the running job.
+
+        If the fault `waits` for a later step, it also applies to workers that start later.
+        """
         self._faults[fault.id] = fault
         self._may_fire |= {fault.id} if waits else set()
 
     def fault_fired(self, member: Member, fired: FaultFired) -> list[Effect]:
-        """Record that a fault fired in a worker. The probes report a hardware fault."""
+        """Record that an injected fault fired in a worker.
+
+        If the fault imitates a hardware error, the hardware probes are told to report it.
+        """
         self._may_fire -= {fired.fault}
         fault, device = self._faults[fired.fault], self.by_id[member.device]
         assert device.worker is not None
@@ -329,13 +335,13 @@ class NodeDevices:
         return [events.Inject(member.device, fault.id)]
 
     def exclude_fault(self, notice: FaultFiredNotice) -> None:
-        """Keep a fault that fired somewhere from firing here too, if it targets only one worker."""
+        """Keep an injected fault that is meant for one worker from firing again on this node."""
         known = self._faults.get(notice.fault)
         if notice.everywhere or (known is not None and known.fires_once):
             self._may_fire -= {notice.fault}
 
     def heal(self, progress: NodeProgress) -> list[Effect]:
-        """Readmit the devices whose healing step some node has committed."""
+        """Use devices again once a node has committed the step that ends their injected fault."""
         lost = {id: d.heals_at for id, d in self.by_id.items() if d.heals_at is not None}
         steps = (
             report.step for report in progress.reports if lost and isinstance(report, StepDone)
@@ -349,7 +355,7 @@ class NodeDevices:
         return effects
 
     def heal_now(self, fault: int) -> list[Effect]:
-        """Readmit the devices that an injected fault took out, unless they have a real fault."""
+        """Use the devices again that an injected fault disabled, unless they have a real fault."""
         if not any(device.held_by == fault for device in self.by_id.values()):
             return []
         # A worker in which the fault fired may not have ended yet.

@@ -1,4 +1,4 @@
-"""The events that an agent's state machine receives, and the effects that it returns.
+"""The events that an agent's state machine receives, and the actions (effects) that it returns.
 
 Messages that other processes write to the store are also events, without a wrapper.
 """
@@ -44,7 +44,7 @@ class Departure(StrEnum):
 
 
 class Timer(StrEnum):
-    """The timers of an agent's life. Each runs at most once at a time."""
+    """The names of an agent's timers. At most one timer of each name runs at a time."""
 
     REPORT = "report"
     DRAIN = "drain"
@@ -52,7 +52,7 @@ class Timer(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class InjectedFault:
-    """The properties of an entry of the faults file that an agent needs."""
+    """The properties of an injected fault that an agent needs, from the faults file."""
 
     id: int
     fires_once: bool
@@ -71,7 +71,7 @@ class InjectedFault:
 
 
 class Notice(Enum):
-    """The events that carry no data."""
+    """The events of the agent's state machine that carry no data."""
 
     FORK_SERVER_READY = auto()
     """Processes can be started."""
@@ -84,7 +84,7 @@ class Notice(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """The commands and plans that were in the store when the agent's life began."""
+    """The controller's commands and plans that were in the store when the agent registered."""
 
     messages: tuple[StoreMessage, ...]
 
@@ -121,7 +121,7 @@ class WorkerHangs:
 
 @dataclass(frozen=True, slots=True)
 class FaultAdded:
-    """A fault was added to the running job by `order`.
+    """The message `order` added a fault to inject into the running job.
 
     `waits` means that the fault is for a later step, so it also applies to workers that start
     later.
@@ -153,7 +153,7 @@ class DiskListed:
 
 @dataclass(frozen=True, slots=True)
 class HardwareSeen:
-    """The signals, if any, that the hardware probes have read up to `at` on the job's clock."""
+    """The signs of trouble, if any, that the hardware probes read up to the job time `at`."""
 
     signals: tuple[HardwareSignal, ...]
     at: float
@@ -169,7 +169,10 @@ class ProbeNews:
 
 @dataclass(frozen=True, slots=True)
 class StallChecked:
-    """The result of a stall check. `stall` is None if any active worker can continue."""
+    """The result of checking whether all of the node's workers are waiting for other ranks.
+
+    `stall` is None if any active worker can continue.
+    """
 
     stall: Stalled | None
 
@@ -206,14 +209,20 @@ Event: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Write a message to the store after all earlier ones, an `AgentRecord` under the lease."""
+    """Write a message to the store, after all earlier messages.
+
+    An `AgentRecord` is written under the agent's lease.
+    """
 
     message: StoreMessage
 
 
 @dataclass(frozen=True, slots=True)
 class WriteProgress:
-    """Write the result of `AgentMachine.flush_progress`, called when this write's turn comes."""
+    """Write the workers' pending progress reports to the store.
+
+    `AgentMachine.flush_progress` collects the reports when this write's turn comes.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,16 +270,17 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class LookAtDisk:
-    """Remove the checkpoints that `removes` describes, if any, and then deliver `DiskListed`."""
+    """Delete the node-local checkpoints in `removes`, if any, and list the rest in `DiskListed`."""
 
     removes: RemoveOld | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class ReportWithSnapshots:
-    """Write a report together with the snapshots that the node holds.
+    """Write the node's report to the store, with a list of the snapshots in the node's memory.
 
-    The snapshots of earlier generations are fenced first (`elastic.snapshots.held_shards`).
+    Ranks of earlier plan generations are first barred from adding snapshots
+    (`elastic.snapshots.held_shards`).
     """
 
     report: NodeReport
@@ -278,7 +288,7 @@ class ReportWithSnapshots:
 
 @dataclass(frozen=True, slots=True)
 class KeepSnapshot:
-    """Drop the snapshots of earlier generations, except `restore` and `fallback`."""
+    """Drop the in-memory snapshots of earlier plan generations, except `restore` and `fallback`."""
 
     generation: int
     restore: SnapshotId | None
@@ -309,10 +319,10 @@ class CancelTimer:
 
 @dataclass(frozen=True, slots=True)
 class EndLife:
-    """Kill the remaining workers and delete the agent's record.
+    """Kill the remaining workers, and delete the agent's registration from the store.
 
     With a `departure`, the agent exits. With None, the job has continued without the node, and the
-    agent starts a new life.
+    agent registers again.
     """
 
     departure: Departure | None

@@ -38,7 +38,10 @@ MANAGERS_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
 
 def leave_signals_to_parent() -> None:
-    """Ignore `MANAGERS_SIGNALS` here and in all children, so that the job can still save."""
+    """Ignore the cluster manager's signals (`MANAGERS_SIGNALS`) in this process and its children.
+
+    The workers thus survive these signals, and the job can still save a checkpoint.
+    """
     for number in MANAGERS_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
@@ -80,7 +83,7 @@ def main(control: int, agent: int, preload: Sequence[str]) -> NoReturn:
 
 
 def _fork(requests: socket.socket, descriptor: int, agent: int) -> None:
-    """Fork a worker for a connection.
+    """Fork a worker process for a connection that the agent has sent to the fork server.
 
     Raises OSError if the fork fails, or SystemExit if the intermediate process has already printed
     the error.

@@ -34,7 +34,10 @@ LOOK_SECONDS = 0.25
 
 
 class NodeHardware:
-    """The hardware probes of one life of an agent. `deliver` receives events in the event loop."""
+    """The hardware probes of a node. `deliver` receives their events in the event loop.
+
+    The probes last for one registration of the node's agent.
+    """
 
     def __init__(
         self,
@@ -90,7 +93,7 @@ class NodeHardware:
             self._scripted[0].tell(signs_of(self._faults[fault], device))
 
     def add_fault(self, fault: Fault) -> None:
-        """Register a fault that was added to the running job, so that `inject` can report it."""
+        """Register a fault injected into the running job, so that `inject` can report it."""
         self._faults[fault.id] = fault
 
     def identify(self, device: DeviceId, accelerator: str) -> None:

@@ -1,8 +1,8 @@
-"""The decisions of an agent during one *life*, which lasts as long as its record in the store.
+"""The decisions of an agent during one registration in the store, which is called a *life*.
 
-This pure state machine turns events into ordered effects. `elastic.agent.agent` and
-`elastic.agent.processes` deliver the events and perform the effects. `elastic.agent.devices` makes
-the decisions about failures, hardware and injected faults.
+This pure state machine turns events into an ordered list of actions (effects).
+`elastic.agent.agent` and `elastic.agent.processes` deliver the events and perform the effects.
+`elastic.agent.devices` makes the decisions about failures, hardware and injected faults.
 
 In each life, the agent registers, catches up on the store, waits for a fork server, and then
 serves. If the fork server exits, workers keep running, and new workers start once the next fork
@@ -10,17 +10,18 @@ server is ready. While the agent drains, workers keep running and no new ones st
 in any state: when the record is lost, the job ends, the leader dismisses the node, or the drain
 times out.
 
-- **Announcements** (`Quiesce`) are answered with one report, once every worker that was ready at
-  the time has answered or died. If the controller fences a worker as hung that has answered and is
-  only waiting for the rest of its node, the agent spares it and writes the report as it is.
+- **Announcements** (`Quiesce`, the controller's order to stop for a new plan) are answered with one
+  report, once every worker that was ready at the time has answered or died. The controller may
+  order a worker killed as hung although the worker has answered and only waits for the rest of its
+  node. The agent then spares the worker, and writes the report with the answers so far.
 - **Plans** have their own watch and may arrive before their announcement, so the agent holds them
   until it arrives. A worker that becomes ready gets the latest complete plan, because the next plan
   is a change to it.
 - **Node-local checkpoints** are listed in the agent's record. The agent rewrites the record when a
   worker has finalized such a checkpoint, and when checkpoints are removed.
-- **Snapshots** of a job on Megatron's loop are listed in each answer to an announcement. They are
-  fenced only at that point, because ranks that are asked to pause still commit their step. A plan
-  drops the snapshots that it does not restore.
+- **Snapshots** of a job on Megatron's loop are listed in each answer to an announcement. Only then
+  are the old ranks barred from adding snapshots, because ranks that are asked to pause still commit
+  their step. A plan drops the snapshots that it does not restore.
 - **Progress** is written at once if somebody waits for it, and otherwise in batches after
   `report_seconds`. All progress is written before the answer to an announcement.
 """
@@ -105,7 +106,7 @@ from everstep.health.rules import NO_RULES, Rules
 
 
 class State(StrEnum):
-    """The phase of an agent's life."""
+    """The phase of an agent, from its registration in the store to the end of that registration."""
 
     CATCHING_UP = "catching up"
     WAITING = "waiting for a fork server"
@@ -141,7 +142,7 @@ _STEPS = {kind for _, kind in _NEXT}
 
 @dataclass(slots=True)
 class _Answers:
-    """The workers' answers to the latest announcement, collected until all have answered."""
+    """The workers' answers to the latest order to stop, collected until all have answered."""
 
     generation: int = 0
     awaited: set[Member] = field(default_factory=set)
@@ -149,7 +150,7 @@ class _Answers:
 
 
 class AgentMachine:
-    """The state machine for one life of a node's agent. Lives are counted from 1.
+    """The state machine of a node's agent for one registration (life). Lives are counted from 1.
 
     The arguments `rendezvous`, `files`, `kube_node`, `parts`, `snapshots`, `rack` and `host` go
     into the `AgentRecord`. `faults` are the injected faults that may fire in any worker of the job.
@@ -204,7 +205,7 @@ class AgentMachine:
 
     @property
     def record(self) -> AgentRecord:
-        """The agent's record as it should currently be in the store."""
+        """The agent's registration record, as it should currently be in the store."""
         return AgentRecord(
             self._node,
             self._life,
@@ -245,15 +246,15 @@ class AgentMachine:
 
     @property
     def committed(self) -> int:
-        """The last step that a worker of this life committed, or -1."""
+        """The last step that a worker committed since the agent last registered, or -1."""
         return self._progress.committed
 
     def flush_progress(self) -> NodeProgress | None:
-        """Return the progress that has not been written yet, or None if there is none."""
+        """Return the progress reports that are not yet in the store, or None if there are none."""
         return self._progress.flush()
 
     def handle(self, event: Event) -> list[Effect]:
-        """Return the effects of an event, in order. Once the life has ended, there are none."""
+        """Return the actions for an event, in order, or none once the registration has ended."""
         if self.state is State.ENDED:
             return []
         kind = event if isinstance(event, Notice) else type(event)
@@ -438,7 +439,7 @@ class AgentMachine:
     # Progress.
 
     def notify(self, notice: NodeNotice) -> list[Effect]:
-        """Report a notice to the controller at once."""
+        """Send a report from the agent itself to the controller at once."""
         self._progress.add_notice(notice)
         return self._report_progress()
 

@@ -1,8 +1,8 @@
 """The agent's access to the node-local checkpoints, which it lists, removes and serves.
 
-A disk may be slow, hang or fail. The agent waits for the disk only briefly, at the start of a life.
-The job may resume from the disk, so its checkpoints must be known before the node's workers are. If
-the disk fails later, the agent assumes that it still has the same checkpoints.
+A disk may be slow, hang or fail. The agent waits for the disk only briefly, when it registers. The
+job may resume from the disk, so its checkpoints must be known before the node's workers are. If the
+disk fails later, the agent assumes that it still has the same checkpoints.
 """
 
 from __future__ import annotations

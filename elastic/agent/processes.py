@@ -2,7 +2,7 @@
 
 This module runs in one event loop. `elastic.agent.machine` makes all decisions except those of
 `health.liveness`. Each worker has its own Unix process group. The whole group is killed before the
-worker's exit is delivered as an event, so a worker that is reported as failed is already fenced.
+worker's exit is delivered as an event, so a worker that is reported as failed has no process left.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class _Process:
 
 
 class NodeProcesses:
-    """The worker processes of one life of a node's agent.
+    """The worker processes of a node, during one registration of the node's agent.
 
     `deliver` receives the events. `call` wraps each callback from the event loop, and ends the
     agent if the callback raises an exception.
@@ -162,7 +162,7 @@ class NodeProcesses:
             self._deliver(events.StallChecked(self._liveness.stalled()))
 
     def spawn(self, member: Member, faults: Collection[int], *, thorough: bool) -> None:
-        """Request the process of `member`, in which the injected `faults` may fire."""
+        """Request the process of the worker `member`, in which the injected `faults` may fire."""
         device, spec = member.device, self._spec
         log = spec.logs / member.log_name
         worker = WorkerSpec(

@@ -51,7 +51,7 @@ WorkerReport: TypeAlias = (
 
 
 class PendingProgress:
-    """The reports that a node has collected since its last `NodeProgress`."""
+    """The progress reports that an agent has collected since it last wrote them to the store."""
 
     def __init__(self, node: int) -> None:
         self._node = node
@@ -78,7 +78,7 @@ class PendingProgress:
         self._statuses[member] = updated_status(known, report)
 
     def add_notice(self, notice: NodeNotice) -> None:
-        """Add a report from the agent itself."""
+        """Queue a report that comes from the agent itself and not from a worker."""
         self._reports.append(notice)
 
     def remove_worker(self, member: Member) -> None:
@@ -86,7 +86,7 @@ class PendingProgress:
         self._statuses.pop(member, None)
 
     def record_stall(self, stall: Stalled | None) -> bool:
-        """Record the node's stall or its absence, and return whether to report at once."""
+        """Record whether the node's workers are all stuck, and return whether to report now."""
         if _generation(stall) != _generation(self._stall):
             self._stall_is_reported = False
         self._stall = stall
@@ -142,12 +142,12 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
 
 
 def is_awaited(report: WorkerReport) -> bool:
-    """Return whether a report must be written at once instead of being batched with later ones.
+    """Return whether a worker's report must go to the store at once instead of in a batch.
 
     A worker marks a step as awaited if the step is the job's last or has a weights digest. The
     first and the last rank mark every step, because their reports stand for all ranks
     (`elastic.run_files.steps`). The controller learns what other ranks committed from the reports
-    that accompany the answers to its next announcement. These steps may be missing for a worker
+    that accompany the answers to its next order to stop. These steps may be missing for a worker
     that died.
     """
     return report.awaited if isinstance(report, StepDone) else not isinstance(report, UserCodeSlow)

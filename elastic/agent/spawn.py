@@ -2,7 +2,7 @@
 
 torch and megatron-core take seconds to import. A fork server (`elastic.agent.fork_server`) imports
 them once per launcher and forks every worker. Eight workers therefore cost one import, and a
-replacement worker is running before its generation is planned. Every worker is a child of the agent
+replacement worker is running before the recovery is planned. Every worker is a child of the agent
 and leads its own Unix process group, so a signal reaches all of its descendants.
 
 A fork server may be killed, for example by the out-of-memory killer. Workers are not affected.
@@ -63,7 +63,7 @@ class Child:
             connection.send((main, arguments))
 
     def kill(self) -> None:
-        """Send SIGKILL to the process and to its group, which a new process may not lead yet."""
+        """Send SIGKILL to the process and to its process group, which may not exist yet."""
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pid, signal.SIGKILL)
         with contextlib.suppress(ProcessLookupError):
@@ -209,7 +209,7 @@ class Spawner:
             pause = min(max(FIRST_PAUSE_SECONDS, 2 * pause), LONGEST_PAUSE_SECONDS)
 
     async def _serve(self) -> str:
-        """Run one fork server until it exits, and return a clause that describes the exit."""
+        """Run one fork server until it exits, and return a description of how it exited."""
         try:
             self._server = server = ForkServer(self._preload, self._log)
         except OSError as error:

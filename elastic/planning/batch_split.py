@@ -107,8 +107,8 @@ def _handed_out(
 ) -> Iterator[tuple[Step, Mapping[float, int], Collection[float]]]:
     """Yield each moment at which replicas finish a sample, once `first` samples are done.
 
-    Each item has the step that would end then, the local batch size for each cost, and the costs of
-    the replicas that finish at that moment.
+    A *cost* is a replica's time per sample. Each item has the step that would end at that moment,
+    the local batch size for each cost, and the costs of the replicas that finish then.
     """
     # Skip ahead, as the samples that are done by a given moment are always assigned first. By this
     # moment most of `first` are done, but never more, because max(least, floor(x)) <= least + x.
@@ -131,7 +131,7 @@ def _handed_out(
 
 
 def step_of(shares: Sequence[int], costs: Sequence[float], pipeline: Pipeline) -> Step:
-    """Return the step in which replicas with these times per sample run these local batches."""
+    """Return a step's size and duration, given each replica's time per sample and local batch."""
     pairs = set(zip(shares, costs, strict=True))
     return Step(sum(shares), max(cost * pipeline.span(share) for share, cost in pairs))
 
@@ -139,7 +139,7 @@ def step_of(shares: Sequence[int], costs: Sequence[float], pipeline: Pipeline) -
 def split_reason(
     shape: JobShape, split: Collection[int], speeds: Mapping[int, ReplicaSpeed]
 ) -> str:
-    """Describe the batch split, as a clause of a plan's reason."""
+    """Describe how the batch is split among the replicas, for the explanation of a plan."""
     fewest, most, left = min(split), max(split), shape.global_batch_size - sum(split)
     deferred = f"; each step defers {left} of {shape.global_batch_size} samples" if left else ""
     if fewest == most:

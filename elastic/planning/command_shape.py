@@ -1,4 +1,4 @@
-"""The fields of a job's shape that an update of its Megatron command may change. Pure."""
+"""The fields of `JobShape` that `everstep update` may change through Megatron's flags. Pure."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class _Part:
 
 
 def command_shape(shape: JobShape) -> bytes:
-    """Encode the fields of a shape that follow from the command, for `Update.shape`."""
+    """Encode the `JobShape` fields that follow from the Megatron command, for `Update.shape`."""
     rules = replace(rules_of(shape), update=None)
     batch = shape.global_batch_size, shape.micro_batch_size, shape.ramp
     part = _Part(shape.steps, *batch, rules, shape.scaling)
@@ -29,7 +29,7 @@ def command_shape(shape: JobShape) -> bytes:
 
 
 def with_command(shape: JobShape, encoded: bytes) -> JobShape:
-    """Return `shape` with the fields that `command_shape` encoded from another shape."""
+    """Return the `JobShape` with the fields that `command_shape` encoded for another command."""
     part, own = msgspec.msgpack.decode(encoded, type=_Part), rules_of(shape)
     # These fields describe this start of the job, and do not follow from the command.
     rules = replace(

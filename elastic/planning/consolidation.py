@@ -11,7 +11,8 @@ best arrangement puts the weakest group of each stage into one replica, the seco
 next, and so on. This determines each replica's degree, which is never lower than before. A group
 moves only if it is too weak for its replica's degree, or to make way for a group that is.
 
-`elastic.controller.tuning` decides when a consolidation is worth a new generation.
+`elastic.controller.tuning` decides when a consolidation is worth stopping the workers for a new
+plan.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from everstep.ntp.layout.groups import Coordinate
 
 
 class Consolidation(NamedTuple):
-    """The placement after a consolidation, and the fraction by which the job gets faster."""
+    """The placement that moves the failures into fewer replicas, and the job's relative speedup."""
 
     choice: Choice
     gain: float
@@ -52,7 +53,7 @@ class _Group(NamedTuple):
 def consolidate(
     shape: JobShape, available: AvailableWorkers, slowness: Mapping[int, int]
 ) -> Consolidation | None:
-    """Consolidate the failures by swapping TP groups between reduced-TP replicas.
+    """Concentrate the lost GPUs in fewer replicas, by swapping TP groups between replicas.
 
     The replicas must have all the workers of their plan. Returns None if the swaps gain less than
     `least_gain` of one replica's throughput or do not fit into memory. Also returns None for a job
@@ -116,12 +117,12 @@ def _groups(
 
 
 def _with_more(slots: Sequence[int], degree: int, tensor: int) -> tuple[int, ...]:
-    """Return `slots`, extended with the lowest other slots to a total of `degree`."""
+    """Return the TP slots in `slots`, extended with the lowest other slots to `degree` in total."""
     return tuple(sorted(sorted(range(tensor), key=lambda slot: slot not in slots)[:degree]))
 
 
 def _traded(groups: Mapping[int, _Group], degrees: Mapping[int, int]) -> dict[int, _Group]:
-    """Swap the TP groups of one stage until each is strong enough for its replica's degree.
+    """Swap the TP groups of one stage until each has enough workers for its replica's TP degree.
 
     `degrees` must be in ascending order.
     """
@@ -135,7 +136,7 @@ def _traded(groups: Mapping[int, _Group], degrees: Mapping[int, int]) -> dict[in
 
 
 def _seated(group: _Group, replica: int, stage: int, slots: Sequence[int]) -> Iterator[Assignment]:
-    """Assign a worker of the TP group to each slot. A worker keeps its slot if possible."""
+    """Assign a worker of the TP group to each TP slot. A worker keeps its slot if possible."""
     own = {place.slot: member for place, member in group.holders}
     others = iter((*(member for slot, member in own.items() if slot not in slots), *group.idle))
     for slot in slots:

@@ -3,8 +3,8 @@
 The batch is split among CP groups. The replicas of a CP group divide each sequence in proportion to
 their speeds, so their speeds add up. If an EP group owns experts, its CP groups wait for each other
 in every layer. One sample of each CP group then takes as long as the slowest CP group needs, plus
-the time in which the fullest EP rank runs its experts for all of them. The estimate assumes even
-routing and free communication. See also `elastic.planning.pace`.
+the time in which the most loaded EP rank runs its experts for all of them. The estimate assumes
+even routing and free communication. See also `elastic.planning.pace`.
 """
 
 from __future__ import annotations

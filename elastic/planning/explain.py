@@ -1,4 +1,4 @@
-"""The action of a plan, and the description of its changes that starts its reason. Pure.
+"""The classification of a plan as an `Action`, and a description of what it changes. Pure.
 
 The workers of the new plan are compared with those of the previous plan, and only the replicas that
 changed are inspected. The plan's alternatives say why other changes were rejected
@@ -39,7 +39,7 @@ def explain_first_plan(layout: ParallelLayout, ready: int, needed: int) -> str:
 
 
 def explain_roles(layout: ParallelLayout, copies: int, holders: Holders, before: Holders) -> str:
-    """Describe the optimizer shards and the guests, as a clause of a plan's reason.
+    """Describe which replicas hold optimizer shards and which hold none, to explain a plan.
 
     `before` has the replicas that held each shard until now.
     """
@@ -69,10 +69,10 @@ def explain_change(
     stages: int,
     idle: int,
 ) -> tuple[Action, str]:
-    """Return the action that turns the placement `before` into `rows`, and a description.
+    """Classify the change from the worker placement `before` to `rows`, and describe it.
 
-    `movers` has the workers that change position, with their old positions. `idle` is the number of
-    workers without a position.
+    `movers` has the workers that change their position in the parallel layout, with their old
+    positions. `idle` is the number of workers without a position.
     """
     old, new = changed_places(before, rows)
     # A slot is active in all stages or in none, so one of its positions represents all of them.
@@ -123,5 +123,5 @@ def few(parts: Iterable[str]) -> Iterator[str]:
 
 
 def slot_name(ref: SlotRef) -> str:
-    """Return the name of a slot in messages, such as "replica 1 slot 2"."""
+    """Return the name of a replica's TP slot in messages, such as "replica 1 slot 2"."""
     return f"replica {ref.replica} slot {ref.slot}"

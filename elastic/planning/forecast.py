@@ -1,9 +1,9 @@
 """A forecast of the effects of a failure, as `everstep plan` prints it. Pure.
 
-The planner makes three plans (`plans_after`): one for the full job, one for when the failed workers
-are gone and all others have stopped after a step, and one that consolidates the failures.
-`forecast` computes everything else from these plans. Throughput is estimated by
-`elastic.planning.pace`, assuming that all GPUs are equally fast.
+The planner makes three plans (`plans_after`): one for the job without failures, one for when the
+failed workers are gone and all others have stopped after a step, and one that moves the failures
+into fewer replicas. `forecast` computes everything else from these plans. Throughput is estimated
+by `elastic.planning.pace`, assuming that all GPUs are equally fast.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from everstep.ntp.reshard.plan import Move
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """The model elements that one slot sends to another, summed over all pipeline stages."""
+    """The number of parameters that one TP slot sends to another, over all pipeline stages."""
 
     source: SlotRef
     target: SlotRef
@@ -54,7 +54,7 @@ class Transfer:
 
 @dataclass(frozen=True, slots=True)
 class ReplicasAlike:
-    """Replicas that have the same layout after the failure.
+    """Replicas that have the same tensor-parallel layout after the failure.
 
     `samples` has their local batch sizes. For dropped replicas, `shards` is None and `samples` is
     empty.
@@ -68,7 +68,7 @@ class ReplicasAlike:
 
 @dataclass(frozen=True, slots=True)
 class Throughput:
-    """Throughputs after a failure, relative to the full job.
+    """The job's throughputs after a failure, relative to the job without failures.
 
     `planned` is the plan's throughput, and `equal_split` assumes equal local batches.
     `without_reduced` assumes that the reduced-TP replicas are dropped, and is 0 if no replica would
@@ -81,9 +81,10 @@ class Throughput:
 
 
 class Plans(NamedTuple):
-    """The plans of the full job, right after a failure, and after consolidating the failures.
+    """The plans before a failure, right after it, and after consolidating the failures.
 
-    The third plan is `after` itself if consolidation gains nothing.
+    Consolidation moves the lost GPUs into fewer replicas. The third plan is `after` itself if
+    consolidation gains nothing.
     """
 
     before: Plan
@@ -93,11 +94,11 @@ class Plans(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """The plans before and after a failure, and their costs, in elements of the model.
+    """The plans before and after a failure, and the resharding traffic, counted in parameters.
 
-    `transfers` has the traffic between each pair of slots, the largest first. `least` is a lower
-    bound on the traffic if no slot changes its replica: the elements that the failed workers owned
-    in the replicas that continue.
+    `transfers` has the traffic between each pair of TP slots, the largest first. `least` is a lower
+    bound on the traffic if no slot changes its replica: the parameters that the failed workers
+    owned in the replicas that continue.
     """
 
     shape: JobShape
@@ -112,15 +113,15 @@ class Forecast:
 
     @property
     def moved(self) -> int:
-        """The total number of elements that move."""
+        """The total number of parameters that resharding sends between workers."""
         return sum(transfer.elements for transfer in self.transfers)
 
     @property
     def activations(self) -> tuple[float, float, float]:
         """The number of samples whose activations a pipeline stage holds at once.
 
-        The three values are for the full job, after this failure, and after the worst possible
-        failure.
+        The three values are for the job without failures, after this failure, and after the worst
+        possible failure.
         """
         shape = self.shape
         grid, most = (shape.stages, shape.chunks), shape.micro_batch_size
@@ -130,7 +131,7 @@ class Forecast:
             return min(samples, sizes[0] * in_flight(len(sizes), *grid))
 
         def fullest(plan: Plan) -> float:
-            """Return the peak of a plan, in which a CP rank holds only its part of each sample."""
+            """Return a plan's peak of samples in flight, counting a CP rank's part of each."""
             groups = [
                 group for ep_group in plan.by_ep_group for group in plan.context_groups(ep_group)
             ]
@@ -142,25 +143,25 @@ class Forecast:
         return fullest(self.before), fullest(self.after), worst
 
     def memory(self, element: ElementBytes) -> tuple[int, int]:
-        """Return the bytes of the fullest slot, before and after the failure."""
+        """Return the bytes of state on the most loaded GPU, before and after the failure."""
         before, after = (
             slot_bytes(self.shape, plan, element) for plan in (self.before, self.after)
         )
         return max(before.values()), max(after.values())
 
     def sent(self) -> dict[SlotRef, int]:
-        """Return the number of elements that each sending slot sends."""
+        """Return the number of parameters that each TP slot sends during resharding."""
         return _totals((transfer.source, transfer.elements) for transfer in self.transfers)
 
     def received(self) -> dict[SlotRef, int]:
-        """Return the number of elements that each receiving slot receives."""
+        """Return the number of parameters that each TP slot receives during resharding."""
         return _totals((transfer.target, transfer.elements) for transfer in self.transfers)
 
 
 def failed_places(
     names: Sequence[str], shape: JobShape, devices: Sequence[DeviceId]
 ) -> tuple[Coordinate, ...]:
-    """Return the sorted positions that `names` refer to.
+    """Return the sorted positions (replica, pipeline stage, TP slot) that `names` refer to.
 
     A name is either REPLICA.SLOT, which means that slot in all stages, or a device such as node0/3.
     Raises ValueError for a malformed name and for a position that does not exist.
@@ -197,7 +198,7 @@ def failed_places(
 def forecast(
     shape: JobShape, devices: Sequence[DeviceId], failed: Sequence[Coordinate]
 ) -> Forecast | NoPlan:
-    """Forecast what happens if the workers in all `failed` positions are lost at once.
+    """Forecast what happens if the workers at all `failed` coordinates are lost at once.
 
     Returns NoPlan if the job would halt. `devices` lists the cluster's devices in order.
     """
@@ -221,7 +222,7 @@ def forecast(
 def plans_after(
     shape: JobShape, devices: Sequence[DeviceId], failed: Sequence[Coordinate]
 ) -> Plans | NoPlan:
-    """Return the plans before and after the workers in the `failed` positions are lost."""
+    """Return the plans before and after the workers at the `failed` coordinates are lost."""
     shape = dataclasses.replace(shape, ramp=(0, 0))
     homes = home_devices(shape, devices)
     workers = {device: Member(device, 1) for device in devices}
@@ -244,7 +245,7 @@ def plans_after(
 def stopped(
     plan: Plan, workers: Mapping[DeviceId, Member], homes: Mapping[Coordinate, DeviceId]
 ) -> Situation:
-    """Return the situation in which the `workers` of `plan` have stopped after its first step."""
+    """Return the planner's input for `workers` that have stopped after the first step of `plan`."""
     now, session = plan.generation, Session(plan.resume_step)
     answers = Answers(
         Quiesced(now + 1, member, step_progress(place.slot_ref, session, now, 0), True, 0.0)
@@ -266,7 +267,7 @@ def _next_plan(shape: JobShape, situation: Situation) -> Plan | NoPlan:
 
 
 def absorbing_batch(shape: JobShape, plan: Plan) -> int:
-    """Return the largest batch that `plan` can run within the step time of the full job."""
+    """Return the largest batch that `plan` can run in the step time of the job without failures."""
     model = throughput_model(shape, {})
     time = shape.global_batch_size / model.full_rate * (1 + 1e-12)
     costs = model.costs_in_order(model.kind(e.replica, e.degree) for e in plan.layout.replicas)
@@ -320,7 +321,7 @@ def _transfers(sizes: Sequence[AtomSizes], plan: Plan) -> tuple[Transfer, ...]:
 
 
 def _alike(before: Plan, after: Plan) -> tuple[ReplicasAlike, ...]:
-    """Group the replicas by layout, ordered by the first replica of each group."""
+    """Group the replicas by tensor-parallel layout, ordered by the first replica of each group."""
     members: defaultdict[tuple[tuple[int, ...], ShardMap | None], list[int]] = defaultdict(list)
     layouts = {replica.replica: replica for replica in after.layout.replicas}
     samples = dict(zip(layouts, after.batch_split, strict=True))
@@ -357,7 +358,7 @@ def _least(sizes: Sequence[AtomSizes], before: Plan, after: Plan) -> int:
 
 
 def slot_bytes(shape: JobShape, plan: Plan, element: ElementBytes) -> dict[SlotRef, int]:
-    """Return the bytes of state that each slot holds in its fullest pipeline stage."""
+    """Return the bytes of training state that each TP slot holds in its largest pipeline stage."""
     parts, experts, found = parts_by_replica(plan.layout, plan.holders), plan.experts, {}
     known: dict[tuple[int, int, int, float | None], int] = {}
 

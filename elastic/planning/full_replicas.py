@@ -1,8 +1,8 @@
-"""The choice of full replicas on Megatron's loop, and the assignment of their ranks. Pure.
+"""The choice of the replicas that run at full TP on Megatron's loop, and of their ranks. Pure.
 
 Ranks stay on their GPUs, and free workers take over the lost ranks (`elastic.planning.placement`).
 Replicas run in groups of `MegatronRules.replicas_together`. If there are too few workers, fewer
-groups stay full, and the survivors of the other groups become spares.
+groups stay at full TP, and the survivors of the other groups become spares.
 """
 
 from __future__ import annotations
@@ -37,11 +37,12 @@ def fewest_replicas(shape: JobShape) -> int:
 
 
 class Regrouping:
-    """The full groups of replicas that the available workers can form.
+    """The groups of replicas at full TP that the available workers can form.
 
-    `before` is the placement of the latest plan. Running groups are kept first, starting with those
-    that lost the fewest workers. With `intact_first`, a group that lacks no worker counts as
-    running. The attribute `intact` is the number of groups that lack no worker.
+    A group is the replicas that must run together, such as an expert-parallel group. `before` is
+    the placement of the latest plan. Running groups are kept first, starting with those that lost
+    the fewest workers. With `intact_first`, a group that lacks no worker counts as running. The
+    attribute `intact` is the number of groups that lack no worker.
     """
 
     def __init__(
@@ -71,14 +72,20 @@ class Regrouping:
         self._groups = sorted(range(shape.replicas // together), key=order)
 
     def place_most(self) -> Mapping[int, Row] | None:
-        """Place as many full groups as possible. Return None if the job needs more groups."""
+        """Assign workers to as many groups of replicas at full TP as possible.
+
+        Returns None if that is fewer groups than the job needs.
+        """
         most = self._most_tensor_groups() // (self._together * self._shape.stages)
         fewest = fewest_replicas(self._shape) // self._together
         counts = range(min(most, len(self._groups)), fewest - 1, -1)
         return next(filter(None, map(self.place, counts)), None)
 
     def place(self, count: int) -> Mapping[int, Row] | None:
-        """Place `count` full groups. Return None if the rules leave a rank without a worker."""
+        """Assign workers to `count` groups of replicas at full TP.
+
+        Returns None if the placement rules leave a rank without a worker.
+        """
         shape, together, homes = self._shape, self._together, self._homes
         kept = {g * together + offset for g in self._groups[:count] for offset in range(together)}
         size = shape.tensor * shape.stages
@@ -109,7 +116,11 @@ class Regrouping:
         return placement.rows if placement else None
 
     def left_by(self, whole: Mapping[int, Row]) -> tuple[set[Member], list[Assignment]]:
-        """Return the workers that `whole` does not use, and their positions in other replicas."""
+        """Return the workers that the full-TP replicas in `whole` leave unused.
+
+        The second result has the assignments of those workers that belong to one of the other
+        replicas.
+        """
         changed = [replica for replica, row in self._rows.items() if whole.get(replica) != row]
         free = self._spares.union(m for replica in changed for _, m in self._rows[replica])
         free.difference_update(m for replica in changed for _, m in whole.get(replica, ()))
@@ -134,7 +145,7 @@ class Regrouping:
 def _survivors(
     shape: JobShape, before: Mapping[int, Row], workers: Workers, homes: Devices
 ) -> Iterator[tuple[int, Row]]:
-    """Yield each replica with the workers on its previous GPUs, or else on its preferred ones."""
+    """Yield each replica with the workers on its previous GPUs, or else on its default GPUs."""
     ready = set(workers.values())
     # A job may have a hundred thousand ranks, so the loops over all of them run in C.
     taken = set(map(attrgetter("member.device"), chain.from_iterable(before.values())))
@@ -154,7 +165,7 @@ def _survivors(
 def _vacant_homes(
     shape: JobShape, replica: int, devices: Devices, homes: Devices
 ) -> Iterator[tuple[Coordinate, DeviceId]]:
-    """Yield the preferred GPU of each position of a replica that had no GPU.
+    """Yield each rank of a replica that had no GPU, with the GPU that the rank has by default.
 
     A TP group is skipped if it has moved to another node and must stay on a single node.
     """
@@ -169,7 +180,10 @@ def _vacant_homes(
 def _without_stranded_groups(
     shape: JobShape, staying: Mapping[Coordinate, Member], workers: Iterable[Member]
 ) -> dict[Coordinate, Member]:
-    """Release the TP groups that their own node cannot complete, so that they move whole."""
+    """Unassign the workers of TP groups whose node has too few free GPUs to complete them.
+
+    Such a group can then move to another node as a whole.
+    """
     free = Counter(member.device.node for member in workers)
     groups: defaultdict[tuple[int, int], dict[Coordinate, Member]] = defaultdict(dict)
     for place, member in staying.items():
@@ -187,7 +201,7 @@ def _without_stranded_groups(
 
 
 def shortage(shape: JobShape, replicas: int, usable: int) -> str:
-    """Explain why `usable` GPUs cannot form this number of full replicas."""
+    """Explain why `usable` GPUs cannot form this number of replicas at full TP."""
     needed = replicas * shape.tensor * shape.stages
     text = f"the job needs {needed} GPU{'s' * (needed != 1)} and has {usable}"
     if usable < needed:

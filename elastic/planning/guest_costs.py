@@ -1,7 +1,7 @@
-"""The compute time, transfer time and memory of guests on Megatron's loop. Pure.
+"""The compute time, transfer time and memory of reduced-TP guests on Megatron's loop. Pure.
 
-The unit of time is one microbatch in one pipeline stage of a full replica. Memory covers the
-weights, gradients and optimizer state on the fullest GPU, without activations, as in
+The unit of time is one microbatch in one pipeline stage of a replica at full TP. Memory covers the
+weights, gradients and optimizer state on the most loaded GPU, without activations, as in
 `elastic.planning.memory`. If the job file lacks the model's sizes, a guest's compute time follows
 from its TP degree alone, and transfers and memory count as zero. Both times include
 `MegatronRules.guest_slowdown`, which the controller measures.
@@ -29,19 +29,19 @@ restart, after which the job has no guests."""
 
 
 class GuestSize(NamedTuple):
-    """The number of replicas in a guest, and their TP degree."""
+    """The number of replicas that run together as one reduced-TP guest, and their TP degree."""
 
     replicas: int
     degree: int
 
     @property
     def ranks(self) -> int:
-        """The number of the guest's ranks in one pipeline stage."""
+        """The number of ranks that the reduced-TP guest has in one pipeline stage."""
         return self.replicas * self.degree
 
 
 def pace(shape: JobShape, size: GuestSize) -> float:
-    """Return the time of a guest's microbatch relative to a full replica's. It is at least 1."""
+    """Return a reduced-TP guest's microbatch time relative to that at full TP. It is at least 1."""
     rules = rules_of(shape)
     if rules.model is None:
         return rules.guest_slowdown * shape.tensor / size.degree
@@ -49,10 +49,11 @@ def pace(shape: JobShape, size: GuestSize) -> float:
 
 
 def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> float:
-    """Return the time that a guest takes to receive the weights and send its gradients.
+    """Return the time that a reduced-TP guest takes to receive weights and send its gradients.
 
-    `whole` and `guests` are the numbers of full replicas and of guests. The busier side determines
-    the time: either the guest's ranks, or the full replicas' ranks, which serve all guests.
+    `whole` and `guests` are the numbers of full-TP replicas and of guests. The busier side
+    determines the time: either the guest's ranks, or the full-TP replicas' ranks, which serve all
+    guests.
     """
     rules = rules_of(shape)
     if (model := rules.model) is None:
@@ -68,7 +69,10 @@ def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> 
 
 
 def whole_bytes(shape: JobShape, whole: int, guests: int = 0) -> int:
-    """Return the bytes per rank in a job of `whole` full replicas, with buffers for `guests`."""
+    """Return the bytes per rank of a replica at full TP, in a job with `whole` such replicas.
+
+    The result includes the buffers for exchanges with `guests` reduced-TP guests.
+    """
     if (model := rules_of(shape).model) is None:
         return 0
     parameters = sum(model.parameters(model.sizes, shape.stages))
@@ -78,7 +82,7 @@ def whole_bytes(shape: JobShape, whole: int, guests: int = 0) -> int:
 
 
 def guest_bytes(shape: JobShape, size: GuestSize) -> int:
-    """Return the bytes per rank of a guest, which has weights and gradients but no optimizer."""
+    """Return the bytes per rank of a reduced-TP guest: weights and gradients, but no optimizer."""
     if (model := rules_of(shape).model) is None:
         return 0
     parameters = sum(_guest(model, shape.stages, size)[1])
@@ -86,9 +90,9 @@ def guest_bytes(shape: JobShape, size: GuestSize) -> int:
 
 
 def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
-    """Explain why the full replicas do not fit into memory, or return "" if they fit.
+    """Explain why the replicas at full TP do not fit into memory, or return "" if they fit.
 
-    `whole` and `guests` are the numbers of full replicas and of guests.
+    `whole` is the number of these replicas, and `guests` is the number of reduced-TP guests.
     """
     limit = shape.rules.device_memory_bytes
     if not limit or (needed := whole_bytes(shape, whole, guests)) <= limit:
@@ -98,7 +102,7 @@ def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
 
 
 def guest_memory_problem(shape: JobShape, size: GuestSize) -> str:
-    """Explain why a guest of this size does not fit into memory, or return "" if it fits."""
+    """Explain why a reduced-TP guest of this size does not fit into memory, or return ""."""
     rules, limit = rules_of(shape), shape.rules.device_memory_bytes
     needed, guest = guest_bytes(shape, size), f"a guest of {size.replicas} x TP{size.degree}"
     if limit:
@@ -118,25 +122,25 @@ def _above(needed: int, limit: int) -> str:
 
 @lru_cache(maxsize=4096)
 def _guest(model: MegatronModel, stages: int, size: GuestSize) -> tuple[float, Parameters]:
-    """Return a guest's relative microbatch time, and the parameters of its fullest rank."""
+    """Return a reduced-TP guest's relative microbatch time, and its most parameters per rank."""
     sizes = padded(model.sizes, size.degree, size.replicas)
     return max(1.0, model.work(sizes) / model.work(model.sizes)), model.parameters(sizes, stages)
 
 
 def _copies(shape: JobShape, model: MegatronModel, whole: int) -> Parameters:
-    """Return the number of ranks that hold each parameter, among `whole` full replicas."""
+    """Return the number of ranks that hold each parameter, among `whole` replicas at full TP."""
     sizes = model.sizes
     return Parameters(whole, whole * shape.tensor / (sizes.expert_parallel * sizes.expert_tensor))
 
 
 def _owners(shape: JobShape, model: MegatronModel, whole: int) -> Parameters:
-    """Return the number of ranks that update each parameter, among `whole` full replicas."""
+    """Return the number of ranks that update each parameter, among `whole` replicas at full TP."""
     instances = model.optimizer_instances
     return Parameters(instances, instances) if instances else _copies(shape, model, whole)
 
 
 def _shard(shape: JobShape, model: MegatronModel, whole: int) -> float:
-    """Return the number of parameters that one rank of a full replica updates."""
+    """Return the number of parameters that one rank of a replica at full TP updates."""
     own = model.parameters(model.sizes, shape.stages)
     kinds = zip(own, _owners(shape, model, whole), _copies(shape, model, whole), strict=True)
     return sum(parameters * owners / copies for parameters, owners, copies in kinds)

@@ -1,10 +1,10 @@
-"""The forming of guests from the workers that the full replicas do not use. Pure.
+"""The forming of reduced-TP guests from the workers that full-TP replicas do not use. Pure.
 
-Each group of replicas that is not full can become one guest. Guests hold no state, so any worker
-can take any position, but workers stay where they are if they can. A TP group takes its workers
-from one *pool*, which is the whole cluster, or one node if `cluster.tensor_across_nodes` is off.
-`allot` only counts workers, so that many choices can be compared. `place` assigns the workers for
-one choice.
+Each group of replicas that cannot run at full TP can become one guest. Guests hold no state, so any
+worker can take any position, but workers stay where they are if they can. A TP group takes its
+workers from one *pool*, which is the whole cluster, or one node if `cluster.tensor_across_nodes` is
+off. `allot` only counts workers, so that many choices can be compared. `place` assigns the workers
+for one choice.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from everstep.ntp.layout.groups import Coordinate
 
 
 class Sharing(Enum):
-    """The strategies for dividing the free workers among several guests."""
+    """The strategies for dividing the free workers among several reduced-TP guests."""
 
     IN_PLACE = auto()
     """Each guest leaves the later guests as many workers as survive in their replicas."""
@@ -35,9 +35,10 @@ class Sharing(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Allotment:
-    """A guest whose workers are counted but not yet assigned.
+    """A reduced-TP guest whose workers are counted but not yet assigned to ranks.
 
-    `pools` maps each replica and pipeline stage to the pool that provides its workers.
+    `pools` maps each replica and pipeline stage to the pool (a node, or the whole cluster) that
+    provides its workers.
     """
 
     size: GuestSize
@@ -46,9 +47,10 @@ class Allotment:
 
 
 class Leftovers:
-    """The workers that no full replica uses.
+    """The workers that no replica at full TP uses, from which reduced-TP guests are formed.
 
-    `survivors` has those of the `free` workers that have a position in a group that is not full.
+    `survivors` has those of the `free` workers that belong to a group of replicas that does not run
+    at full TP.
     """
 
     def __init__(
@@ -61,13 +63,16 @@ class Leftovers:
             self._rows[assignment.coordinate.replica].append(assignment)
 
     def can_make(self, size: GuestSize) -> bool:
-        """Return whether there are enough workers for one guest of this size."""
+        """Return whether there are enough workers for one reduced-TP guest of this size."""
         return self._is_possible(size, Counter(self._pools.values()))
 
     def allot(
         self, groups: Collection[int], sizes: Sequence[GuestSize], sharing: Sharing
     ) -> list[Allotment]:
-        """Form a guest for each of `groups`, with the first of `sizes` that has enough workers."""
+        """Form a reduced-TP guest from each group of replicas in `groups`.
+
+        Each guest gets the first of `sizes` for which there are enough workers.
+        """
         shape, pools, result = self._shape, self._pools.copy(), list[Allotment]()
         own = {g: sum(len(self._rows[r]) for r in self._replicas(g)) for g in groups}
         reserved = sum(count // shape.stages for count in own.values())
@@ -87,7 +92,7 @@ class Leftovers:
         return result
 
     def place(self, guests: Sequence[Allotment], before: Mapping[int, Row]) -> dict[int, Row]:
-        """Assign workers to the replicas of these guests. `before` is the latest placement."""
+        """Assign workers to these reduced-TP guests. `before` is the latest placement."""
         pools = {
             Coordinate(replica, stage, slot): guest.pools[replica, stage]
             for guest in guests
@@ -112,12 +117,19 @@ class Leftovers:
         return range(group * together, (group + 1) * together)
 
     def _is_possible(self, size: GuestSize, pools: Mapping[int, int]) -> bool:
-        """Return whether a guest can be formed. `pools` counts the pools of each size."""
+        """Return whether the free workers can form the TP groups of a reduced-TP guest.
+
+        A TP group takes its workers from one pool: a node, or the whole cluster. `pools` counts the
+        pools of each size.
+        """
         groups = sum(workers // size.degree * count for workers, count in pools.items())
         return groups >= size.replicas * self._shape.stages
 
     def _take(self, group: int, size: GuestSize, pools: Counter[int]) -> Allotment:
-        """Take a guest's workers out of `pools`, keeping the replicas with the most survivors."""
+        """Subtract a reduced-TP guest's workers from the counts of free workers in `pools`.
+
+        The guest consists of the replicas of `group` that have the most surviving workers.
+        """
         fullest = sorted(self._replicas(group), key=lambda replica: -len(self._rows[replica]))
         replicas = tuple(sorted(fullest[: size.replicas]))
         taken: dict[tuple[int, int], int] = {}
@@ -134,7 +146,7 @@ class Leftovers:
         return Allotment(size, replicas, taken)
 
     def _slots(self, replica: int, degree: int, before: Mapping[int, Row]) -> list[int]:
-        """Return the slots with the most survivors. Ties go to slots that were active."""
+        """Return a replica's `degree` TP slots with the most survivors. Ties go to slots in use."""
         present = Counter(place.slot for place, _ in self._rows[replica])
         active = {place.slot for place, _ in before.get(replica, ())}
         ranked = sorted(range(self._shape.tensor), key=lambda s: (-present[s], s not in active))
@@ -143,7 +155,7 @@ class Leftovers:
     def _fill(
         self, pools: Mapping[Coordinate, int], placed: Mapping[Coordinate, Member]
     ) -> Iterator[tuple[Coordinate, Member]]:
-        """Yield a worker for each vacant position, from a node of its TP group if possible."""
+        """Yield a worker for each rank that lacks one, from a node of its TP group if possible."""
         idle: defaultdict[int, list[Member]] = defaultdict(list)
         for member in sorted(set(self._free).difference(placed.values()), reverse=True):
             idle[member.device.node].append(member)

@@ -1,7 +1,7 @@
 """The description of a job and its cluster that the planner works with. Pure.
 
-`JobShape` describes the job, and `home_devices` gives the preferred GPU of each position. Failures
-change neither of them.
+`JobShape` describes the job, and `home_devices` gives the preferred GPU of each position (replica,
+pipeline stage, TP slot). Failures change neither of them.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class SplitBatchBy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ElementBytes:
-    """The bytes that one element of the model takes, in transfers and in GPU memory."""
+    """The bytes that one scalar parameter (element) takes, in transfers and in GPU memory."""
 
     parameter: int
     """The bytes of the parameter in a transfer."""
@@ -49,11 +49,11 @@ class ElementBytes:
 
     @property
     def moved(self) -> int:
-        """The bytes of an element in a transfer: the parameter and its optimizer state."""
+        """The bytes to transfer for one scalar parameter: its value and its optimizer state."""
         return self.parameter + self.optimizer
 
     def held(self, share: float | None) -> float:
-        """Return the average memory per element of a slot's atoms.
+        """Return the average GPU memory per scalar parameter of a TP shard.
 
         `share` is the replica's fraction of the optimizer state, or None if that is not sharded.
         """
@@ -86,14 +86,14 @@ class PlacementRules:
 
     @property
     def element(self) -> ElementBytes:
-        """The sizes per element as one `ElementBytes`, whose `moved` equals `part_bytes`."""
+        """The bytes per parameter as one `ElementBytes`, whose `moved` equals `part_bytes`."""
         held = self.element_bytes, self.guest_bytes, self.expert_bytes
         return ElementBytes(0, self.part_bytes, *held, self.frozen_bytes)
 
 
 @dataclass(frozen=True, slots=True)
 class GuestRules:
-    """The rules by which replicas that lost a GPU may run as guests on Megatron's loop."""
+    """The rules for running replicas that lost a GPU as reduced-TP guests on Megatron's loop."""
 
     degrees: tuple[int, ...]
     """The tensor-parallel degrees that a guest may have."""
@@ -144,8 +144,7 @@ class MegatronRules:
 
     @property
     def keeps_every_guest(self) -> bool:
-        """Whether every possible guest runs, even if the job is estimated to be faster without
-        it."""
+        """Whether every possible reduced-TP guest runs, even one estimated to slow the job."""
         return self.guests is not None and self.guests.always
 
 
@@ -221,14 +220,14 @@ class JobShape:
 
     @property
     def most_replicas(self) -> int:
-        """The largest number of replicas that the job can have. All replica numbers are below
-        it."""
+        """The largest number of replicas that the job can have. Replica indices are below it."""
         return self.scaling.most if self.scaling else self.replicas
 
     @property
     def full_replicas(self) -> int:
-        """The job's size as `Plan.full_replicas` records it: 0 if its first size is its largest and
-        its current one.
+        """The job's size in replicas, as `Plan.full_replicas` records it.
+
+        The value is 0 if the current size is also the job's initial and largest size.
         """
         first = self.scaling.first if self.scaling else self.replicas
         return 0 if first == self.replicas == self.most_replicas else self.replicas
@@ -244,7 +243,7 @@ class JobShape:
         return self.works or tuple(replace(sizes, replicated=0) for sizes in self.sizes)
 
     def copies_in(self, replicas: Iterable[int]) -> int:
-        """Count the copies of the state in these replicas, without mirrors.
+        """Count the copies of the model in these replicas, without backup copies (mirrors).
 
         An EP group holds only one copy of its experts.
         """
@@ -257,9 +256,9 @@ class JobShape:
         return len({replica // size for replica in replicas})
 
     def fewest_samples(self, slots: int) -> int:
-        """Return the smallest batch that a step may have with this number of active slots.
+        """Return the smallest batch that a step may have when this number of TP slots is in use.
 
-        If all slots are active, a step always has the full global batch.
+        If all TP slots of all replicas are in use, a step always has the full global batch.
         """
         is_reduced = slots < self.tensor * self.replicas
         # In floating point, 0.29 * 100 is less than 29.
@@ -267,21 +266,26 @@ class JobShape:
         return self.global_batch_size - left * is_reduced
 
     def from_step(self, step: int) -> JobShape:
-        """Return the shape for a plan that starts at `step`.
+        """Return this job description, adjusted for a plan that starts at `step`.
 
-        The smaller batches of a ramp-up are spread over the sample positions of a full batch, so
-        there is no batch tolerance until the ramp-up ends.
+        The smaller batches of a batch size ramp-up are spread over the sample positions of a full
+        batch, so there is no batch tolerance until the ramp-up ends.
         """
         return replace(self, batch_tolerance=0.0) if step < self.ramp[0] else self
 
     def first_sample(self, step: int) -> int:
-        """Return the first sample of a step after the ramp-up, assuming no deferred samples."""
+        """Return the index of a step's first sample, after the batch size ramp-up.
+
+        The result assumes that no step has deferred samples to a later step.
+        """
         steps, samples = self.ramp
         return samples + (step - steps) * self.global_batch_size
 
     def full_step_of(self, sample: int) -> int:
-        """Return the step that contains a sample after the ramp-up, assuming no deferred
-        samples."""
+        """Return the step that contains a sample, after the batch size ramp-up.
+
+        The result assumes that no step has deferred samples to a later step.
+        """
         steps, samples = self.ramp
         return steps + (sample - samples) // self.global_batch_size
 
@@ -298,9 +302,10 @@ def megatron_shape(
     start_seconds: float | None,
     return_seconds: float | None,
 ) -> JobShape:
-    """Build the shape of a job that runs Megatron's loop. `replicas` is DP x CP.
+    """Build the `JobShape` of a job that runs Megatron's loop. `replicas` is DP x CP.
 
-    Megatron shards the model itself, so each tensor-parallel rank counts as one atom here.
+    Megatron shards the model itself, so each tensor-parallel rank counts as one sharding unit
+    (atom) here.
     """
     return JobShape(
         counts=AtomCounts(kv_groups=tensor, mlp_columns=0, vocab_rows=0),
@@ -327,7 +332,7 @@ def cluster_devices(nodes: int, devices_per_node: int) -> tuple[DeviceId, ...]:
 
 
 def home_devices(shape: JobShape, devices: Sequence[DeviceId]) -> dict[Coordinate, DeviceId]:
-    """Return the preferred device of each position (replica, pipeline stage, slot).
+    """Return the preferred device of each position (replica, pipeline stage, TP slot).
 
     `devices` are assigned in order, replica by replica and stage by stage, so that the slots of a
     stage and the stages of a replica are adjacent. If EP groups are packed, one stage of all

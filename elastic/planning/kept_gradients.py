@@ -1,6 +1,6 @@
 """The gradients that survive an interrupted step, and the split of its other samples. Pure.
 
-A replica keeps its gradients if all its workers report gradients from the same generation
+A replica keeps its gradients if all its workers report gradients from the same plan generation
 (`elastic.protocol.session`) and the replica has not changed since. Its workers must have the same
 positions and layout in three plans: that generation's plan, the plan of the state, and the new
 plan. A worker discards its gradients when it adopts a plan that does not keep them, so it never
@@ -73,7 +73,7 @@ def kept_gradients(
     answers: Answers,
     history: Mapping[int, Plan],
 ) -> tuple[Kept, ...]:
-    """Return the gradients of `step` that the replicas of `layout` keep, in layout order.
+    """Return the gradients of the interrupted `step` that replicas can reuse, in layout order.
 
     `rows` has the replicas' workers. `source` is the plan whose layout the state has, and `history`
     has the run's plans by generation.
@@ -116,13 +116,13 @@ def _samples(plan: Plan, step: int) -> dict[int, tuple[Range, ...]]:
 
 
 def _counts(held: StepProgress, step: int, source: Plan) -> bool:
-    """Return whether a worker holds the state just before `step`, in the layout of `source`."""
+    """Return whether a worker has the training state just before `step`, sharded as in `source`."""
     layouts = (held.layout_generation, held.pending_generation)
     return held.committed == step - 1 and source.generation in layouts
 
 
 def _claim(row: Iterable[Assignment], claims: Mapping[Member, int]) -> int:
-    """Return the generation from which all workers of `row` have gradients, or 0 if none."""
+    """Return the plan generation in which all of a replica's workers computed gradients, or 0."""
     # There may be a hundred thousand workers, so the loop over them runs in C.
     generations = set(map(claims.get, map(itemgetter(1), row)))
     return (generations.pop() or 0) if len(generations) == 1 else 0

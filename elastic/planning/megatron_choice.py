@@ -1,7 +1,7 @@
-"""The choice between spares, guests and dropped replicas on Megatron's loop. Pure.
+"""The choice between spares, reduced-TP guests and dropped replicas on Megatron's loop. Pure.
 
-Spares and the survivors of groups that lost a GPU form as many full groups of replicas as they can
-(`elastic.planning.full_replicas`). The remaining workers become guests
+Spares and the survivors of groups that lost a GPU form as many groups of replicas at full TP (*full
+groups*) as they can (`elastic.planning.full_replicas`). The remaining workers become guests
 (`elastic.planning.guest_placement`), if the guests fit into memory and each gains
 `cluster.least_gain` of one replica's throughput (`elastic.planning.megatron_step`). Slightly fewer
 full groups are tried too, since two large guests may help where one small guest does not.
@@ -48,7 +48,7 @@ NUMBERS_TRIED = 32
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MegatronChoice(Choice):
-    """A placement on Megatron's loop, with its guests and its estimated throughput.
+    """A worker placement on Megatron's loop, with its reduced-TP guests and estimated throughput.
 
     `remark` explains why replicas are dropped although their workers could have been guests.
     """
@@ -59,7 +59,7 @@ class MegatronChoice(Choice):
 
 @dataclass(frozen=True, slots=True)
 class _Option:
-    """A candidate placement: the full replicas, and guests formed from the remaining workers."""
+    """A candidate placement: replicas at full TP, and reduced-TP guests from the other workers."""
 
     whole: Mapping[int, Row]
     leftovers: Leftovers
@@ -70,7 +70,7 @@ class _Option:
 def choose_replicas(
     shape: JobShape, before: Mapping[int, Row], workers: Workers, homes: Devices, refused: str = ""
 ) -> MegatronChoice | NoPlan:
-    """Choose the full replicas and the guests that `workers` form.
+    """Choose the replicas at full TP and the reduced-TP guests that `workers` form.
 
     `before` is the placement of the latest plan, if there is one. A nonempty `refused` forbids
     guests and gives the reason.
@@ -130,7 +130,7 @@ def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -
 
 
 def _choose_modules(shape: JobShape, workers: Workers, homes: Devices) -> MegatronChoice | NoPlan:
-    """Choose the placement of a MIMO job whose modules have their own GPUs, without guests."""
+    """Choose the placement of a MIMO job whose modules have their own GPUs, all at full TP."""
     rows = module_choice.place_modules(shape, workers, homes)
     if rows is None:
         return _no_plan(shape, module_choice.smallest_job(shape), len(workers))
@@ -141,7 +141,7 @@ def _choose_modules(shape: JobShape, workers: Workers, homes: Devices) -> Megatr
 
 
 def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iterator[_Option]:
-    """Yield the candidate placements with guests. Ties go to the earlier candidate."""
+    """Yield the candidate placements with reduced-TP guests. Ties go to the earlier candidate."""
     rules = rules_of(shape)
     together = rules.replicas_together
     most, fewest = len(dropping.whole) // together, fewest_replicas(shape) // together
@@ -169,9 +169,10 @@ def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iter
 def _affordable(
     shape: JobShape, whole: int, guests: Sequence[Allotment]
 ) -> Iterator[Sequence[Allotment]]:
-    """Yield the first guest, the first two, and so on, while the full replicas have memory.
+    """Yield ever longer prefixes of `guests`, the list of possible reduced-TP guests.
 
-    For a job that keeps every guest, only the longest of these lists is yielded.
+    A prefix is yielded only if the replicas at full TP have the memory to serve that many guests.
+    For a job that keeps every guest, only the longest such prefix is yielded.
     """
     numbers = [n for n in range(1, len(guests) + 1) if not whole_memory_problem(shape, whole, n)]
     if rules_of(shape).keeps_every_guest:
@@ -190,7 +191,7 @@ def _worth(shape: JobShape, option: _Option) -> float:
 
 
 def _sizes(shape: JobShape, degrees: Collection[int]) -> list[GuestSize]:
-    """Return the possible guest sizes at these TP degrees, the largest first."""
+    """Return the possible sizes of a reduced-TP guest at these TP degrees, the largest first."""
     rules = rules_of(shape)
     replicas = range(rules.context, rules.replicas_together + 1, rules.context)
     sizes = {GuestSize(count, degree) for count in replicas for degree in degrees}
@@ -199,20 +200,20 @@ def _sizes(shape: JobShape, degrees: Collection[int]) -> list[GuestSize]:
 
 
 def allowed_sizes(shape: JobShape) -> list[GuestSize]:
-    """Return the sizes that the guests of this job may have, the largest first."""
+    """Return the sizes (replicas, TP degree) that reduced-TP guests may have, the largest first."""
     guests = rules_of(shape).guests
     return _sizes(shape, guests.degrees if guests else ())
 
 
 def best_first(shape: JobShape, whole: int, sizes: Collection[GuestSize]) -> list[GuestSize]:
-    """Sort guest sizes from best to worst, for a job with `whole` full replicas."""
+    """Sort the sizes of reduced-TP guests from best to worst, given `whole` replicas at full TP."""
     rules, bubble = rules_of(shape), (shape.stages - 1) / shape.chunks
     if rules.keeps_every_guest:
         return sorted(sizes, key=lambda s: (s.ranks, s.replicas / pace(shape, s)), reverse=True)
     total = shape.global_batch_size // shape.micro_batch_size * rules.context
 
     def microbatches(size: GuestSize) -> float:
-        """Estimate the number of microbatches that a guest of this size runs in a step."""
+        """Estimate the microbatches that a reduced-TP guest of this size runs in a step."""
         step = total / (whole + size.replicas / pace(shape, size)) + bubble
         computing = step - transfer_time(shape, size, whole, 1)
         return size.replicas * (computing / pace(shape, size) - bubble)
@@ -221,7 +222,7 @@ def best_first(shape: JobShape, whole: int, sizes: Collection[GuestSize]) -> lis
 
 
 def _why_no_guest(shape: JobShape, dropping: _Option) -> str:
-    """Explain why the remaining workers form no guest, in a job that allows guests."""
+    """Explain why the unused workers form no reduced-TP guest, in a job that allows guests."""
     guests, whole = rules_of(shape).guests, len(dropping.whole)
     assert guests is not None
     sizes = list(filter(dropping.leftovers.can_make, _sizes(shape, range(1, shape.tensor + 1))))

@@ -1,4 +1,4 @@
-"""A forecast of what a full job on Megatron's loop does after losing some GPUs. Pure."""
+"""A forecast of what a healthy job on Megatron's loop does after losing some GPUs. Pure."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ class Outcome:
 
 
 def single_losses(shape: JobShape, devices: Sequence[DeviceId]) -> dict[str, DeviceId]:
-    """Return one GPU of each kind, keyed by a description. Only MIMO modules differ in kind."""
+    """Return example GPUs whose loss is worth a forecast, keyed by a description.
+
+    A MIMO job has one example for each module, and any other job has a single one.
+    """
     modules = rules_of(shape).modules
     of_modules = {f"a GPU of the {module.name} module": devices[module.first] for module in modules}
     return of_modules or {"a GPU": devices[0]}

@@ -2,7 +2,7 @@
 
 The estimates follow from the script's flags, for a GPT with dense or MoE layers. They count only
 the large matrices, and assume balanced pipeline stages. The methods take either the model's own
-`Sizes` or the padded sizes of a guest (`ntp.layout.padding`).
+`Sizes` or the padded sizes of a reduced-TP guest (`ntp.layout.padding`).
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class MegatronModel:
         return work * tokens / sizes.tensor
 
     def parameters(self, sizes: Sizes, stages: int) -> Parameters:
-        """Return the parameter counts of one rank in the fullest pipeline stage."""
+        """Return the parameter counts of one rank in the largest pipeline stage."""
         share = -(-self.layers // stages) / self.layers
         dense = (share * self._divided(sizes) + self._embedding(sizes)) / sizes.tensor
         dense += share * self.layers * self.latent_parameters

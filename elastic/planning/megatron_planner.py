@@ -1,12 +1,12 @@
 """The planner for jobs that run Megatron's loop. Pure.
 
-All ranks of a generation are new processes, so no state moves between workers. A plan decides:
+All ranks of a plan generation are new processes, so no state moves between workers. A plan decides:
 
 1. The state that the ranks load (`newest_state`). It is a snapshot in the agents' memory, a
    snapshot that the agents wrote to disk, a Megatron checkpoint, or whatever the script's flags
    specify.
-2. Which replicas are full, guests or dropped, and which worker runs which rank
-   (`elastic.planning.megatron_choice`).
+2. Which replicas run at full TP, run as reduced-TP guests or are dropped, and which worker runs
+   which rank (`elastic.planning.megatron_choice`).
 3. Which node gets the second copy of each node's snapshots (`buddy_ring`).
 """
 
@@ -40,8 +40,8 @@ Holders = tuple[tuple[int, ...], ...]
 class State:
     """A training state after `step` that new ranks can load.
 
-    The state is a `snapshot`, either in the memory of its `holders` or in the directory `folder`,
-    or it is a `checkpoint`. With neither, the ranks start as the script's flags say.
+    The state is a `snapshot`, either in the memory of the nodes in `holders` or in the directory
+    `folder`, or it is a `checkpoint`. With neither, the ranks start as the script's flags say.
     """
 
     step: int
@@ -52,12 +52,12 @@ class State:
 
     @property
     def is_on_disk(self) -> bool:
-        """Whether the state is in the job's --save directory."""
+        """Whether this training state is in the job's --save directory."""
         return bool(self.folder) or self.checkpoint is not None
 
     @property
     def source(self) -> StateSource:
-        """The kind of this state, as a plan records it."""
+        """The origin of this training state, as a plan's `state_source` records it."""
         if self.checkpoint is not None:
             return StateSource.CHECKPOINT
         return StateSource.INITIALIZE if self.snapshot is None else StateSource.PEERS
@@ -87,7 +87,7 @@ def states_in_memory(memory: Mapping[int, Iterable[HeldSnapshot]]) -> list[State
 
 
 def newest_state(states: Iterable[State]) -> State | None:
-    """Return the state with the most steps.
+    """Return the snapshot or checkpoint that has the most training steps.
 
     Ties go first to a snapshot in memory, which loads fastest, and then to a checkpoint.
     """
@@ -101,8 +101,9 @@ def newest_state(states: Iterable[State]) -> State | None:
 def fallback_for(state: State, states: Iterable[State], committed: int) -> SnapshotId | None:
     """Choose a second snapshot for the agents to keep until the new ranks commit one.
 
-    The latest snapshot may not have reached the buddy nodes. If only that snapshot were kept,
-    losing one node during the restart would lose steps that were `committed` on two nodes.
+    The latest snapshot may not have been copied to the backup (buddy) nodes yet. If only that
+    snapshot were kept, losing one node during the restart would lose steps that were `committed` on
+    two nodes.
     """
     if not state.holders or _copied_fraction(state) == 1.0:
         return None
@@ -123,7 +124,9 @@ def _copied_fraction(state: State) -> float:
 
 
 def buddy_ring(racks: Mapping[int, str]) -> dict[int, int]:
-    """Choose the buddy node of each node, given each node's rack (empty if unknown).
+    """Choose for each node the buddy node that keeps a backup of its snapshots.
+
+    The choice depends on each node's rack, which is empty if unknown.
 
     Every node is the buddy of exactly one other node. The two are in different racks, unless one
     rack has more than half of the nodes.
@@ -159,12 +162,12 @@ class Restart:
 
 
 def plan_restart(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:
-    """Plan the next generation, without quarantined and leaving GPUs if possible."""
+    """Plan the restart of all ranks, without GPUs that are quarantined or leaving if possible."""
     return plan_with_best(shape, situation, partial(_plan, restart=restart))
 
 
 def is_better(plan: Plan, other: Plan) -> bool:
-    """Return whether `plan` is faster than `other`, has more full replicas, or uses more GPUs."""
+    """Return whether `plan` beats `other` in speed, in replicas at full TP, or in GPUs used."""
     return (
         plan.throughput > other.throughput
         or len(plan.full_tp_replicas) > len(other.full_tp_replicas)
@@ -257,7 +260,7 @@ def _resumption(restart: Restart, rollback: str | None) -> str:
 
 
 def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
-    """Describe the guests, or the reason why there are none, for a plan's reason."""
+    """Describe the reduced-TP guests, or why there are none, for the explanation of a plan."""
 
     def words(guest: Guest) -> str:
         first, count = guest.replicas[0], len(guest.replicas)

@@ -1,10 +1,10 @@
 """The split of a step's microbatches on Megatron's loop, and the step's duration. Pure.
 
-All full replicas run the same number of microbatches, and those with fewer real ones add dummy
-microbatches. So guests shorten a step only if they take enough for every full replica to run one
-microbatch less. A pipeline with `m` microbatches takes `m + (stages - 1) / chunks`. A guest takes
-that time multiplied by its relative microbatch time, plus the time of its transfers
-(`elastic.planning.guest_costs`). The slowest replica determines the step time.
+All replicas at full TP (full replicas) run the same number of microbatches, and those with fewer
+real ones add dummy microbatches. So reduced-TP guests shorten a step only if they take enough for
+every full replica to run one microbatch less. A pipeline with `m` microbatches takes `m + (stages -
+1) / chunks`. A guest takes that time multiplied by its relative microbatch time, plus the time of
+its transfers (`elastic.planning.guest_costs`). The slowest replica determines the step time.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ BISECTIONS = 40
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The microbatches per replica of each guest, and the resulting times and throughput.
+    """The microbatches per replica of each reduced-TP guest, and the resulting step times.
 
-    The times of the full replicas and of each guest are relative to a step of the full job.
+    The times of the full-TP replicas and of each guest are relative to a step of the job without
+    failures. The step's throughput is included too.
     """
 
     microbatches: tuple[int, ...]
@@ -41,7 +42,7 @@ class Step:
 
 
 class _Runner(NamedTuple):
-    """The timing model of one guest, or of all full replicas together.
+    """The timing model of one reduced-TP guest, or of all replicas at full TP together.
 
     `streams` is the number of replicas divided by the CP size. Each stream runs at least `fewest`
     microbatches, and takes `fixed + pace * microbatches`.
@@ -57,17 +58,18 @@ class _Runner(NamedTuple):
 
 
 def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> Step:
-    """Return the shortest step of `whole` full replicas and these guests.
+    """Split the microbatches among `whole` full-TP replicas and these reduced-TP guests.
 
-    Guests take no more microbatches than necessary, because their speed is only an estimate. A
-    guest that is not needed gets none, unless the job keeps every guest.
+    The split gives the shortest step. Guests take no more microbatches than necessary, because
+    their speed is only an estimate. A guest that is not needed gets none, unless the job keeps
+    every guest.
     """
     world, runners = _runners(shape, whole, guests)
     return _timed(shape, world, runners, _guest_counts(shape, world, runners) if guests else [])
 
 
 def running_step(shape: JobShape, plan: Plan) -> Step:
-    """Return the step of `plan` with its own microbatch counts, at the guests' current speed."""
+    """Estimate a step of `plan` as it is split, at its reduced-TP guests' current speed."""
     degrees = {replica.replica: replica.degree for replica in plan.layout.replicas}
     sizes = [GuestSize(len(guest.replicas), degrees[guest.replicas[0]]) for guest in plan.guests]
     world, runners = _runners(shape, len(plan.full_tp_replicas), sizes)
@@ -77,7 +79,7 @@ def running_step(shape: JobShape, plan: Plan) -> Step:
 def _runners(
     shape: JobShape, whole: int, guests: Sequence[GuestSize]
 ) -> tuple[_Runner, list[_Runner]]:
-    """Return the timing models of the full replicas and of each guest."""
+    """Return the timing models of the replicas at full TP and of each reduced-TP guest."""
     rules = rules_of(shape)
     bubble = (shape.stages - 1) / shape.chunks
     world = _Runner(whole // rules.context, 1.0, bubble)
@@ -97,7 +99,7 @@ def _runners(
 def _timed(
     shape: JobShape, world: _Runner, runners: Sequence[_Runner], counts: Sequence[int]
 ) -> Step:
-    """Return the step in which the guests run these numbers of microbatches."""
+    """Estimate the step in which the reduced-TP guests run these numbers of microbatches."""
     rules, total = rules_of(shape), _total(shape)
     left = total - sum(
         runner.streams * count for runner, count in zip(runners, counts, strict=True)
@@ -112,10 +114,10 @@ def _timed(
 def slowed_time(
     shape: JobShape, rows: Mapping[int, Row], slowness: Mapping[DeviceId, float]
 ) -> float:
-    """Return the step time of a placement with slow GPUs, relative to the full job.
+    """Return the step time of a placement with slow GPUs, relative to the healthy job.
 
-    `slowness` has the factor by which each slow GPU takes longer. A slow GPU in a full replica
-    delays all full replicas, and one in a guest delays that guest.
+    `slowness` has the factor by which each slow GPU takes longer. A slow GPU in a replica at full
+    TP delays all such replicas, and one in a reduced-TP guest delays that guest.
     """
     if rules_of(shape).modules:
         slowest = max(slowness.get(row[0].member.device, 1.0) for row in rows.values())
@@ -188,7 +190,7 @@ def _runnable(shape: JobShape, most: int) -> int:
 
 
 def _padded(shape: JobShape, microbatches: int, streams: int) -> int:
-    """Return the microbatches per stream, dummy ones included, if `streams` split the total."""
+    """Return the microbatches per data-parallel rank, with dummy ones, for `streams` such ranks."""
     count, group = -(-microbatches // streams), rules_of(shape).microbatch_group
     if group and 0 < count % group < shape.stages:
         count += shape.stages - count % group
@@ -196,9 +198,10 @@ def _padded(shape: JobShape, microbatches: int, streams: int) -> int:
 
 
 def whole_microbatches(shape: JobShape, whole: int, guests: Sequence[Guest]) -> tuple[int, int]:
-    """Return the microbatches that guests leave to the full replicas, in total and per replica.
+    """Return the microbatches that the replicas at full TP run, in total and per replica.
 
-    `whole` is the number of full replicas. The count per replica includes dummy microbatches.
+    These are the microbatches that the reduced-TP guests do not take. `whole` is the number of
+    replicas at full TP. The count per replica includes dummy microbatches.
     """
     context = rules_of(shape).context
     taken = sum(len(guest.replicas) // context * guest.microbatches for guest in guests)

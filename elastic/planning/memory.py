@@ -7,11 +7,11 @@ has received all of the new state. Only parameters, gradients and optimizer stat
 `cluster.device_memory_bytes` must leave space for activations. The messages of a layout change use
 that space, because there are no activations then.
 
-With the distributed optimizer, memory depends on a replica's role, and a worker that is resharded
-holds its old and new optimizer shards at once. The planner drops a reduced-TP replica that does not
-fit. It never drops a full replica for that reason, because the others would then hold even more.
-Such a plan carries a warning (`plan_warning`), which `sharding_problem` predicts before the job
-starts.
+With the distributed optimizer, memory depends on whether a replica holds an optimizer shard, and a
+worker that is resharded holds its old and new optimizer shards at once. The planner drops a
+reduced-TP replica that does not fit. It never drops a replica at full TP for that reason, because
+the others would then hold even more. Such a plan carries a warning (`plan_warning`), which
+`sharding_problem` predicts before the job starts.
 """
 
 from __future__ import annotations
@@ -34,20 +34,19 @@ from everstep.ntp.layout.atoms import AtomSizes
 class MemoryFit:
     """The memory that a replica needs per GPU at each TP degree, and the limit.
 
-    `held[degree]` is the bytes of the replica's fullest slot, and is 0 at degree 0. `limit` is the
-    bytes available per GPU, where 0 means unlimited.
+    `held[degree]` is the bytes on the replica's most loaded GPU, and is 0 at degree 0. `limit` is
+    the bytes available per GPU, where 0 means unlimited.
     """
 
     held: tuple[int, ...]
     limit: int
 
     def fits(self, degree: int) -> bool:
-        """Return whether a TP degree fits, for workers that keep their position or hold nothing."""
+        """Return whether a TP degree fits into memory, for workers with no other rank's state."""
         return not self.limit or self.held[degree] <= self.limit
 
     def fits_both(self, before: int, after: int) -> bool:
-        """Return whether a worker can hold the states of both TP degrees while it changes
-        position."""
+        """Return whether a worker can hold its shards at both TP degrees while it changes rank."""
         return not self.limit or self.held[before] + self.held[after] <= self.limit
 
     def problem(self, degree: int) -> str:
@@ -62,7 +61,7 @@ def memory_fit(shape: JobShape, *, has_shards: bool = True) -> MemoryFit:
     """Return the memory per GPU at each TP degree, for the job with all its replicas.
 
     Experts are counted as in a full EP group. With the distributed optimizer and `has_shards`,
-    reduced-TP replicas count as guests.
+    reduced-TP replicas count as holding no optimizer state.
     """
     slots, degrees = _ep_ranks(shape), range(1, shape.tensor + 1)
     held = (_least_bytes(shape, degree, slots, has_shards=has_shards) for degree in degrees)
@@ -89,7 +88,7 @@ def overfull_ep_groups(shape: JobShape, degrees: Mapping[int, int]) -> dict[int,
 
 
 def full_ep_group_problem(shape: JobShape) -> str | None:
-    """Explain why an EP group with all its GPUs does not fit, or return None if it fits."""
+    """Explain why an EP group with all its GPUs exceeds GPU memory, or return None if it fits."""
     ep_group = range(shape.ep_groups.size if shape.ep_groups else 0)
     return overfull_ep_groups(shape, dict.fromkeys(ep_group, shape.tensor)).get(0)
 
@@ -118,7 +117,7 @@ def adoption_problem(shape: JobShape) -> str | None:
 
 
 def whole_problem(shape: JobShape, replicas: int, before: int = 0) -> str | None:
-    """Explain why this number of full replicas does not fit, or return None if it fits.
+    """Explain why this number of replicas at full TP exceeds GPU memory, or return None.
 
     `before` is the previous number of replicas, if the job is being resharded.
     """
@@ -129,7 +128,7 @@ def whole_problem(shape: JobShape, replicas: int, before: int = 0) -> str | None
 
 
 def sharding_problem(shape: JobShape) -> str | None:
-    """Return a warning if the distributed optimizer does not fit, now or after losing a GPU."""
+    """Warn if the distributed optimizer exceeds GPU memory, now or after losing a GPU."""
     if not shape.optimizer_copies:
         return None
     if problem := whole_problem(shape, shape.replicas):
@@ -141,7 +140,7 @@ def sharding_problem(shape: JobShape) -> str | None:
 
 
 def _reduced_tp_problem(shape: JobShape) -> str | None:
-    """Explain why a replica that lost a GPU does not fit while it is resharded.
+    """Explain why a replica that lost a GPU exceeds GPU memory while it is resharded.
 
     Returns None if the replica does not fit afterwards either, because it is then dropped.
     """
@@ -158,7 +157,7 @@ def _reduced_tp_problem(shape: JobShape) -> str | None:
 
 
 def _shard_fraction(shape: JobShape, replicas: int) -> float:
-    """Return the fraction of the optimizer state per holder, for this number of full replicas."""
+    """Return the fraction of the optimizer state in one shard, given the replicas at full TP."""
     return 1 / (shard_count(replicas, shape.optimizer_copies) or 1)
 
 
@@ -172,10 +171,10 @@ def plan_warning(shape: JobShape, plan: Plan) -> str | None:
 
 
 def _needs(shape: JobShape, plan: Plan) -> Iterator[tuple[int, float, int, int]]:
-    """Yield the memory needs of each replica, and of each worker that changes position.
+    """Yield the memory needs of each replica, and of each worker that moves to another rank.
 
-    An item has the replica, its fraction of the optimizer state, the bytes of its fullest slot, and
-    the additional bytes that it holds during the layout change.
+    An item has the replica, its fraction of the optimizer state, the bytes on its most loaded GPU,
+    and the additional bytes that it holds during the layout change.
     """
     role, shard = cache(partial(_role_bytes, shape)), cache(partial(_shard_bytes, shape))
     source = plan.source_layout or plan.layout
@@ -222,10 +221,10 @@ def _ep_ranks(shape: JobShape) -> int:
 
 
 def _least_bytes(shape: JobShape, degree: int, slots: int, *, has_shards: bool = True) -> int:
-    """Return the bytes that a slot needs in the cheapest role that its TP degree allows.
+    """Return the least memory per GPU that a replica can run with at this TP degree.
 
-    A full replica is assumed to hold an even fraction of all copies of the optimizer state. If it
-    holds more, the planner only warns.
+    A replica at full TP is assumed to hold an even fraction of all copies of the optimizer state.
+    If it holds more, the planner only warns.
     """
     copies = shape.optimizer_copies
 
@@ -241,20 +240,20 @@ def _least_bytes(shape: JobShape, degree: int, slots: int, *, has_shards: bool =
 
 
 def _role_bytes(shape: JobShape, degree: int, slots: int, share: float) -> int:
-    """Return the bytes of a slot with this fraction of the optimizer state (1 if unsharded)."""
+    """Return the bytes on a GPU with this fraction of the optimizer state (1 if unsharded)."""
     own = None if share == 1 else share
     return _slot_bytes(shape, degree, slots, lambda element: (element.held(own), element.resident))
 
 
 def _shard_bytes(shape: JobShape, degree: int, share: float) -> int:
-    """Return the bytes of a slot's master weights and optimizer moments."""
+    """Return the bytes of the master weights and optimizer moments on one GPU."""
     return _slot_bytes(shape, degree, 0, lambda element: (element.moved * share, element.moved))
 
 
 def _slot_bytes(
     shape: JobShape, degree: int, slots: int, cost: Callable[[ElementBytes], tuple[float, float]]
 ) -> int:
-    """Return the bytes of the fullest slot of a replica at a TP degree.
+    """Return the bytes on the most loaded GPU of a replica at a TP degree.
 
     `cost` gives the bytes of a TP-sharded element and of a replicated element. `slots` is the
     number of active ranks in the replica's EP group, or 0 to exclude the experts.
@@ -273,7 +272,7 @@ def _slot_bytes(
 def fullest_stage(
     shape: JobShape, element: ElementBytes, held: Callable[[AtomSizes, ElementBytes], float]
 ) -> float:
-    """Return the bytes of the fullest pipeline stage. `held` measures a set of its tensors."""
+    """Return the bytes of the largest pipeline stage. `held` measures a set of its tensors."""
     if not shape.frozen or element.frozen is None:
         return max(held(sizes, element) for sizes in set(shape.sizes))
     return max(

@@ -1,4 +1,4 @@
-"""The ring in which the ranks of an EP group mirror each other's experts. Pure.
+"""The ring in which the ranks of an EP group back up (mirror) each other's experts. Pure.
 
 The ring (`ntp.layout.expert_parallel`) is the same in all stages and for the whole run, so it is
 chosen from the preferred GPUs. A few strides are tried. The best stride has the fewest neighbors
@@ -21,7 +21,10 @@ MOST_TURNS = 8
 
 
 def with_best_mirror_ring(shape: JobShape, devices: Sequence[DeviceId]) -> JobShape:
-    """Return the shape with the best mirror ring for these GPUs, if its experts have mirrors."""
+    """Return the `JobShape` with the best ring of expert backups (mirrors) for these GPUs.
+
+    A job whose experts have no backups is unchanged.
+    """
     if (ep_groups := shape.ep_groups) is None or not ep_groups.mirrors:
         return shape
     homes = home_devices(shape, devices)
@@ -34,7 +37,7 @@ def with_best_mirror_ring(shape: JobShape, devices: Sequence[DeviceId]) -> JobSh
 
 
 def on_one_node(ep_groups: EpGroups, homes: Mapping[Coordinate, DeviceId]) -> tuple[int, int]:
-    """Count the EP ranks that share a node with their predecessor in the mirror ring.
+    """Count the EP ranks that share a node with their predecessor in the ring of expert backups.
 
     The second count is for the predecessor's predecessor. The job must have a single EP group.
     """

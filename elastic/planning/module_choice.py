@@ -39,7 +39,11 @@ Counts = Mapping[ModuleGrid, int]
 
 
 def place_modules(shape: JobShape, workers: Workers, homes: Devices) -> Mapping[int, Row] | None:
-    """Assign a worker to each rank of the full job that is kept, or return None if too few."""
+    """Choose the ranks of a MIMO job that keep running, and assign a worker to each.
+
+    Ranks have their numbers from the job without failures. Returns None if there are too few
+    workers.
+    """
     modules = rules_of(shape).modules
     at_home = {place.replica: device for place, device in homes.items() if device in workers}
     own = {module: sum(rank in at_home for rank in module.ranks) for module in modules}
@@ -73,7 +77,8 @@ def preference(shape: JobShape, ranks: Collection[int]) -> list[int]:
 def least_throughput(shape: JobShape, ranks: Collection[int]) -> float:
     """Return a lower bound on the throughput of a plan with these ranks.
 
-    The bound assumes that the encoders are as busy as the language model in the full job.
+    The bound assumes that the encoders are as busy as the language model in the job without
+    failures.
     """
     counts, (language, *encoders) = _counts(shape, ranks), _language_first(shape)
     bridges = (
@@ -113,7 +118,7 @@ def _bridge(encoder: ModuleGrid, language: ModuleGrid, encoders: int, languages:
 
 
 def _best_first(shape: JobShape) -> Iterator[Counts]:
-    """Yield the replica counts that the job can run with, the best first."""
+    """Yield the numbers of replicas per module that a MIMO job can run with, the best first."""
     language, *encoders = modules = _language_first(shape)
     yield {module: module.replicas for module in modules}
 

@@ -1,4 +1,4 @@
-"""The rank grids of a MIMO job's modules, and the split of samples among fewer replicas. Pure.
+"""The parallel layouts of a MIMO job's modules, and their batches with fewer replicas. Pure.
 
 Each module has its own GPUs, with its own tensor-parallel and data-parallel size. In a *round*,
 every replica of the language model takes one microbatch, and every replica of an encoder takes one
@@ -6,7 +6,7 @@ batch. Megatron's bridge splits or joins the encoders' outputs in order, so that
 gets the embeddings of its own samples.
 
 With fewer replicas, the language model takes the same microbatches in more rounds. An encoder
-replica runs those batches of the full job that contain the samples that it must deliver.
+replica runs those batches of the original job that contain the samples that it must deliver.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class ModuleGrid:
 
     @property
     def ranks(self) -> range:
-        """All ranks of the module in the full job."""
+        """All ranks of the module in the job without failures."""
         return range(self.first, self.first + self.size(self.replicas))
 
     def size(self, replicas: int) -> int:
@@ -46,13 +46,13 @@ class ModuleGrid:
         return replicas * self.width * self.stages
 
     def ranks_of(self, replica: int) -> list[int]:
-        """Return the ranks of one replica in the full job."""
+        """Return the ranks of one of the module's replicas in the job without failures."""
         starts = self.ranks[replica * self.width :: self.replicas * self.width]
         return [rank for start in starts for rank in range(start, start + self.width)]
 
 
 def replicas_in(modules: Sequence[ModuleGrid], ranks: Collection[int]) -> tuple[int, ...]:
-    """Count the replicas of each module in a plan that keeps these ranks of the full job."""
+    """Count the replicas of each MIMO module in a plan that keeps these of the original ranks."""
     return tuple(
         sum(rank in ranks for rank in module.ranks) // module.size(1) for module in modules
     )
@@ -68,9 +68,10 @@ class Piece(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Bridge:
-    """The data-parallel sizes of an encoder and the language model, in the full job and now.
+    """The data-parallel sizes of an encoder and the language model, originally and now.
 
-    Microbatches and batches are numbered within a step, in the order of the full job's rounds.
+    Microbatches and batches are numbered within a step, in the order in which the job without
+    failures runs them.
     """
 
     full_encoders: int
@@ -85,14 +86,15 @@ class Bridge:
 
     @property
     def most_passes(self) -> int:
-        """The most batches that an encoder replica runs in one round."""
+        """The most batches that an encoder replica runs per microbatch of the language model."""
         share = Fraction(self.languages * self.full_encoders, self.encoders * self.full_languages)
         return ceil(share + 1 - Fraction(1, share.denominator))
 
     def deliveries(self, encoder: int, round_: int, microbatches: int) -> list[list[Piece]]:
-        """Return the segments that an encoder replica sends to each language replica in a round.
+        """Return the outputs that an encoder replica sends to each LM replica in a round.
 
-        `microbatches` is the step's total. Dummy microbatches repeat the last real one.
+        In a round, every replica of the language model takes one microbatch. `microbatches` is the
+        step's total. Dummy microbatches repeat the last real one.
         """
         share = Fraction(self.languages, self.encoders)
         start = round_ * self.languages + encoder * share

@@ -2,10 +2,10 @@
 
 The *pace* is the time per sample in the slowest pipeline stage. The TP ranks of a stage wait for
 each other after the attention and after the MLP, so each sharded dimension takes as long as the
-rank with the most atoms. Atoms are spread evenly, so the pace follows from the TP degree. With
-eight KV groups, TP7 takes twice as long as TP8 for the attention, and 8/7 as long for the MLP.
-Times are counted in multiplications. Communication and norms are ignored, and the resulting error
-is measured (`calibrated`).
+rank with the most sharding units (atoms). Atoms are spread evenly, so the pace follows from the TP
+degree. With eight KV groups, TP7 takes twice as long as TP8 for the attention, and 8/7 as long for
+the MLP. Times are counted in multiplications. Communication and norms are ignored, and the
+resulting error is measured (`calibrated`).
 
 The *span* is the number of samples plus the pipeline bubble. With balanced stages and microbatches
 of one sample, it is ``samples + (stages - 1) / chunks`` (Narayanan et al. 2021, "Efficient
@@ -85,11 +85,11 @@ def paces(shape: JobShape) -> tuple[float, ...]:
 
 
 def calibrated(shape: JobShape, measured: Iterable[tuple[int, float]]) -> JobShape:
-    """Return the shape with its estimated times per sample corrected by measurements.
+    """Return the `JobShape` with its estimated times per sample corrected by measurements.
 
     `measured` has the TP degree and the seconds per sample of each replica. Reduced-TP replicas are
-    compared with full ones, so both kinds are needed. Returns `shape` itself if its estimates are
-    accurate.
+    compared with replicas at full TP, so both kinds are needed. Returns `shape` itself if its
+    estimates are accurate.
     """
     used, factors = paces(shape), dict(shape.calibration)
     ratios: defaultdict[int, list[float]] = defaultdict(list)
@@ -108,12 +108,12 @@ def calibrated(shape: JobShape, measured: Iterable[tuple[int, float]]) -> JobSha
 
 
 def fullest_slot(counts: AtomCounts, sizes: AtomSizes, degree: int) -> int:
-    """Return the elements or work of a slot that has the most atoms on every axis."""
+    """Return the parameters or work of a TP rank with the largest shard of every dimension."""
     return sum(-(-counts.of(axis) // degree) * sizes.of(axis) for axis in counts.axes)
 
 
 def slot_work(shards: ShardMap, slot: int, sizes: AtomSizes) -> int:
-    """Return the elements or work of the atoms of `slot`, or 0 if it is vacant."""
+    """Return the parameters or work in the shards of TP slot `slot`, or 0 if it has no worker."""
     return sum(
         shards.local_atoms(axis_shards.axis, slot) * sizes.of(axis_shards.axis)
         for axis_shards in shards.axes

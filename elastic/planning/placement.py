@@ -1,12 +1,12 @@
-"""The assignment of workers to positions, once every replica's TP degree is decided. Pure.
+"""The assignment of workers to positions (replica, pipeline stage, TP slot). Pure.
 
-`AvailableWorkers` describes the workers before the decision: survivors in the positions whose state
-they hold, free workers at the vacant positions that prefer their GPUs, and idle workers. Only
-replicas that lack a worker can change (`IncompleteReplica`). To give these their degrees,
-`place_workers` keeps the slots that lack the fewest workers, vacates the other slots, and fills the
-remaining vacancies with free workers. A position that stays active keeps the worker that holds its
-state. A worker moves only if its slot is vacated in all stages, and it then sends the state that it
-held.
+Workers are assigned once every replica's TP degree is decided. `AvailableWorkers` describes the
+workers before the decision: survivors in the positions whose state they hold, free workers at the
+vacant positions that prefer their GPUs, and idle workers. Only replicas that lack a worker can
+change (`IncompleteReplica`). To give these their degrees, `place_workers` keeps the slots that lack
+the fewest workers, vacates the other slots, and fills the remaining vacancies with free workers. A
+position that stays active keeps the worker that holds its state. A worker moves only if its slot is
+vacated in all stages, and it then sends the state that it held.
 
 A position is filled by its preferred GPU, or else by a worker on a node where its TP group has
 members, or else by a worker on the node with the most free workers. If `tensor_across_nodes` is
@@ -18,8 +18,8 @@ The search for degrees places the workers of a large job many times, and hundred
 replicas may stay as they are. So a replica's workers are inspected one by one only if the replica
 changes.
 
-Full replicas never give up workers. Their process groups continue untouched, and the other replicas
-recover from them.
+Replicas that lack no worker never give up workers. Their process groups continue untouched, and the
+other replicas recover from them.
 """
 
 from __future__ import annotations
@@ -60,9 +60,10 @@ class IncompleteReplica:
 
 
 class _Free(NamedTuple):
-    """A worker that may take a position.
+    """A worker that is free to take any rank.
 
-    `held_at` is the position whose state it holds, and `degree` is that replica's TP degree.
+    `held_at` is the position (replica, pipeline stage, TP slot) whose shards it holds, and `degree`
+    is that replica's TP degree.
     """
 
     member: Member
@@ -74,8 +75,9 @@ class _Free(NamedTuple):
 class AvailableWorkers:
     """The workers before TP degrees are decided, grouped by replica.
 
-    `whole` has the full replicas, and `incomplete` those that lack a worker. `surplus` has the
-    workers of replicas that are removed by scaling down, and `idle` has all other workers.
+    `whole` has the replicas that have all their workers, and `incomplete` those that lack a worker.
+    `surplus` has the workers of replicas that are removed by scaling down, and `idle` has all other
+    workers.
     """
 
     whole: Mapping[int, Row]
@@ -86,10 +88,11 @@ class AvailableWorkers:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The workers of each replica after the decision. Dropped replicas are omitted.
+    """The workers of each replica once TP degrees are decided. Dropped replicas are omitted.
 
-    `active` has the active slots of the replicas that were incomplete. `arrivals` has the workers
-    that got a position, and `departures` has those that lose the position whose state they hold.
+    `active` has the TP slots in use of the replicas that lacked a worker. `arrivals` has the
+    workers that got a new position in the layout, and `departures` has those that lose the position
+    whose shards they hold.
     """
 
     rows: Mapping[int, Row]
@@ -101,7 +104,7 @@ class Placement:
 def workers_at_home(
     shape: JobShape, workers: Mapping[DeviceId, Member], homes: Mapping[Coordinate, DeviceId]
 ) -> AvailableWorkers:
-    """Put each worker in the position that prefers its GPU, for a job without any state."""
+    """Give each worker the default rank of its GPU, for a job that has no training state yet."""
     rows: defaultdict[int, list[Assignment]] = defaultdict(list)
     for place, device in homes.items():
         if device in workers:
@@ -123,7 +126,7 @@ def survivors_in_place(
     free: Collection[Member],
     homes: Mapping[Coordinate, DeviceId],
 ) -> AvailableWorkers:
-    """Put each surviving worker in the position whose state it holds.
+    """Put each surviving worker at the replica, stage and TP slot whose shards it holds.
 
     `source` is the placement of the plan that the state comes from, and `lost` has its assignments
     without a survivor. `free` has the workers that hold no state.
@@ -144,10 +147,11 @@ def available_workers(
     free: Iterable[Member],
     homes: Mapping[Coordinate, DeviceId],
 ) -> AvailableWorkers:
-    """Sort the replicas into full and incomplete ones.
+    """Sort the replicas into those that have all their workers and those that lack some.
 
-    The workers of `rows` keep their positions, and `free` workers return to the vacant positions
-    that prefer their GPUs. The state is sharded across the slots of `source`.
+    The workers of `rows` keep their positions in the layout, and `free` workers return to the
+    default positions of their GPUs if those are vacant. The training state is sharded across the TP
+    slots of `source`.
     """
     at_home = {member.device: member for member in free}
     whole: dict[int, Row] = {}
@@ -183,7 +187,7 @@ def available_workers(
 
 
 def _replicas_of_size(shape: JobShape, rows: Mapping[int, Row]) -> Sequence[int]:
-    """Return the numbers of the replicas that the job has at its current size.
+    """Return the indices of the replicas that the job has at the size that it is scaled to.
 
     Below its largest size, the job keeps the EP groups with the most workers left, so that little
     state moves.
@@ -223,7 +227,10 @@ def _ep_groups_at_risk(
 def _may_return(
     shape: JobShape, place: Coordinate, row: Row, homes: Mapping[Coordinate, DeviceId]
 ) -> bool:
-    """Return whether the TP group of `place` is still on its preferred nodes, or need not be."""
+    """Return whether the position `place` may be filled with its default GPU again.
+
+    It may if its TP group is still on the group's default nodes, or if TP groups may span nodes.
+    """
     if shape.rules.tensor_across_nodes:
         return True
     replica, stage, _ = place
@@ -243,7 +250,7 @@ def _slots(row: Row) -> tuple[int, ...]:
 
 
 def complete_slots(workers: Mapping[int, int], stages: int) -> tuple[int, ...]:
-    """Return the slots that have a worker in every stage, which alone can be active.
+    """Return the TP slots that have a worker in every pipeline stage. Only those can train.
 
     `workers` has the number of workers of each slot.
     """
@@ -253,10 +260,10 @@ def complete_slots(workers: Mapping[int, int], stages: int) -> tuple[int, ...]:
 def place_workers(
     shape: JobShape, memory: MemoryFit, available: AvailableWorkers, degrees: Mapping[int, int]
 ) -> Placement | None:
-    """Give each incomplete replica in `degrees` that number of slots.
+    """Assign workers so that each replica in `degrees` runs at that TP degree.
 
-    The other incomplete replicas and their workers are ignored. Returns None if the placement rules
-    or the memory limit leave a position without a worker.
+    Other replicas that lack a worker are ignored, and so are their workers. Returns None if the
+    placement rules or the memory limit leave a rank without a worker.
     """
     free = [*map(_Free, available.idle), *available.surplus]
     placed: dict[int, Row] = {}
@@ -298,7 +305,7 @@ def place_workers(
 def _slots_to_keep(
     shape: JobShape, left: IncompleteReplica, degree: int, short: Set[int]
 ) -> tuple[int, ...]:
-    """Choose the `degree` slots of an incomplete replica that lack the fewest workers.
+    """Choose the `degree` TP slots of a replica that lack the fewest workers.
 
     Ties go to the slots in which the most workers hold state, then to those with the fewest workers
     on the nodes in `short`, and then to the lowest slots.
@@ -333,7 +340,10 @@ def _nodes_short_of_workers(
 
 
 def _divide(row: Row, by_slot: Mapping[int, int], slots: Sequence[int]) -> tuple[Row, Row]:
-    """Split `row` into the workers in `slots` and the others. `by_slot` has all slots of `row`."""
+    """Split a replica's workers (`row`) into those in the TP slots `slots` and the others.
+
+    `by_slot` has all TP slots of `row`.
+    """
     if by_slot.keys() <= (kept := set(slots)):
         return row, ()
     staying = tuple(assignment for assignment in row if assignment[0][2] in kept)
@@ -347,7 +357,7 @@ def _vacancies(
     workers: Mapping[int, int],
     slots: Iterable[int] | None = None,
 ) -> list[Coordinate]:
-    """Return the positions of a replica that `row` does not fill, ordered by stage.
+    """Return a replica's positions (stage, TP slot) without a worker in `row`, ordered by stage.
 
     `slots` limits the result to some slots. `workers` has the number of stages in which each slot
     has a worker.
@@ -367,7 +377,7 @@ def _fill(
     active: Mapping[int, Sequence[int]],
     free: Iterable[_Free],
 ) -> list[Assignment] | None:
-    """Assign a free worker to each vacant position, or return None if too few are eligible."""
+    """Assign a free worker to each rank that lacks one, or return None if too few are eligible."""
     by_node: defaultdict[int, list[_Free]] = defaultdict(list)
     for worker in free:
         by_node[worker.member.device.node].append(worker)
@@ -411,7 +421,7 @@ def _fill(
 
 
 def _effort(free: _Free, place: Coordinate) -> tuple[int, Member]:
-    """Return a sort key for the cost of moving this worker into a position."""
+    """Return a sort key for the cost of giving this worker a certain stage and TP slot."""
     if free.held_at is None:
         return 1, free.member
     alike = (free.held_at.stage, free.held_at.slot) == (place.stage, place.slot)

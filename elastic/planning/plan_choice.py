@@ -1,15 +1,17 @@
 """The choice of each replica's TP degree, with the reasons against the alternatives. Pure.
 
-Only replicas that lack a worker change. Each keeps its complete slots if its memory allows. Workers
-without a position then go where they help most (`elastic.planning.throughput`), one replica at a
-time. Replicas that slow down the others are dropped if that gains `least_gain` of one replica's
-throughput. A replica that continues never loses an active slot here. Swaps between reduced-TP
-replicas come later, in a separate plan (`elastic.planning.consolidation`). An EP group is dropped
-if its ranks lack the memory for the experts that they would adopt.
+Only replicas that lack a worker change. If its memory allows, each keeps the TP slots that have a
+worker in every stage. Workers without a position then go where they help most
+(`elastic.planning.throughput`), one replica at a time. Replicas that slow down the others are
+dropped if that gains `least_gain` of one replica's throughput. A replica that continues never loses
+an active slot here. Swaps between reduced-TP replicas come later, in a separate plan
+(`elastic.planning.consolidation`). An EP group is dropped if its ranks lack the memory for the
+experts that they would adopt.
 
 Workers differ only in their location, so this module just counts slots.
 `elastic.planning.placement` finds out whether and how the workers can fill them. After
-`MOST_TRIALS` trials, the search returns its best result so far, and the plan's reason says so.
+`MOST_TRIALS` placement attempts, the search returns its best result so far, and the plan's reason
+says so.
 
 Rejected and impossible choices become the plan's alternatives, each with its throughput and the
 reason against it. The plan's reason describes the changes since the previous plan
@@ -49,7 +51,7 @@ Degrees = Mapping[int, int]
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The chosen placement and the rejected alternatives. `remark` goes into the plan's reason."""
+    """The chosen worker placement and the rejected alternatives, with a `remark` for the plan."""
 
     placement: Placement
     alternatives: tuple[Alternative, ...]
@@ -57,7 +59,7 @@ class Choice:
 
 
 class _Search:
-    """The state that all trials of one search for TP degrees share."""
+    """The data that all placement attempts of one search for TP degrees share."""
 
     def __init__(
         self,
@@ -78,11 +80,11 @@ class _Search:
         self._workers += sum(left.present.total() for left in available.incomplete.values())
 
     def place(self, degrees: Degrees) -> Placement | None:
-        """Assign a worker to every position, or return None if that is impossible."""
+        """Assign a worker to every rank at these TP degrees, or return None if impossible."""
         return place_workers(self.shape, self.memory, self.available, degrees)
 
     def can_place(self, degrees: Degrees) -> bool:
-        """Return whether all positions can be filled, given that there are enough workers."""
+        """Return whether the placement rules let every rank get a worker, if there are enough."""
         self.trials += 1
         # Placing is slow, and usually any worker can take any position.
         lowest = min(self._lowest_held, *filter(None, degrees.values()), self.shape.tensor)
@@ -91,19 +93,19 @@ class _Search:
         return is_free or self.place(degrees) is not None
 
     def count(self, degrees: Degrees) -> Counter[ReplicaKind]:
-        """Count the replicas of each kind, including the full ones."""
+        """Count all replicas by TP degree and speed, including those that lack no worker."""
         return self._whole + self.model.count(degrees)
 
     def score(self, degrees: Degrees) -> Score:
-        """Return the score of these TP degrees. A higher score is better."""
+        """Return a score of these TP degrees to maximize: model copies, then throughput."""
         return self.model.score(self.count(degrees))
 
     def throughput(self, degrees: Degrees) -> float:
-        """Return the throughput at these TP degrees, relative to the full job."""
+        """Return the throughput at these TP degrees, relative to the job without failures."""
         return self.model.throughput(self.count(degrees))
 
     def count_free(self, degrees: Degrees) -> int:
-        """Count the workers that have no position at these TP degrees."""
+        """Count the workers that stay unused at these TP degrees."""
         return self._workers - self.shape.stages * sum(degrees.values())
 
 
@@ -197,8 +199,8 @@ def _levelled(
 ) -> Iterator[Degrees]:
     """Yield equal TP degrees for all replicas, if they are better than `fit`.
 
-    Slots that hold state are kept. Raising one degree at a time can miss this option: three samples
-    take far longer at TP3+TP1 than at TP2+TP2.
+    TP slots whose workers hold shards are kept. Raising one degree at a time can miss this option:
+    three samples take far longer at TP3+TP1 than at TP2+TP2.
     """
     even = search.count_free(dict.fromkeys(fit, 0)) // search.shape.stages // max(1, len(fit))
     level = {replica: max(survivors[replica], min(even, most[replica])) for replica in fit}
@@ -228,9 +230,10 @@ def _grown(search: _Search, degrees: Degrees, most: Degrees) -> Degrees:
 
 
 def _raises(search: _Search, degrees: Degrees, most: Degrees) -> list[tuple[int, int]]:
-    """Return the pairs of a replica and a higher TP degree that have workers and do no harm.
+    """Return the possible increases of a TP degree, as pairs of a replica and its new degree.
 
-    The best pair comes first. Ties go to the replica that lacks the fewest workers.
+    An increase needs enough free workers, and must not lower the score. The best pair comes first.
+    Ties go to the replica that lacks the fewest workers.
     """
     counts, left = search.count(degrees), search.available.incomplete
     now, free = search.model.score(counts), search.count_free(degrees) // search.shape.stages
@@ -315,7 +318,7 @@ def _other_result(
 
 
 def _survivors_only(search: _Search, survivors: Degrees, chosen: Degrees) -> Iterator[Alternative]:
-    """Yield the alternative of using only the workers that hold state."""
+    """Yield the alternative of using only the workers that already hold training state."""
     if sum(survivors.values()) < sum(chosen.values()) and copies(search.count(survivors)):
         why = "it leaves ready workers idle"
         yield Alternative(Action.REDUCE_TP, search.throughput(survivors), why)

@@ -1,4 +1,4 @@
-"""The planner, which makes the next generation's plan from the workers and their state. Pure.
+"""The planner, which makes the job's next plan from the workers and their training state. Pure.
 
 The planner gets the ready workers, the survivors' state, and the run's earlier plans. It returns a
 Plan, or NoPlan if the job cannot continue. Both carry a reason. The planner decides, in order:
@@ -13,9 +13,9 @@ Plan, or NoPlan if the job cannot continue. Both carry a reason. The planner dec
 4. The size and the split of the batch (`elastic.planning.batch_split`), and the gradients that
    replicas keep from the interrupted step (`elastic.planning.kept_gradients`).
 
-A slot that lacks a worker in one pipeline stage is vacated in all stages, which frees its other
-workers. Anything unchanged since the source plan is reused, so the planning time depends mostly on
-the size of the change.
+A TP slot that lacks a worker in one pipeline stage is vacated in all stages, which frees its other
+workers. Anything unchanged since the plan that the state comes from is reused, so the planning time
+depends mostly on the size of the change.
 
 Quarantined and leaving GPUs (`elastic.planning.situation`) are used if there is no plan without
 them, and the reason then says so.
@@ -76,7 +76,7 @@ from everstep.ntp.reshard.senders import NoHolder
 
 
 def plan_generation(shape: JobShape, situation: Situation) -> Plan | NoPlan:
-    """Plan the next generation, or explain why the job cannot continue."""
+    """Make the job's next plan, or explain why the job cannot continue."""
     if situation.rollback is not None:
         plan: Plan | NoPlan = NoPlan(situation.rollback, lacks_state=True)
     else:
@@ -94,9 +94,10 @@ def plan_with_best(
     situation: Situation,
     make: Callable[[JobShape, Situation], Plan | NoPlan],
 ) -> Plan | NoPlan:
-    """Make a plan with `make`, without quarantined and leaving GPUs if possible.
+    """Make a plan with `make`, avoiding GPUs that are quarantined or about to leave the job.
 
-    If no plan is possible, the result explains why the job cannot continue even with all GPUs.
+    Such GPUs are used if there is no plan without them. If no plan is possible at all, the result
+    explains why the job cannot continue even with all GPUs.
     """
     wanted = make(shape, situation)
     if isinstance(wanted, Plan) and situation.degraded and len(wanted.placement) < shape.workers:
@@ -118,7 +119,7 @@ def plan_with_best(
 
 
 def _has_one_copy(shape: JobShape, plan: Plan) -> bool:
-    """Return whether `plan` holds one copy of the state, although the job could hold more.
+    """Return whether `plan` has only one copy of the training state, although more are possible.
 
     On Megatron's loop, the snapshot is the second copy, regardless of the number of replicas.
     """
@@ -128,7 +129,7 @@ def _has_one_copy(shape: JobShape, plan: Plan) -> bool:
 
 
 def _with_avoided(plan: Plan, situation: Situation, otherwise: str) -> Plan:
-    """Add to the reason of `plan` why it uses quarantined or leaving GPUs."""
+    """Add to the explanation of `plan` why it uses GPUs that are quarantined or due to leave."""
     placed = {member.device for _, member in plan.placement}
     names = ", ".join(few(map(str, sorted(placed & situation.avoided))))
     why = f"quarantined or leaving GPUs are used ({names}), because otherwise {otherwise}"
@@ -136,7 +137,7 @@ def _with_avoided(plan: Plan, situation: Situation, otherwise: str) -> Plan:
 
 
 def _plan_from_memory(shape: JobShape, situation: Situation) -> Plan | NoPlan:
-    """Plan the next generation from the workers' state, without quarantined and leaving GPUs."""
+    """Make a plan from the state in the workers' memory, without quarantined or departing GPUs."""
     if not situation.admitted:
         return NoPlan("no worker is left")
     state = find_state(situation)
@@ -173,7 +174,7 @@ def newcomers(shape: JobShape, situation: Situation, present: Plan) -> tuple[Mem
 def _placed_newcomers(
     shape: JobShape, situation: Situation, present: Plan
 ) -> tuple[int, tuple[Member, ...]]:
-    """Return a new plan's number of state copies, and the idle workers that it would use."""
+    """Return a new plan's number of model copies, and the idle workers that it would use."""
     idle = _idle(situation, present)
     if not idle:
         return 0, ()
@@ -188,7 +189,7 @@ def _placed_newcomers(
 
 
 def still_needed(shape: JobShape, situation: Situation, present: Plan) -> str | None:
-    """Explain why the job cannot run without its leaving GPUs, or return None if it can.
+    """Explain why the job cannot run without the GPUs that are due to leave, or return None.
 
     Uses the same fields of `situation` as `newcomers`.
     """
@@ -198,7 +199,7 @@ def still_needed(shape: JobShape, situation: Situation, present: Plan) -> str | 
 
 
 def can_replace(shape: JobShape, situation: Situation, present: Plan) -> bool:
-    """Return whether a new plan without the leaving GPUs has as many workers as `present`.
+    """Return whether the job keeps its number of workers without the GPUs that are due to leave.
 
     Uses the same fields of `situation` as `newcomers`.
     """
@@ -214,7 +215,7 @@ def can_replace(shape: JobShape, situation: Situation, present: Plan) -> bool:
 def layout_now(
     shape: JobShape, situation: Situation, present: Plan
 ) -> tuple[ParallelLayout, Mapping[int, Row]] | None:
-    """Return the layout and workers of a new plan without the leaving GPUs, or None."""
+    """Return the layout and workers of a plan without the GPUs that are due to leave, or None."""
     leaving = [entry for entry in present.placement if entry.member.device in situation.leaving]
     choice = _choose_now(shape, situation, present, _idle(situation, present), leaving)
     if isinstance(choice, NoPlan):
@@ -223,10 +224,9 @@ def layout_now(
 
 
 def gain_of_consolidation(shape: JobShape, situation: Situation, present: Plan) -> float:
-    """Return the fraction by which consolidating the failures would speed up the job.
+    """Return the job's relative speedup from concentrating the lost GPUs in fewer replicas.
 
-    Returns 0 if a new plan would not consolidate them. Uses the same fields of `situation` as
-    `newcomers`.
+    Returns 0 if a new plan would not do so. Uses the same fields of `situation` as `newcomers`.
     """
     if shape.megatron is not None:
         # On Megatron's loop, every plan already consolidates the failures.
@@ -251,7 +251,7 @@ def _choose_now(
     idle: Sequence[Member],
     leaving: Sequence[Assignment],
 ) -> Choice | NoPlan:
-    """Choose the placement for stopping `present` now and continuing without `leaving`."""
+    """Choose the placement that would follow the plan `present` without the `leaving` workers."""
     if shape.megatron is not None:
         staying = present.members.difference(map(itemgetter(1), leaving))
         workers = {member.device: member for member in chain(staying, idle)}
@@ -263,7 +263,7 @@ def _choose_now(
 
 
 def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Plan | NoPlan:
-    """Make the plan that continues from `state`. Raises NoHolder if some state has no survivor."""
+    """Make the plan that continues from `state`. Raises NoHolder if no survivor has some shard."""
     shape = shape.from_step(state.resume.resume_step)
     workers = situation.admitted
     source, homes, previous = state.source, situation.homes, situation.previous
@@ -350,7 +350,7 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
 def _choice(
     shape: JobShape, situation: Situation, state: RecoverableState, slowness: Mapping[int, int]
 ) -> Choice | NoPlan:
-    """Choose the position of each worker, consolidating the failures if that was requested."""
+    """Choose each worker's rank, and concentrate the lost GPUs in fewer replicas if requested."""
     workers, homes = situation.admitted, situation.homes
     if state.source is None:
         return choose(shape, workers_at_home(shape, workers, homes), slowness)
@@ -368,7 +368,10 @@ def _moves(
     is_sharded: bool,
     placement: Placement,
 ) -> tuple[tuple[ReshardPlan, ...], tuple[int, ...]]:
-    """Return the `moves` and `moves_of_stages` of a plan. Raises NoHolder if state is missing."""
+    """Return a plan's shard transfers: its `moves` and `moves_of_stages`.
+
+    Raises NoHolder if no survivor has some shard.
+    """
     alike = (0,) * shape.stages
     if state.source is None:
         all_read = is_sharded or shape.each_replica_reads
@@ -391,14 +394,17 @@ def _moves(
 
 
 def _is_filled(placement: Placement, left: Assignment) -> bool:
-    """Return whether another worker takes the position that a worker has left."""
+    """Return whether another worker takes over the TP slot that a worker has left."""
     return left.coordinate.slot in placement.active.get(left.coordinate.replica, ())
 
 
 def _first_sample(
     shape: JobShape, situation: Situation, state: RecoverableState, batch: int
 ) -> int | None:
-    """Return the `first_sample` of a plan whose steps have `batch` samples."""
+    """Return the sample index at which a plan with `batch` samples per step starts, or None.
+
+    The index is None as long as no step defers samples (`Plan.first_sample`).
+    """
     step, first = state.resume.resume_step, None
     if state.source is not None:
         first = state.source.first_of(step)
@@ -410,7 +416,7 @@ def _first_sample(
 def layout_of(
     shape: JobShape, source: ParallelLayout | None, placement: Placement
 ) -> ParallelLayout:
-    """Return the layout of a placement that moves the least state from the layout `source`."""
+    """Return the TP layout for a placement that needs the least resharding from `source`."""
     known = {replica.replica: replica for replica in source.replicas} if source else {}
     template: Mapping[int, ReplicaLayout] = {}
     if not placement.rows.keys() <= known.keys():
@@ -434,11 +440,12 @@ def layout_of(
 def _movements(
     placement: Placement,
 ) -> tuple[tuple[Member, ...], tuple[Assignment, ...], tuple[Assignment, ...]]:
-    """Return the newcomers, the donors and the movers of a placement.
+    """Return the workers that start without state, that only hand over shards, and that move.
 
-    Donors and movers are survivors that lose their position, and are listed with that position.
-    Movers get another position, and donors do not. Both are listed even if they need not send,
-    because their state may be the last copy if another worker fails before all have switched.
+    These are a plan's `newcomers`, `donors` and `movers`. Donors and movers are survivors that lose
+    their position in the layout, and are listed with that position. Movers get another position,
+    and donors do not. Both are listed even if they need not send, because their state may be the
+    last copy if another worker fails before all have switched.
     """
     placed = {member for _, member in placement.arrivals}
     holding = {member for _, member in placement.departures}
@@ -459,8 +466,9 @@ def _kept_replicas(
 ) -> tuple[int, ...]:
     """Return the replicas whose workers are unchanged and all report working process groups.
 
-    The workers must be the same in the source plan too, because a worker that joined since then may
-    imply other process groups. An EP group keeps either all of its process groups or none.
+    The workers must be the same in the plan that the state comes from too, because a worker that
+    joined since then may imply other process groups. An EP group keeps either all of its process
+    groups or none.
     """
     broken = {
         answer.member

@@ -1,18 +1,18 @@
 """The state from which a new plan can continue: the survivors' state, if any exists. Pure.
 
-The survivors' answers together decide the layout of the state and the fate of the interrupted step
-(`elastic.protocol.session`). That layout's plan then shows which of its workers are lost, which
-hand over their state, and which hold nothing and are free (`find_state`). If the survivors do not
-hold the complete state, they may hold the same step in another layout (`other_states`). If some
-state has no survivor in any layout, `missing_state` names it, and the job rolls back to a
-checkpoint if it has one (`saved_state`).
+The reports that the survivors sent when they stopped together decide the layout of the state and
+the fate of the interrupted step (`elastic.protocol.session`). That layout's plan then shows which
+of its workers are lost, which hand over their state, and which hold nothing and are free
+(`find_state`). If the survivors do not hold the complete state, they may hold the same step in
+another layout (`other_states`). If some state has no survivor in any layout, `missing_state` names
+it, and the job rolls back to a checkpoint if it has one (`saved_state`).
 
 A plan that rolls back starts a new history, in which steps are repeated. A worker that never
 adopted that plan may still hold older state, which is then ignored.
 
 Any layout that resumes with the same step is acceptable, because a layout change does not alter the
 state. Workers do not judge for themselves whether their state is valid, since a late message can
-leave a worker with the right generation but obsolete state.
+leave a worker with the right plan generation but obsolete state.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from everstep.ntp.reshard.senders import atoms_name
 
 @dataclass(frozen=True, slots=True)
 class RecoverableState:
-    """The origin of a new plan's state, and the step with which training resumes."""
+    """The origin of a new plan's training state, and the step with which training resumes."""
 
     kind: StateSource
     resume: Resume
@@ -55,7 +55,7 @@ class RecoverableState:
 
 
 def find_state(situation: Situation) -> RecoverableState | NoPlan:
-    """Return the state that the workers hold together, or NoPlan if it is not usable."""
+    """Return the training state that the workers hold together, or NoPlan if it is not usable."""
     survivors, empty = _survivors(situation)
     switched = any(step_progress.layout_generation for step_progress, _ in survivors)
     if not switched and _nothing_was_committed(situation):
@@ -77,7 +77,7 @@ def find_state(situation: Situation) -> RecoverableState | NoPlan:
 
 
 def saved_state(checkpoint: CheckpointId, reason: str) -> RecoverableState:
-    """Return the state in a checkpoint. `reason` says why no state is left in memory."""
+    """Return a checkpoint as the state to resume from. `reason` says why none is left in memory."""
     kind = StateSource.CHECKPOINT
     restored = f"step {checkpoint.step} is restored from its checkpoint"
     if checkpoint == INITIAL:
@@ -88,13 +88,13 @@ def saved_state(checkpoint: CheckpointId, reason: str) -> RecoverableState:
 
 
 def other_states(situation: Situation, state: RecoverableState) -> Iterator[RecoverableState]:
-    """Yield the states of the same step in other layouts than that of `state`, latest first.
+    """Yield the training state of the same step in other parallel layouts, the latest first.
 
-    These are needed if `state` is incomplete. A leaving worker keeps the earlier layout until it
-    passes the barrier, while others may have passed it and then failed. Conversely, part of the
-    earlier layout may be lost before the barrier, when one worker has already received all of the
-    next layout. Any layout that resumes the same step is acceptable, because the layout does not
-    alter the state.
+    These are needed if a failure during resharding left `state` incomplete. A worker that leaves
+    the job keeps its old shards until it passes the barrier that ends resharding, while others may
+    have passed that barrier and then failed. Conversely, part of the earlier layout may be lost
+    before the barrier, when one worker has already received all of the next layout. Any layout that
+    resumes the same step is acceptable, because the layout does not alter the state.
     """
     assert state.source is not None
     answers = situation.answers.by_member.values()
@@ -118,7 +118,7 @@ def other_states(situation: Situation, state: RecoverableState) -> Iterator[Reco
 def free_workers(
     workers: Mapping[DeviceId, Member], situation: Situation, state: RecoverableState
 ) -> list[Member]:
-    """Return the workers that hold no part of `state`."""
+    """Return the workers that hold no shard of the training state `state`."""
     assert state.source is not None
     placement, answers = state.source.placement, situation.answers.by_member
     if situation.idle is not None:
@@ -132,14 +132,15 @@ def free_workers(
 
 
 def missing_state(source: Plan, lost: Collection[Coordinate]) -> str:
-    """Name the atoms that no worker of `source` holds once the `lost` positions are gone."""
+    """Name the parts of the model that only the `lost` workers of the plan `source` held."""
     return lost_shard(source, lost) or _missing_experts(source, lost)
 
 
 def lost_shard(source: Plan, lost: Collection[Coordinate]) -> str:
-    """Name the missing atoms of the first incomplete optimizer shard, or return "" if none is.
+    """Name the missing parts of the first incomplete optimizer shard, or return "" if none is.
 
-    `lost` has the positions that are gone. Unsharded optimizer state counts as one shard.
+    `lost` has the coordinates of the workers that are gone. Unsharded optimizer state counts as one
+    shard.
     """
     gone, affected = set(lost), {place.replica for place in lost}
     for number, holders in enumerate(source.holders or (tuple(source.rows),)):
@@ -177,7 +178,7 @@ def _missing(source: Plan, held: Collection[Coordinate]) -> str:
 
 
 def _survivors(situation: Situation) -> tuple[list[tuple[StepProgress, int]], set[Member]]:
-    """Return the survivors' distinct step progress with counts, and the workers without state.
+    """Count the survivors by their progress in the step, and list the workers without state.
 
     A worker's state is ignored in three cases. The worker has been idle since a plan that others
     adopted. Or it holds nothing of that plan's layout, because a later plan made it continue from
@@ -213,11 +214,11 @@ def _survivors(situation: Situation) -> tuple[list[tuple[StepProgress, int]], se
 
 
 def _must_hold(layout: int, history: Mapping[int, Plan]) -> set[Member]:
-    """Return the workers that must hold a generation's layout, given that some adopted it.
+    """Return the workers that must have shards in a plan's layout, given that some switched to it.
 
-    A later plan may have been interrupted when only some workers had switched to its source layout.
-    Those workers hold no other layout, while a worker that was to start over may still hold an
-    earlier one.
+    A later plan may have been interrupted when only some workers had switched to the layout that it
+    reshards from. Those workers hold no other layout, while a worker that was to start over may
+    still hold an earlier one.
     """
     bound = set(map(itemgetter(1), history[layout].placement))
     for generation, plan in history.items():
@@ -229,10 +230,11 @@ def _must_hold(layout: int, history: Mapping[int, Plan]) -> set[Member]:
 
 
 def _nothing_was_committed(situation: Situation) -> bool:
-    """Return whether the state may be initialized, at the start or after a failed start.
+    """Return whether the model may be initialized from scratch, because no step was committed.
 
-    A placed worker that did not switch to its shards never passed the barrier, and without that
-    worker no commit vote can have taken place.
+    That is so at the start and after a failed start. A worker of the plan that did not switch to
+    its shards never passed the barrier before the first step, and without that worker no commit
+    vote can have taken place.
     """
     if situation.previous is None:
         return True
@@ -245,10 +247,9 @@ def _nothing_was_committed(situation: Situation) -> bool:
 
 
 def _without_layout(layout: int, situation: Situation) -> set[Member]:
-    """Return the workers that hold some state, but none in the layout of this generation.
+    """Return the workers whose shards are all for another parallel layout than the one requested.
 
-    A worker that was to receive all of its state again, in any position, has discarded its old
-    state.
+    A worker that was to receive all of its state again, at any rank, has discarded its old state.
     """
     return {
         answer.member
@@ -260,7 +261,7 @@ def _without_layout(layout: int, situation: Situation) -> set[Member]:
 
 
 def _lost(source: Plan, situation: Situation, empty: Set[Member]) -> tuple[Assignment, ...]:
-    """Return the assignments of `source` whose worker lost its shards or may not send them."""
+    """Return the ranks of the plan `source` whose worker lost its shards or may not send them."""
     answers, quarantined = situation.answers.by_member, situation.quarantined
     silent = situation.silent
     # Most of the workers that hold nothing had no position.
@@ -282,7 +283,7 @@ def _lost(source: Plan, situation: Situation, empty: Set[Member]) -> tuple[Assig
 def _leaving(
     source: Plan, situation: Situation, lost: Sequence[Assignment]
 ) -> tuple[Assignment, ...]:
-    """Return the assignments of `source` whose worker can send its shards, but must leave."""
+    """Return the ranks of the plan `source` whose worker can send its shards, but must leave."""
     if not situation.leaving:
         return ()
     gone = set(lost)
@@ -294,7 +295,7 @@ def _leaving(
 
 
 def _with_layout_alone(layout: int, answer: Quiesced) -> Quiesced:
-    """Return the answer that a worker would give if it held only its shards of this layout."""
+    """Return a stopped worker's report as if it held only its shards of this parallel layout."""
     held = answer.step_progress
     if held is None or held.layout_generation == layout:
         return answer

@@ -1,7 +1,7 @@
 """Estimates of the optimizer state that moves when a plan reshards the optimizer. Pure.
 
 The estimates are for the journal and for forecasts. They treat shard k of n as the k-th of n equal
-segments of each atom, whereas DDP shards whole buckets.
+segments of each sharding unit (atom), whereas DDP shards whole buckets.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from everstep.ntp.layout.ranges import common
 def recut_transfers(
     plan: Plan, stage: int, sizes: AtomSizes
 ) -> Iterator[tuple[SlotRef, SlotRef, int]]:
-    """Yield the sender, the receiver and the element count of each nonempty move of a stage."""
+    """Yield the sender, receiver and element count of each optimizer state transfer in a stage."""
     if not plan.recuts:
         return
     recut, places, count = Recut(plan, stage), plan.survivors(stage), len(plan.source_holders) or 1
@@ -34,10 +34,11 @@ def recut_transfers(
 
 
 def recut_elements(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
-    """Return the total number of elements that move. `sizes` has one entry per stage.
+    """Return the total number of elements that move when the optimizer is resharded.
 
-    The controller calls this during a recovery, so it inspects only the slots of replicas that
-    changed. A worker that changes position counts as a new worker.
+    `sizes` has one item per pipeline stage. The controller calls this during a recovery, so it
+    inspects only the TP slots of replicas that changed. A worker that changes its position in the
+    layout counts as a new worker.
     """
     if plan.source_layout is None or not plan.recuts:
         return 0

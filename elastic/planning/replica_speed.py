@@ -1,7 +1,7 @@
 """Each replica's time per sample, measured from the step reports of all ranks. Pure.
 
 A replica is as slow as its slowest rank, so a step counts once all its ranks have reported it. The
-first step of a generation does not count, because buffers are new and caches are cold. Earlier
+first step of a plan generation does not count, because buffers are new and caches are cold. Earlier
 steps do not count either, because another generation computed them. Later steps enter an
 exponential moving average, which restarts when the replica's layout changes. Until the first new
 measurement, the planner scales the old value by the work of the new layout. Replicas in an EP group
@@ -45,7 +45,7 @@ class ReplicaSpeeds:
         self.by_replica: dict[int, ReplicaSpeed] = {}
 
     def add_measurement(self, report: StepDone) -> None:
-        """Add the report of one rank."""
+        """Add one rank's report of a step to the speed measurement of its replica."""
         plan = self._plans.get(report.generation)
         if plan is None or report.step <= plan.resume_step:
             return

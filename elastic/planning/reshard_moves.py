@@ -1,15 +1,15 @@
 """The transfers of shards between workers when the layout changes. Pure.
 
-`ntp.reshard.plan` works on slots. This module adds the workers, some of which are lost, change
+`ntp.reshard.plan` works on TP slots. This module adds the workers, some of which are lost, change
 position, or leave. The workers in the new plan send the state, and if they do not hold all of it,
 any survivor may send. If the state comes from a checkpoint, the first replica of the new layout
 reads it and sends it to the others (`moves_from_first`).
 
-A leaving worker takes part as a donor, while another worker may fill its position in the same plan.
-So the donor is listed in a position that no other worker can have (`leaving_donor`): in an extra
-replica beyond the job's own, with the same shards. The same applies to a worker that swaps its
-position for another active one (`elastic.planning.consolidation`). Such a worker sends to itself
-whatever it already holds of its next position.
+A leaving worker takes part only to send its shards (as a *donor*), while another worker may fill
+its position in the same plan. So the donor is listed in a position that no other worker can have
+(`leaving_donor`): in an extra replica beyond the job's own, with the same shards. The same applies
+to a worker that swaps its position for another active one (`elastic.planning.consolidation`). Such
+a worker sends to itself whatever it already holds of its next position.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ def plan_moves(
     movers: Sequence[Assignment],
     arrivals: Mapping[Member, Coordinate],
 ) -> tuple[tuple[ReshardPlan, ...], tuple[int, ...]]:
-    """Return the distinct sets of moves from `source` to `layout`, and each stage's index.
+    """Return the distinct sets of shard transfers from `source` to `layout`, and each stage's set.
 
-    Among the assignments of `source`, the `lost` ones send nothing, the `leaving` ones are donors,
-    and the `movers` get other positions and leave their own vacant. `arrivals` has the next
-    position of each leaving worker that gets one. Raises NoHolder if the survivors together do not
-    hold the complete state.
+    Among the assignments of `source`, the `lost` ones send nothing, the `leaving` ones hand over
+    their shards, and the `movers` get other positions in the layout and leave their own vacant.
+    `arrivals` has the next position of each leaving worker that gets one. Raises NoHolder if the
+    survivors together do not hold the complete state.
     """
     extra = [leaving_donor(shape, assignment).coordinate for assignment in leaving]
     extended = _with_replicas_again(shape, source, {place.replica for place in extra})
@@ -93,7 +93,7 @@ def plan_moves(
 def _own_first(
     move: Move, source: ParallelLayout, traded: Mapping[SlotRef, SlotRef]
 ) -> Iterator[Move]:
-    """Split a move so that its target supplies the atoms that it held in its old position."""
+    """Split a shard transfer so that the receiver copies locally what it held at its old rank."""
     old = traded.get(move.target)
     if old is None:
         yield move
@@ -106,9 +106,9 @@ def _own_first(
 
 
 def moves_from_first(shape: JobShape, layout: ParallelLayout) -> ReshardPlan:
-    """Return the moves that copy the first replica's state, read from a checkpoint, to all.
+    """Return the transfers that copy a checkpoint's state from the first replica to all others.
 
-    The moves are the same in every pipeline stage.
+    The transfers are the same in every pipeline stage.
     """
     first, *others = layout.replicas
     if not others:
@@ -119,13 +119,16 @@ def moves_from_first(shape: JobShape, layout: ParallelLayout) -> ReshardPlan:
 
 
 def leaving_donor(shape: JobShape, leaving: Assignment) -> Assignment:
-    """Give a leaving worker a position in an extra replica, so that another can take its own."""
+    """Renumber a worker that only hands over its shards into an extra, fictitious replica.
+
+    Another worker can then take its real position in the same plan.
+    """
     place = leaving.coordinate
     return Assignment(place._replace(replica=shape.most_replicas + place.replica), leaving.member)
 
 
 def _without(living: Living, slots: Iterable[SlotRef]) -> dict[int, frozenset[int]]:
-    """Return `living` without these slots."""
+    """Return `living`, the surviving TP slots of each replica, without these slots."""
     fewer = dict(living)
     for number, slot in slots:
         fewer[number] -= {slot}
@@ -135,7 +138,10 @@ def _without(living: Living, slots: Iterable[SlotRef]) -> dict[int, frozenset[in
 def _with_replicas_again(
     shape: JobShape, layout: ParallelLayout, numbers: Set[int]
 ) -> ParallelLayout:
-    """Return `layout` with copies of the leaving workers' replicas, numbered `numbers`."""
+    """Return `layout` with extra copies of the replicas from which workers leave.
+
+    The copies get the replica indices in `numbers`.
+    """
     if not numbers:
         return layout
     again = [

@@ -1,12 +1,12 @@
 """The choice of the replicas that hold the distributed optimizer's shards. Pure.
 
 Only replicas with the same layout can hold shards (`ntp.layout.roles`). They form as many shards as
-can each have an owner and all of its mirrors, and the other replicas are guests. A mirror is never
-given up to save memory. If that leaves fewer than two shards, every replica holds the full
-optimizer state.
+can each have an owner and all of its backup copies (mirrors). The other replicas (guests) hold no
+optimizer state. A mirror is never given up to save memory. If that leaves fewer than two shards,
+every replica holds the full optimizer state.
 
-Replicas that held a shard together stay together. Two replicas that have the same slot on one node
-are separated, however, because losing that node would lose both copies.
+Replicas that held a shard together stay together. Two replicas that have the same TP slot on one
+node are separated, however, because losing that node would lose both copies.
 """
 
 from __future__ import annotations
@@ -23,14 +23,18 @@ Rows = Mapping[int, Sequence[Assignment]]
 
 
 def shard_count(alike: int, copies: int) -> int:
-    """Return the number of optimizer shards for `alike` replicas of one layout (0: unsharded)."""
+    """Return the number of optimizer shards for `alike` replicas of equal TP layout.
+
+    The result is 0 if the optimizer state is not sharded.
+    """
     return alike // copies if 0 < 2 * copies <= alike else 0
 
 
 def choose_holders(layout: ParallelLayout, rows: Rows, copies: int, before: Holders) -> Holders:
     """Choose the `copies` replicas that hold each optimizer shard.
 
-    `rows` has the workers of each replica of `layout`, and `before` has the previous holders.
+    `rows` has the workers of each replica of `layout`, and `before` has the replicas that held each
+    shard until now.
     """
     alike = alike_replicas(layout) if copies else ()
     count = shard_count(len(alike), copies)
@@ -54,7 +58,10 @@ def choose_holders(layout: ParallelLayout, rows: Rows, copies: int, before: Hold
 
 
 def _separate(held: Sequence[list[int]], guests: list[int], rows: Rows) -> None:
-    """Swap the roles of holders that share a node with other replicas, if fewer then share one."""
+    """Reassign optimizer shards so that fewer copies of the same shard are on one node.
+
+    Two replicas swap their shards, or the lack of one, only if that reduces such overlaps.
+    """
 
     @cache
     def spots(replica: int) -> frozenset[tuple[int, int, int]]:

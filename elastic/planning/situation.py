@@ -89,12 +89,12 @@ class Situation:
 
     @property
     def avoided(self) -> frozenset[DeviceId]:
-        """The GPUs that should get no position: the quarantined and the leaving ones."""
+        """The GPUs that should get no work: those that are quarantined or due to leave the job."""
         return self.quarantined | self.leaving
 
     @property
     def admitted(self) -> Mapping[DeviceId, Member]:
-        """The workers that may get a position."""
+        """The workers that may get a rank, because their GPU is not quarantined or due to leave."""
         avoided = self.avoided
         if not avoided:
             return self.workers
@@ -105,18 +105,21 @@ class Situation:
         return replace(self, quarantined=frozenset())
 
     def with_degraded(self) -> Situation:
-        """Return a copy in which degraded GPUs are usable."""
+        """Return a copy in which GPUs that work but report hardware trouble are usable."""
         return replace(self, leaving=self.leaving - self.degraded, degraded=frozenset())
 
     def with_asked(self) -> Situation:
-        """Return a copy in which degraded GPUs and GPUs that were asked to leave are usable."""
+        """Return a copy in which GPUs with hardware warnings or a request to leave are usable."""
         staying = self.degraded | self.asked
         return replace(
             self, leaving=self.leaving - staying, degraded=frozenset(), asked=frozenset()
         )
 
     def avoiding_less(self) -> Iterator[Situation]:
-        """Yield the situations to try, in order, if there is no plan without the avoided GPUs."""
+        """Yield copies that allow more and more of the quarantined and departing GPUs.
+
+        The planner tries these in order if there is no plan without such GPUs.
+        """
         if self.degraded:
             yield self.with_degraded()
         if self.asked:
@@ -132,8 +135,8 @@ class Situation:
 class Answers:
     """The reports that the surviving workers sent when they stopped, added one at a time.
 
-    `by_member` has all answers. `committed` has the last committed step of each worker that holds
-    state. `last_at` is the time at which the last worker stopped, on the job's clock.
+    `by_member` has each worker's report. `committed` has the last committed step of each worker
+    that holds state. `last_at` is the time at which the last worker stopped, on the job's clock.
     """
 
     def __init__(self, answers: Iterable[Quiesced] = ()) -> None:
@@ -145,7 +148,10 @@ class Answers:
             self.add_answer(answer)
 
     def add_answer(self, answer: Quiesced, member: Member | None = None) -> None:
-        """Add an answer, unless its worker already answered. `member` must equal the answer's."""
+        """Add the report that a worker sent when it stopped, unless it already sent one.
+
+        `member` must be the worker that the report names.
+        """
         member = member or answer.member
         if member in self.by_member:
             return
@@ -160,5 +166,5 @@ class Answers:
 
     @property
     def groups(self) -> Collection[list[Quiesced]]:
-        """The answers in groups, within which they differ only in worker, slot and time."""
+        """The stopped workers' reports, in groups that differ only in worker, TP slot and time."""
         return self._groups.values()

@@ -16,7 +16,7 @@ from everstep.health.formatting import counted
 
 
 def range_of(shape: JobShape, devices: int) -> ReplicaRange:
-    """Return the sizes that a job on this number of GPUs can be scaled to.
+    """Return the numbers of replicas that a job on this number of GPUs can be scaled to.
 
     A job without a configured range can only be scaled down.
     """

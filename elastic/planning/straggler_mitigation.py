@@ -53,7 +53,7 @@ def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
 
 
 def _roles(shape: JobShape, plan: Plan) -> Sequence[Hashable]:
-    """Return a key for each replica's work, apart from its layout.
+    """Return a key for each replica that is equal for equal work, ignoring the TP layout.
 
     The key is the replica's local batch size. In an EP group, it covers the whole group and the
     experts that this replica holds.
@@ -104,10 +104,10 @@ def gain_of_rebalancing(shape: JobShape, plan: Plan, slowness: Slowness) -> floa
 def best_to_exclude(
     shape: JobShape, situation: Situation, plan: Plan, slowness: Slowness, may: Collection[DeviceId]
 ) -> tuple[Sequence[DeviceId], float]:
-    """Choose which GPUs of `may` to exclude, and return them with the gain over rebalancing.
+    """Choose which slow GPUs in `may` to exclude, and return them with the resulting speedup.
 
-    Spares take the positions of the excluded GPUs, or the positions stay vacant. The second copy of
-    the state is never given up.
+    The speedup is relative to only rebalancing the batch. Spares replace the excluded GPUs, or else
+    their ranks stay vacant. The second copy of the training state is never given up.
     """
     slowest = sorted(may, key=lambda device: (-slowness[device], device))
     stays = _step(shape, plan.layout, plan.rows, slowness)

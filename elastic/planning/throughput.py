@@ -5,7 +5,7 @@ so they are interchangeable and form one `ReplicaKind`. Queries take the number 
 kind, so their cost depends on the number of kinds and not on the number of replicas.
 
 With `split_batch_by: speed`, a replica's measured time counts, rounded to tenths of the typical
-time. The rounding keeps noisy measurements from moving state.
+time. The rounding keeps noisy measurements from causing resharding.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ It has the copies of the state (`copies`), the throughput, and the throughput fo
 
 
 def copies(counts: Mapping[ReplicaKind, int]) -> int:
-    """Count the active replicas, up to 2.
+    """Count the replicas that train, and thus the copies of the model, up to 2.
 
-    All other replicas are restored from the last one, so a second copy is worth more than any
+    Lost replicas can be restored only from a surviving one, so a second copy is worth more than any
     throughput that dropping it would gain.
     """
     return min(2, sum(count for kind, count in counts.items() if kind.degree))
@@ -57,10 +57,10 @@ def copies(counts: Mapping[ReplicaKind, int]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class ThroughputModel:
-    """A model that estimates the step time from the number of replicas of each kind.
+    """A model that estimates the step time from the number of replicas per TP degree and speed.
 
-    `slowness` comes from `relative_slowness`. `full_rate` is the full job's samples per unit of
-    time.
+    `slowness` comes from `relative_slowness`. `full_rate` is the samples per unit of time of the
+    job without failures.
     """
 
     shape: JobShape
@@ -70,20 +70,23 @@ class ThroughputModel:
     full_rate: float = 0.0
 
     def kind(self, replica: int, degree: int) -> ReplicaKind:
-        """Return the kind of a replica at a given TP degree."""
+        """Return the `ReplicaKind` (TP degree and speed) of a replica at a given TP degree."""
         slowness = self.slowness.get(replica, TYPICAL_SLOWNESS)
         return ReplicaKind(degree, slowness, replica if self.shape.ep_groups else -1)
 
     def count(self, degrees: Mapping[int, int]) -> Counter[ReplicaKind]:
-        """Count the replicas of each kind, given their TP degrees."""
+        """Count the replicas by `ReplicaKind` (TP degree and speed), given their TP degrees."""
         return Counter(map(self.kind, degrees, degrees.values()))
 
     def cost(self, kind: ReplicaKind) -> float:
-        """Return the time per sample of a replica of this kind."""
+        """Return the time per sample of a replica with this TP degree and speed."""
         return self.paces[kind.degree] * kind.slowness
 
     def step(self, counts: Mapping[ReplicaKind, int]) -> Step | None:
-        """Return the best step, or None if these replicas cannot split the batch."""
+        """Return the batch size and step time with the highest throughput for these replicas.
+
+        Returns None if the replicas cannot split the batch.
+        """
         costs = self._costs(counts)
         if costs and self.shape.split_batch_by is SplitBatchBy.EQUAL:
             costs = Counter({max(costs): costs.total()})
@@ -107,7 +110,7 @@ class ThroughputModel:
         return group_costs(self.shape, ((k.replica, k.degree, k.slowness) for k in kinds))
 
     def throughput(self, counts: Mapping[ReplicaKind, int]) -> float:
-        """Return the throughput of these replicas, relative to the full job."""
+        """Return the throughput of these replicas, relative to the job without failures."""
         step = self.step(counts)
         throughput = step.rate / self.full_rate if step else 0.0
         # Only a job with missing GPUs may defer samples, which must not make it beat the full job.
@@ -115,7 +118,10 @@ class ThroughputModel:
         return min(1.0, throughput) if is_rounded else throughput
 
     def score(self, counts: Mapping[ReplicaKind, int]) -> Score:
-        """Return the score of these replicas, which is all zeros if they cannot split the batch."""
+        """Return a sort key for these replicas: model copies, then throughput. Higher is better.
+
+        The key is all zeros if the replicas cannot split the batch.
+        """
         if not (throughput := self.throughput(counts)):
             return 0, 0.0, 0.0
         endless = sum(n / cost for cost, n in sorted(self._costs(counts).items()))

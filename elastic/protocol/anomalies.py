@@ -27,7 +27,7 @@ class AnomalyKind(StrEnum):
 
 
 class Diagnosis(StrEnum):
-    """The cause of an anomaly, as far as the ranks could determine it."""
+    """The cause of a numerical fault, as far as the ranks could determine it."""
 
     TRANSIENT = "transient"
     """A device computed a wrong result once."""
@@ -40,7 +40,7 @@ class Diagnosis(StrEnum):
 
 
 class Remedy(StrEnum):
-    """The job's response to an anomaly."""
+    """The job's response to a numerical fault, such as a NaN or a loss spike."""
 
     REDO = "redo"
     """Use the result of the step's second run."""

@@ -16,7 +16,10 @@ from everstep.ntp.layout.ranges import Range
 
 
 def data_step(step: int, left_out: Iterable[Range]) -> int:
-    """Return the data step that `step` uses. The skipped ranges must be disjoint and sorted."""
+    """Return the index of the global batch (data step) that `step` trains on, after any skips.
+
+    The skipped ranges must be disjoint and sorted.
+    """
     for part in left_out:
         if part.start > step:
             break
@@ -27,7 +30,7 @@ def data_step(step: int, left_out: Iterable[Range]) -> int:
 def data_parts(
     step: int, lag: int, indices: Iterable[int], batch: int, left_out: Iterable[Range]
 ) -> dict[int, dict[int, int]]:
-    """Locate a step's samples in data steps of `batch` samples.
+    """Locate a step's samples in the fixed sequence of global batches (data steps) of size `batch`.
 
     The result maps each data step to a dict from the index in the step to the index in the data
     step.
@@ -40,7 +43,7 @@ def data_parts(
 
 
 def merged(left_out: Iterable[Range]) -> tuple[Range, ...]:
-    """Merge ranges of data steps into disjoint, sorted ranges."""
+    """Merge ranges of global batch indices (data steps) into disjoint, sorted ranges."""
     result: list[Range] = []
     for part in sorted(left_out):
         if result and part.start <= result[-1].stop:

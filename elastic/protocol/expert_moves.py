@@ -1,10 +1,10 @@
 """The transfers of experts between workers in a job with EP groups (`ntp.layout.expert_parallel`).
 
-Each worker derives the moves of its pipeline stage from the plan. A *holder* is one copy of experts
-on one worker, written as ``SlotRef(rank in the reshard group, copy)``. Copy 0 has the experts that
-the worker computes with, and later copies are its mirrors. A holder keeps the atoms that it already
-has. A missing atom comes from the same worker if possible, and otherwise from the worker that has
-the least to send.
+Each worker derives the transfers of its pipeline stage from the plan. A *holder* is one copy of
+experts on one worker, written as ``SlotRef(rank in the reshard group, copy)``. Copy 0 has the
+experts that the worker computes with, and later copies are its backups of other workers' experts
+(mirrors). A holder keeps the sharding units (atoms) that it already has. A missing atom comes from
+the same worker if possible, and otherwise from the worker that has the least to send.
 
 If the state comes from a checkpoint, the first EP group reads it and sends it to the others.
 """
@@ -27,7 +27,10 @@ Holdings = Mapping[SlotRef, tuple[Range, ...]]
 
 
 def expert_moves(plan: Plan, stage: int) -> tuple[Move, ...]:
-    """Return the moves between a stage's holders. Each lies within one range at both ends."""
+    """Return the transfers of expert state between the workers of a pipeline stage.
+
+    Each transfer lies within one contiguous range of both the sender and the receiver.
+    """
     if plan.experts is None or plan.state_source is StateSource.INITIALIZE:
         return ()
     if stage in plan.experts.ep_groups.dense_stages:
@@ -56,14 +59,17 @@ def expert_moves(plan: Plan, stage: int) -> tuple[Move, ...]:
 
 
 def moved_atoms(plan: Plan, stage: int) -> Iterator[tuple[int, int, int]]:
-    """Yield the sending rank, receiving rank and number of atoms of each move between two ranks."""
+    """Yield the sending rank, receiving rank and size of each transfer of expert state.
+
+    The size is in sharding units (atoms). Copies within one rank are omitted.
+    """
     for move in expert_moves(plan, stage):
         if move.atoms and move.source.replica != move.target.replica:
             yield move.source.replica, move.target.replica, len(move.atoms)
 
 
 def lost_experts(source: Plan, lost: Collection[Coordinate], stage: int) -> tuple[Range, ...]:
-    """Return a stage's expert atoms that have no copy left if `source` loses these positions."""
+    """Return the parts of a stage's experts with no copy left if `source` loses these workers."""
     experts, gone = source.experts, {place.slot_ref for place in lost if place.stage == stage}
     if experts is None or stage in experts.ep_groups.dense_stages:
         return ()
@@ -85,7 +91,10 @@ def _holdings(experts: ExpertMap, slots: Mapping[int, SlotRef]) -> Holdings:
 def _sources(
     experts: ExpertMap, atoms: Range, target: SlotRef, held: Holdings, sent: Counter[int]
 ) -> Iterator[tuple[Range, SlotRef]]:
-    """Yield `atoms` in contiguous runs with their senders, and add each sender's load to `sent`."""
+    """Choose a sender for each expert sharding unit in `atoms`, and yield contiguous ranges.
+
+    Each range comes with its sender, whose load is added to `sent`.
+    """
     stock = [
         (holder, run)
         for holder, ranges in held.items()

@@ -1,7 +1,7 @@
 """The gradients that a plan keeps from an interrupted step, and the samples that remain.
 
 A failure ends the current step on all ranks. A healthy replica keeps its gradients if they have not
-yet been reduced with those of other replicas, and the next generation computes only the remaining
+yet been reduced with those of other replicas, and the next plan computes only the remaining
 samples. All replicas share the remaining samples, including the replicas that keep gradients, so
 that the step finishes early. Every sample of the global batch ends up in exactly one replica's
 gradient, once.
@@ -21,7 +21,7 @@ from everstep.ntp.layout.ranges import EvenParts, Range, deal, merged, subtract
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """The gradients that a replica computed for `samples` under the plan of `generation`."""
+    """The reusable gradients that a replica computed for `samples` under plan `generation`."""
 
     replica: int
     generation: int
@@ -30,7 +30,7 @@ class Kept:
 
 @dataclass(frozen=True, slots=True)
 class KeptGradients:
-    """The division of a generation's first step into kept gradients and remaining samples.
+    """The split of an interrupted step into samples with reusable gradients and those to compute.
 
     `shares` has the number of remaining samples that each replica computes, in the layout's order.
     A replica with 0 computes nothing in this step.
@@ -50,7 +50,7 @@ class KeptGradients:
         return self.kept_samples + sum(self.shares)
 
     def is_whole(self, batch: int) -> bool:
-        """Return whether the kept and remaining samples cover a global batch exactly once."""
+        """Return whether the reused and the remaining samples cover a global batch exactly once."""
         kept = sorted(chain.from_iterable(entry.samples for entry in self.kept))
         disjoint = all(one.stop <= other.start for one, other in pairwise(kept))
         return (
@@ -68,7 +68,11 @@ class KeptGradients:
 
 @dataclass(frozen=True, slots=True)
 class LocalBatch:
-    """One replica's samples of a step: those with `kept` gradients, and `fresh` ones to compute."""
+    """One replica's samples of a step.
+
+    The gradients of the `kept` samples are left from an interrupted attempt at the step, and the
+    `fresh` samples must be computed.
+    """
 
     kept: tuple[Range, ...]
     fresh: tuple[Range, ...]
@@ -81,12 +85,12 @@ class LocalBatch:
 
     @property
     def all_fresh(self) -> LocalBatch:
-        """This local batch without kept gradients, so that all of its samples are computed."""
+        """This local batch with all samples to be computed, reusing no earlier gradients."""
         return LocalBatch((), tuple(sorted((*self.kept, *self.fresh))))
 
 
 def dealt(samples: Iterable[Range], parts: int) -> list[LocalBatch]:
-    """Split `samples` evenly into `parts` local batches without kept gradients."""
+    """Split `samples` evenly into `parts` local batches that reuse no earlier gradients."""
     samples = tuple(samples)
     sizes = EvenParts(count(samples), parts).sizes()
     return [LocalBatch((), ranges) for ranges in deal(samples, sizes)]

@@ -4,9 +4,9 @@ Most keys hold a message (`elastic.protocol.messages`), whose type and fields de
 `key_of`, `encode` and `decode`. The other keys hold plain numbers or names, and each has its own
 function.
 
-Values carry their generation and are overwritten, so ten thousand reports need not be deleted after
-each failure. Failures are never deleted, because they prevent the controller from trusting a late
-record of a dead worker.
+Values carry their plan generation and are overwritten, so ten thousand reports need not be deleted
+after each failure. Failures are never deleted, because they prevent the controller from trusting a
+late record of a dead worker.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ def token_key(job: str) -> str:
 
 
 def key_of(job: str, message: StoreMessage) -> str:
-    """Return the key under which `message` is written."""
+    """Return the store key under which `message` is written."""
     return job_prefix(job) + _PATHS[type(message)].format(message)
 
 
@@ -105,7 +105,7 @@ def job_prefix(job: str) -> str:
 
 
 def leader_key(job: str) -> str:
-    """Return the key that the leader creates, which holds its name (`elastic.leader.election`)."""
+    """Return the store key that holds the active controller's name (`elastic.leader.election`)."""
     return f"{job_prefix(job)}leader"
 
 
@@ -120,12 +120,12 @@ def controller_key(job: str, name: str) -> str:
 
 
 def position_key(job: str) -> str:
-    """Return the key of the store revision up to which the run's files are written."""
+    """Return the key that records up to which store revision the run's files have been written."""
     return f"{job_prefix(job)}written"
 
 
 def notice_key(job: str) -> str:
-    """Return the key where the leader tells the launcher that it cannot write the run's files."""
+    """Return the key by which the controller tells the launcher that writing files fails."""
     return f"{job_prefix(job)}notice"
 
 
@@ -140,12 +140,15 @@ def protocol_key(job: str) -> str:
 
 
 def start_key(job: str) -> str:
-    """Return the key that names the start in an allocation for which the store was prepared."""
+    """Return the key that says for which launch of the job the store has been prepared.
+
+    The key is used when the job runs on nodes from Slurm or torchrun.
+    """
     return f"{job_prefix(job)}start"
 
 
 def folder_key(job: str, setting: str) -> str:
-    """Return the key of the id by which the job's processes recognize a setting's directory."""
+    """Return the key of the id by which processes check that they share a setting's directory."""
     return f"{job_prefix(job)}folders/{setting}"
 
 
@@ -155,7 +158,7 @@ def boot_key(job: str, boot: str) -> str:
 
 
 def plan_key(job: str, generation: int) -> str:
-    """Return the key of a generation's plan, which is published once."""
+    """Return the store key of the plan with this generation number, which is published once."""
     return f"{job_prefix(job)}plan/{generation}"
 
 
@@ -165,17 +168,17 @@ def whole_plan_key(job: str) -> str:
 
 
 def life_key(job: str, node: int) -> str:
-    """Return the prefix of the keys with which each life of a node's agent claims its number."""
+    """Return the prefix of the keys with which a node's agent numbers its registrations (lives)."""
     return f"{job_prefix(job)}lives/{node}"
 
 
 def agent_key(job: str, node: int) -> str:
-    """Return the key of the record of a node's agent."""
+    """Return the store key of the registration record of a node's agent."""
     return f"{job_prefix(job)}{AGENTS}{node}"
 
 
 def node_of_agent(job: str, key: str) -> int | None:
-    """Return the node whose agent record has this key, or None for any other key."""
+    """Return the node whose agent is registered under this key, or None for any other key."""
     path = key.removeprefix(job_prefix(job))
     return int(path.removeprefix(AGENTS)) if path.startswith(AGENTS) else None
 

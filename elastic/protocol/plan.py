@@ -1,8 +1,8 @@
-"""The plan: a single value with everything that the workers need to start a new generation.
+"""The plan: one value with everything that the workers need to train after a start or a failure.
 
-The controller publishes a plan once, under the key of its generation, and never rewrites it. A plan
-validates itself on construction. The ranks compare its digest over the new world group before they
-act, so they can never follow two controllers or two versions of a decision.
+The controller publishes a plan once, under the key of its generation number, and never rewrites it.
+A plan validates itself on construction. The ranks compare its digest over the new world group
+before they act, so they can never follow two controllers or two versions of a decision.
 
 The fields of `Decision` concern the job as a whole. `Plan` adds the fields with an entry for each
 replica. Most replicas do not change, so a published plan carries only their differences from the
@@ -53,7 +53,7 @@ class Action(StrEnum):
 
 
 class StateSource(StrEnum):
-    """The origin of the training state with which a generation starts."""
+    """The origin of the training state with which a plan starts."""
 
     INITIALIZE = "initialize"
     PEERS = "peers"
@@ -78,7 +78,7 @@ class PendingRerun:
 
 @dataclass(frozen=True, slots=True)
 class Alternative:
-    """An action that the planner rejected, with its throughput relative to the full job."""
+    """An action that the planner rejected, with its throughput relative to the healthy job."""
 
     action: Action
     throughput: float
@@ -140,7 +140,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """An unused field that keeps its position in the encoding."""
 
     def moves_of(self, stage: int) -> ReshardPlan:
-        """Return the reshard plan of a pipeline stage."""
+        """Return the shard transfers of a pipeline stage."""
         return self.moves[self.moves_of_stages[stage]]
 
     @property
@@ -159,7 +159,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
-    """The plan of one generation: the decision, and each replica's workers, layout and samples.
+    """The controller's decision on how the job trains: each replica's workers, shards and samples.
 
     Fields are encoded by position, and two versions work together during a rolling upgrade. So
     never remove a field. Add a new field last, both here and in `elastic.protocol.plan_delta`, and
@@ -297,12 +297,15 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @cached_property
     def members(self) -> frozenset[Member]:
-        """All workers that take part in the change to this generation."""
+        """All workers that train under this plan, or only hand over their shards for it."""
         return frozenset(chain(map(itemgetter(1), self.placement), map(itemgetter(1), self.donors)))
 
     @property
     def participants(self) -> tuple[Assignment, ...]:
-        """The placed workers followed by the donors, in order of rank in the reshard group."""
+        """All workers that take part in resharding, by rank.
+
+        First come those that will train, and then those that only hand over their shards.
+        """
         return self.placement + self.donors
 
     def part_of(self, replica: int) -> OptimizerShard | None:
@@ -311,13 +314,19 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @property
     def recuts(self) -> bool:
-        """Whether state moves as `elastic.protocol.shard_moves` derives, instead of by `moves`."""
+        """Whether the plan reshards the workers' state from or to a distributed optimizer.
+
+        Each worker then derives its transfers (`elastic.protocol.shard_moves`) instead of using
+        `moves`.
+        """
         return self.state_source is StateSource.PEERS and bool(self.holders or self.source_holders)
 
     def survivors(self, stage: int) -> dict[int, SlotRef]:
-        """Return the old slot of each survivor of a pipeline stage, by rank in the reshard group.
+        """Return the previous replica and TP slot of each surviving worker of a pipeline stage.
 
-        The plan must recut or have EP groups, because other plans lack the size of the grid.
+        The keys are the ranks in the process group for resharding. The plan must reshard the
+        optimizer (`recuts`) or have EP groups, because other plans do not record the job's largest
+        number of replicas.
         """
         grid = self.ep_groups.replicas if self.ep_groups else self.most_replicas
         moved, new = {member: old for old, member in self.movers}, set(self.newcomers)
@@ -329,11 +338,11 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         }
 
     def survives(self, member: Member) -> bool:
-        """Return whether the plan relies on the state that a participant holds."""
+        """Return whether the plan relies on the training state that a worker already holds."""
         return self.source_layout is not None and member not in self.newcomers
 
     def has_new_position(self, member: Member) -> bool:
-        """Return whether a participant gets a position that it did not have before."""
+        """Return whether a worker gets a replica, stage or TP slot that it did not have before."""
         return member in self.newcomers or any(member == mover for _, mover in self.movers)
 
     def reads(self, place: Coordinate) -> bool:
@@ -350,34 +359,37 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @property
     def guests(self) -> tuple[Guest, ...]:
-        """The reduced-TP replicas that run outside Megatron's world."""
+        """The reduced-TP replicas that run outside Megatron's torch.distributed world."""
         return self.snapshots.guests if self.snapshots else ()
 
     def guest_of(self, replica: int) -> Guest | None:
-        """Return the guest that a replica belongs to, or None for a replica in Megatron's world."""
+        """Return the reduced-TP guest that a replica belongs to, or None for any other replica."""
         return next((guest for guest in self.guests if replica in guest.replicas), None)
 
     @cached_property
     def guest_members(self) -> frozenset[Member]:
-        """The workers of all guests."""
+        """The workers of all reduced-TP guest replicas."""
         rows = (self.rows[replica] for guest in self.guests for replica in guest.replicas)
         return frozenset(member for row in rows for _, member in row)
 
     @cached_property
     def full_tp_replicas(self) -> tuple[int, ...]:
-        """The replicas that are not guests."""
+        """The replicas other than the reduced-TP guests of Megatron's loop."""
         guests = {replica for guest in self.guests for replica in guest.replicas}
         return tuple(replica for replica in self.rows if replica not in guests)
 
     @cached_property
     def whole_placement(self) -> tuple[Assignment, ...]:
-        """The workers of Megatron's world, with its first rank first and its last rank last."""
+        """The workers of Megatron's own world, that is, all except those of reduced-TP guests.
+
+        The list starts with Megatron's first rank and ends with its last rank.
+        """
         if not self.guests:
             return self.placement
         return tuple(chain.from_iterable(self.rows[replica] for replica in self.full_tp_replicas))
 
     def megatron_rank(self, place: Coordinate) -> int:
-        """Return a position's rank in Megatron's order. Guests come after Megatron's world."""
+        """Return a coordinate's rank in Megatron's order, with reduced-TP guests last."""
         guest = self.guest_of(place.replica)
         if guest is None:
             return self.rank_in_world(place)
@@ -386,7 +398,10 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return len(self.whole_placement) + others + self.rank_in_world(place)
 
     def rank_in_world(self, place: Coordinate) -> int:
-        """Return a position's torch.distributed rank in Megatron's or its guest's world."""
+        """Return a coordinate's rank in its torch.distributed world.
+
+        That is Megatron's world, or the separate world of a reduced-TP guest.
+        """
         assert self.snapshots is not None
         guest = self.guest_of(place.replica)
         replicas = guest.replicas if guest else self.full_tp_replicas
@@ -397,13 +412,13 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return row * len(active) + active.index(place.slot)
 
     def groups_of(self, rank: int) -> tuple[GroupSpec, ...]:
-        """Return the communicators of a rank of the reshard group, in order of creation."""
+        """Return the communicators of a rank in `participants`, in order of creation."""
         return groups_of(
             rank, self.layout, self.stages, len(self.donors), self.ep_groups, self.holders
         )
 
     def reshard_ranks(self, stage: int) -> dict[SlotRef, int]:
-        """Return the reshard group's rank for each slot of `stage`, including vacated slots."""
+        """Map each TP slot of `stage`, even a vacated one, to its rank during resharding."""
         ranks = {
             place.slot_ref: rank
             for rank, (place, _) in enumerate(self.participants)
@@ -418,7 +433,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @cached_property
     def rows(self) -> Mapping[int, tuple[Assignment, ...]]:
-        """The assignments of each replica."""
+        """The workers of each replica, with their coordinates."""
         rows: dict[int, tuple[Assignment, ...]] = {}
         begin = 0
         for replica in self.layout.replicas:
@@ -442,7 +457,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return together(self.layout.replicas, self.ep_group_size)
 
     def ep_group_row(self, ep_group: int) -> tuple[Assignment, ...]:
-        """Return the assignments of an EP group, or () if the group is not in the plan."""
+        """Return an EP group's workers with their coordinates, or () if it is not in the plan."""
         return tuple(
             assignment
             for layout in self.by_ep_group.get(ep_group, ())
@@ -472,7 +487,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @cached_property
     def source_experts(self) -> ExpertMap | None:
-        """The placement of the experts in `source_layout`."""
+        """The placement of the experts before this plan's resharding, in `source_layout`."""
         return self._experts_in(self.source_layout)
 
     def _experts_in(self, layout: ParallelLayout | None) -> ExpertMap | None:
@@ -486,7 +501,10 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return sum(self.batch_split)
 
     def first_of(self, step: int) -> int | None:
-        """Return the `first_sample` of `step`, which is `resume_step` or a later step."""
+        """Return the index of the first sample of `step`, which is `resume_step` or a later step.
+
+        Like `first_sample`, the result is None as long as no step has deferred samples.
+        """
         if self.first_sample is None or step == self.resume_step:
             return self.first_sample
         between = (step - self.resume_step - 1) * sum(self.batch_split)
@@ -511,12 +529,12 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return kept_gradients is not None and kept_gradients.kept_samples > 0
 
     def kept_from(self, replica: int) -> int:
-        """Return the generation whose gradients of `resume_step` a replica keeps, or 0 if none."""
+        """Return the plan generation whose gradients a replica reuses in the first step, or 0."""
         kept = self.kept_gradients.kept if self.kept_gradients else ()
         return next((entry.generation for entry in kept if entry.replica == replica), 0)
 
     def stage_ranks(self) -> dict[SlotRef, int]:
-        """Return each slot's rank within its pipeline stage, which is the same in all stages."""
+        """Return each TP slot's rank within its pipeline stage, which is the same in all stages."""
         return {ref: rank for rank, ref in enumerate(self.layout.slots())}
 
     def degrees(self) -> tuple[tuple[int, ...], ...]:
@@ -531,7 +549,7 @@ Places = Mapping[Coordinate, Member]
 def changed_places(
     before: Mapping[int, Sequence[Assignment]], after: Mapping[int, Sequence[Assignment]]
 ) -> tuple[Places, Places]:
-    """Return the old and the new workers of the positions whose worker differs in two plans."""
+    """Return the old and the new worker of each coordinate whose worker differs in two plans."""
     old: dict[Coordinate, Member] = {}
     new: dict[Coordinate, Member] = {}
     for replica in {**before, **after}:
@@ -552,8 +570,9 @@ def changed_places(
 def _brief(layout: ParallelLayout | None, known: ParallelLayout | None = None) -> object:
     """Return a short value that identifies a layout, for the plan's digest.
 
-    A full replica owns exactly its base shards, so its number suffices. A replica that is the same
-    in the `known` layout is its number in a tuple. Other replicas also list their adopted atoms.
+    A replica at full TP owns exactly its original shards, so its number suffices. A replica that is
+    the same in the `known` layout is its number in a tuple. Other replicas also list the sharding
+    units (atoms) that they took over from lost ranks.
     """
     if layout is None:
         return None
@@ -579,9 +598,10 @@ def _adopted(shards: AxisShards) -> list[tuple[Range, ...]]:
 
 @dataclass(frozen=True, slots=True)
 class NoPlan:
-    """The planner's answer when the job cannot continue.
+    """The planner's result when the job cannot continue.
 
-    `lacks_state` means that the survivors lack part of the state, which a checkpoint may have.
+    `lacks_state` means that the survivors lack part of the training state, which a checkpoint may
+    have.
     """
 
     reason: str

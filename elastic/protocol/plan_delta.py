@@ -28,7 +28,7 @@ from everstep.ntp.layout.roles import Holders
 
 
 class KeptGradientsChange(msgspec.Struct, frozen=True, array_like=True):
-    """The kept gradients of a step, relative to the local batches of the base plan.
+    """The gradients reused from an interrupted step, encoded relative to the previous (base) plan.
 
     By default, a replica keeps the gradients of the local batch that it computed under the base.
     `nothing` lists the replicas that keep none, and `other` those that keep different samples.
@@ -41,10 +41,11 @@ class KeptGradientsChange(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_only=True):
-    """The order to adopt a plan, given as a difference. Key ``plan/<generation>``, created once.
+    """A new plan, published as its difference from the previous plan.
 
     The fields of `Decision`, and the fields without a docstring, are copied from the plan. The
-    source layout is identified by its generation alone.
+    layout to reshard from is identified by its plan generation alone. Key ``plan/<generation>``,
+    created once.
     """
 
     base: int
@@ -76,7 +77,7 @@ class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_on
 
 
 def difference(base: Plan, plan: Plan) -> PlanChange | None:
-    """Return the change from `base` to `plan`, or None if a change cannot express it."""
+    """Return `plan` as a `PlanChange` from the plan `base`, or None if that cannot express it."""
     old, new = (
         (version.stages, version.layout.tp_base, version.ep_groups) for version in (base, plan)
     )
@@ -112,7 +113,7 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
 
 
 def changed(base: Plan, change: PlanChange) -> Plan:
-    """Apply a change to its base. Raises ValueError if the result has the wrong digest."""
+    """Rebuild a plan from the previous plan and a change. Raises ValueError for a wrong digest."""
     if change.base != base.generation:
         raise ValueError(
             f"Plan {change.generation} changes plan {change.base}, not plan {base.generation}."
@@ -154,7 +155,7 @@ def changed(base: Plan, change: PlanChange) -> Plan:
 
 
 def _source_layout(base: Plan, generation: int) -> ParallelLayout | None:
-    """Return the layout of `generation`, or None if `base` does not contain it."""
+    """Return the layout of plan `generation`, or None if the plan `base` does not contain it."""
     known = {0: None, base.source_generation: base.source_layout, base.generation: base.layout}
     return known.get(generation)
 
@@ -174,7 +175,10 @@ def _kept_gradients_change(base: Plan, plan: Plan) -> KeptGradientsChange | None
 
 
 def _kept_gradients(base: Plan, change: PlanChange, numbers: Sequence[int]) -> KeptGradients | None:
-    """Return the kept gradients of the rebuilt plan, whose replicas are `numbers`."""
+    """Decode the gradients that a rebuilt plan reuses from an interrupted step.
+
+    `numbers` has the indices of the plan's replicas.
+    """
     if change.kept_gradients is None:
         return None
     kept = _kept_of_base(base, change.resume_step)
@@ -189,7 +193,7 @@ def _kept_gradients(base: Plan, change: PlanChange, numbers: Sequence[int]) -> K
 
 
 def _kept_of_base(base: Plan, step: int) -> dict[int, Kept]:
-    """Return the gradients that each replica keeps if it computed its batch of `step` in `base`."""
+    """Return the gradients that each replica has after computing `step` under the plan `base`."""
     return {
         number: Kept(number, base.generation, merged(share.kept + share.fresh))
         for number, share in base.shares(step)

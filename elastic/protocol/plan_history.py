@@ -29,10 +29,11 @@ def publication(plans: Mapping[int, Plan], plan: Plan) -> Adopt | PlanChange:
 
 
 def rebuilt(whole: WholePlan | None, published: Iterable[Adopt | PlanChange]) -> dict[int, Plan]:
-    """Return all plans that can be rebuilt, by generation.
+    """Rebuild as many complete plans as possible from the published changes, by generation.
 
-    Plans older than `whole` may lack their base, which is being deleted. Raises ValueError if a
-    later plan lacks its base or has the wrong digest.
+    A change applies to the previous plan, its base. Plans older than the complete plan `whole` may
+    lack their base, which is being deleted. Raises ValueError if a later plan lacks its base or has
+    the wrong digest.
     """
     plans = {} if whole is None else {whole.plan.generation: whole.plan}
     oldest = min(plans, default=0)
@@ -51,20 +52,23 @@ def rebuilt(whole: WholePlan | None, published: Iterable[Adopt | PlanChange]) ->
 
 
 def newest_return(plans: Mapping[int, Plan]) -> int:
-    """Return the latest generation in `plans` that rolled back, or 0 if none did.
+    """Return the generation number of the latest plan that rolled back, or 0 if none did.
 
-    The steps, shards and reports of earlier generations belong to a discarded history.
+    The steps, shards and reports of earlier plans belong to a discarded history.
     """
     return max((generation for generation, plan in plans.items() if plan.rolls_back), default=0)
 
 
 def generation_of(published: Adopt | PlanChange) -> int:
-    """Return the generation of a published plan."""
+    """Return the generation number of a published plan."""
     return published.plan.generation if isinstance(published, Adopt) else published.generation
 
 
 class PlanHistory:
-    """The plans that one reader has received. Changes are applied only when `newest` is called."""
+    """The plans that one process has received, mostly as differences from the previous plan.
+
+    The differences are applied only when `newest` is called.
+    """
 
     def __init__(self) -> None:
         self._whole: Plan | None = None
@@ -92,7 +96,8 @@ class PlanHistory:
     def newest(self) -> Plan | None:
         """Return the latest complete plan, or None before the first.
 
-        Raises ValueError if a base is missing or a rebuilt plan has the wrong digest.
+        Raises ValueError if the plan to which a change applies is missing, or a rebuilt plan has
+        the wrong digest.
         """
         while self._changes:
             change = self._changes.popleft()

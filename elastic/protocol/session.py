@@ -21,7 +21,7 @@ keeps its old shards until it has passed the barrier, in case the new layout is 
 (`elastic.planning.recoverable_state`).
 
 A rank *keeps* its gradients if it is stopped after its backward pass but before another replica's
-gradients were added to them. It reports the generation in which it computed them.
+gradients were added to them. It reports the plan generation in which it computed them.
 `elastic.planning.kept_gradients` decides which of these gradients are used, and the rest are
 discarded.
 """
@@ -45,12 +45,12 @@ class StepPoint(StrEnum):
 
 
 class SessionError(RuntimeError):
-    """An event that the session's state does not allow, which means a bug in the caller."""
+    """An event that is not allowed at this point of a step, which means a bug in the caller."""
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The state of one worker within and between steps."""
+    """One worker's progress through the training steps: its current step and its point in it."""
 
     committed: int = -1
     """The last step that this rank committed, or -1."""
@@ -70,12 +70,12 @@ class Session:
         return self.committed + 1
 
     def start(self) -> Session:
-        """Begin the step, which adds to any gradients that were kept for it."""
+        """Begin the step, which adds to any gradients left from an interrupted attempt at it."""
         self._check("start", StepPoint.IDLE)
         return replace(self, point=StepPoint.COMPUTING, kept=0)
 
     def keep(self, generation: int) -> Session:
-        """Stop after the backward pass, and keep the gradients that `generation` computed."""
+        """Stop after the backward pass, and keep the gradients computed under plan `generation`."""
         self._check("keep", StepPoint.COMPUTING)
         return replace(self, kept=generation)
 
@@ -90,7 +90,7 @@ class Session:
         return replace(self, point=StepPoint.COMPUTING)
 
     def hold_vote(self, vote: tuple[float, ...]) -> Session:
-        """Record the result of the commit vote."""
+        """Record the result of the commit vote, in which the ranks agree to apply a step."""
         self._check("hold_vote", StepPoint.PREPARED)
         return replace(self, point=StepPoint.VOTED, vote=vote, voted=self.step)
 
@@ -100,8 +100,7 @@ class Session:
         return replace(self, point=StepPoint.IDLE, committed=self.step)
 
     def drop(self, keeps_gradients: bool = False) -> Session:
-        """Abandon the current step so that it is redone. With `keeps_gradients`, keep its
-        gradients."""
+        """Abandon the current step so that it is redone, keeping its gradients if asked to."""
         return replace(self, point=StepPoint.IDLE, kept=self.kept if keeps_gradients else 0)
 
     def _check(self, event: str, source: StepPoint) -> None:
@@ -113,7 +112,7 @@ class Session:
 
 @dataclass(frozen=True, slots=True)
 class StepProgress:
-    """A survivor's report of its progress in the current step and of its state's layout."""
+    """A surviving worker's report of its progress in the current step and of its shards' layout."""
 
     slot: SlotRef
     committed: int
@@ -133,14 +132,14 @@ class StepProgress:
 
     @property
     def newest_layout(self) -> int:
-        """The latest generation in whose layout the worker holds state."""
+        """The generation number of the latest plan for whose layout the worker holds shards."""
         return max(self.layout_generation, self.pending_generation)
 
 
 def step_progress(
     slot: SlotRef, session: Session, layout_generation: int, pending_generation: int
 ) -> StepProgress:
-    """Return the progress report for a worker's session."""
+    """Return the report of how far a worker has come in its current step."""
     holds_gradients = session.point in (StepPoint.PREPARED, StepPoint.VOTED)
     return StepProgress(
         slot=slot,
@@ -159,9 +158,10 @@ def step_progress(
 class Resume:
     """The decision on how to resume after an interrupted step.
 
-    Survivors that have not committed `resume_step - 1` apply that step with `vote`. All ranks then
-    continue with `resume_step`. `redone` means that a survivor had begun `resume_step`, and that
-    this work is discarded. All survivors hold state in the layout of `layout_generation`.
+    Survivors that have not committed `resume_step - 1` apply that step with `vote`, the result of
+    its commit vote. All ranks then continue with `resume_step`. `redone` means that a survivor had
+    begun `resume_step`, and that this work is discarded. All survivors hold state in the layout of
+    plan `layout_generation`.
     """
 
     resume_step: int
@@ -172,15 +172,19 @@ class Resume:
 
 
 class UnrecoverableStep(ValueError):
-    """The survivors have no step or layout in common. The message is a clause."""
+    """The surviving workers hold no consistent state to continue from.
+
+    They have no step or no parallel layout in common. The message is worded to fit into a longer
+    sentence.
+    """
 
 
 def decide_resume(step_progresses: Sequence[StepProgress], counts: Sequence[int] = ()) -> Resume:
-    """Decide how to resume, given the reports of all survivors, of which there must be one or more.
+    """Decide whether an interrupted step is applied or redone, from all survivors' reports.
 
-    The module's docstring explains the rules. Reports that differ only in the slot may be given
-    once, with the number of survivors for each in `counts`. Raises UnrecoverableStep, which only a
-    bug or lost state can cause.
+    There must be at least one report. The module's docstring explains the rules. Reports that
+    differ only in the TP slot may be given once, with the number of survivors for each in `counts`.
+    Raises UnrecoverableStep, which only a bug or lost state can cause.
     """
     survivors = list(zip(step_progresses, counts or [1] * len(step_progresses), strict=True))
     layout = max(s.layout_generation for s, _ in survivors)

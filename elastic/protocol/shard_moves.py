@@ -1,13 +1,13 @@
 """The transfers of optimizer state between workers when a plan reshards it (`Plan.recuts`).
 
-When the number of optimizer shards changes, every holder needs state from other workers, so a list
-of all moves would grow quadratically with the job. Instead, each worker derives its own moves from
-the plan, in time linear in the size of its pipeline stage.
+When the number of optimizer shards changes, every worker that holds one needs state from other
+workers, so a list of all moves would grow quadratically with the job. Instead, each worker derives
+its own moves from the plan, in time linear in the size of its pipeline stage.
 
-A move names atoms. Its sender and receiver work out which elements of these atoms are in both of
-their shards (`ntp.layout.buckets`), and often there are none. A worker copies locally whatever it
-already has. The rest comes from the surviving holders of each old shard, which take turns. State
-that was not sharded counts as one shard that all replicas hold.
+A move names sharding units (atoms). Its sender and receiver work out which elements of these atoms
+are in both of their shards (`ntp.layout.buckets`), and often there are none. A worker copies
+locally whatever it already has. The rest comes from the surviving workers that hold each old shard,
+which take turns. State that was not sharded counts as one shard that all replicas hold.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Atoms = Mapping[Axis | None, tuple[Range, ...]]
 
 
 class Holding(NamedTuple):
-    """The state that one `rank` of the reshard group holds before or after the moves."""
+    """The TP shard and the optimizer shard that one `rank` holds before or after resharding."""
 
     rank: int
     shards: ShardMap
@@ -39,7 +39,10 @@ class Holding(NamedTuple):
 
 
 class ShardMove(NamedTuple):
-    """A transfer of the elements within `atoms` that belong to both `source` and `target`."""
+    """A transfer of optimizer state from the rank `source` to the rank `target`.
+
+    It covers the elements of the sharding units `atoms` that are in both ranks' optimizer shards.
+    """
 
     source: Holding
     target: Holding
@@ -47,10 +50,10 @@ class ShardMove(NamedTuple):
 
 
 def shard_moves(plan: Plan, stage: int, rank: int) -> list[ShardMove]:
-    """Return the moves of a pipeline stage in which `rank` is the source or the target.
+    """Return the optimizer state transfers of a pipeline stage that `rank` sends or receives.
 
-    Each pair of ranks has at most one move, and both ranks derive the same move. A worker whose
-    state does not change is never a target. Raises NoHolder if state is lost.
+    Each pair of ranks has at most one transfer, and both ranks derive the same one. A worker whose
+    state does not change never receives. Raises NoHolder if state is lost.
     """
     return list(Recut(plan, stage).moves_of(rank)) if plan.recuts else []
 
@@ -71,7 +74,11 @@ def parts_by_replica(layout: ParallelLayout, holders: Holders) -> dict[int, Opti
 
 
 def share_of(part: OptimizerShard | None) -> float:
-    """Return the fraction of the optimizer state in a shard: 0 for a guest, and 1 for None."""
+    """Return the fraction of the optimizer state that a replica with this shard holds.
+
+    The fraction is 0 for a replica without optimizer state (a guest), and 1 for None, which means
+    that the optimizer is not sharded.
+    """
     return 1 if part is None else (part.number < part.count) / part.count
 
 
@@ -103,7 +110,7 @@ class Recut:
         self._cover = cache(self._covering)
 
     def moves_of(self, rank: int) -> Iterator[ShardMove]:
-        """Yield the moves to a rank, and then the moves from that rank to others."""
+        """Yield the optimizer state transfers to a rank, and then those from that rank."""
         yield from self.moves_to(rank)
         if (own := self.before.get(rank)) is not None:
             for other in self.after:
@@ -112,7 +119,7 @@ class Recut:
                     yield from (move for move in moves if move.source.rank == rank)
 
     def moves_to(self, rank: int, among: Iterable[int] | None = None) -> Iterator[ShardMove]:
-        """Yield the moves to a rank. With `among`, include only the atoms of these old shards."""
+        """Yield the transfers to a rank. `among` limits the optimizer state to these old shards."""
         target, own = self.after.get(rank), self.before.get(rank)
         if target is None or (
             own and (self._kind(own), own.part) == (self._kind(target), target.part)
@@ -132,7 +139,7 @@ class Recut:
         )
 
     def _sources(self, target: Holding, number: int, turn: int) -> Iterator[tuple[Holding, Atoms]]:
-        """Yield each sender and the atoms of old shard `number` that it sends to `target`."""
+        """Yield each sender of old optimizer shard `number` to `target`, with what it sends."""
         stock, kind = self._stock[number], self._kind(target)
         is_same_cut = kind in stock and target.part and target.part.count == self._count
         if is_same_cut and number != _number(target):
@@ -148,7 +155,10 @@ class Recut:
             )
 
     def _covering(self, kind: _Kind, offered: tuple[_Kind, ...]) -> list[tuple[_Kind, Atoms]]:
-        """Assign each atom of `kind` to the first of the `offered` kinds that owns it."""
+        """Cover the TP shard `kind` with parts of the `offered` TP shards.
+
+        Each sharding unit (atom) comes from the first offered shard that contains it.
+        """
         found: dict[_Kind, dict[Axis | None, tuple[Range, ...]]] = defaultdict(dict)
         for shards in self._maps[kind[0]].axes:
             lacking = shards.owned[kind[1]]

@@ -2,8 +2,8 @@
 
 On Megatron's loop, no training process survives a failure. Instead, after every step each rank
 copies its shard of the state into memory that its agent owns, and the agent copies the shard to a
-buddy node (`elastic.snapshots`). A plan says which snapshot the new processes load, and where it
-is.
+second node, its buddy (`elastic.snapshots`). A plan says which snapshot the new processes load, and
+where it is.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from everstep.elastic.protocol.updates import Update
 
 
 class SnapshotId(NamedTuple):
-    """The id of the state after `step`, as sharded in `generation`. Newer ids compare greater."""
+    """The id of a snapshot after `step` under plan `generation`. Newer ids compare greater."""
 
     generation: int
     step: int
@@ -40,10 +40,10 @@ class HeldSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Guest(msgspec.Struct, frozen=True, array_like=True):
-    """The remaining GPUs of replicas that belong together, such as an expert-parallel group.
+    """The surviving GPUs of a replica or expert-parallel group that lost a GPU.
 
-    All `replicas` have the same TP degree, and form a separate Megatron world without an optimizer.
-    Each replica runs `microbatches` microbatches of the job's largest global batch.
+    All `replicas` run at the same reduced TP degree, and form a separate Megatron world without an
+    optimizer. Each replica runs `microbatches` microbatches of the job's largest global batch.
     """
 
     replicas: tuple[int, ...]
@@ -84,7 +84,7 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def command(self) -> Update | None:
-        """The update that the ranks run."""
+        """The changes from `everstep update` that the ranks run with, even if not yet final."""
         return self.trial or self.update
 
     @property

@@ -16,14 +16,14 @@ INCARNATIONS_PER_LIFE = 1_000_000
 
 
 class Member(NamedTuple):
-    """One worker process. An incarnation number is never reused on its device."""
+    """The identity of a worker process: its device, and a number that is never reused there."""
 
     device: DeviceId
     incarnation: int
 
     @property
     def life(self) -> int:
-        """The number of the agent life that started this worker, counted from 1."""
+        """The number, from 1, of the agent's registration (life) that started this worker."""
         return (self.incarnation - 1) // INCARNATIONS_PER_LIFE + 1
 
     @property
@@ -36,7 +36,10 @@ class Member(NamedTuple):
 
 
 class Assignment(NamedTuple):
-    """A worker process and its position. The worker's rank is its index in `Plan.placement`."""
+    """A worker process and its position (replica, pipeline stage, TP slot).
+
+    The worker's rank is the index of its assignment in `Plan.placement`.
+    """
 
     coordinate: Coordinate
     member: Member

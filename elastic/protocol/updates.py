@@ -21,7 +21,7 @@ then, the job can return to the old command's last snapshot without losing a com
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True):
-    """The differences between a command and the command that the job was started with."""
+    """The changes that `everstep update` made to the command that the job was started with."""
 
     id: str
     settings: str
@@ -49,9 +49,9 @@ class UpdateRequested(msgspec.Struct, frozen=True, tag="UpdateRequested", array_
 
 
 class CheckUpdate(msgspec.Struct, frozen=True, tag="CheckUpdate", array_like=True):
-    """The controller's order that `member` check a request against the `current` command.
+    """The controller's order that the worker `member` check a request of `everstep update`.
 
-    Key ``commands/check-update``.
+    The request is checked against the job's `current` command. Key ``commands/check-update``.
     """
 
     member: Member
@@ -66,7 +66,7 @@ class CheckUpdate(msgspec.Struct, frozen=True, tag="CheckUpdate", array_like=Tru
 
 
 class UpdateChecked(msgspec.Struct, frozen=True, tag="UpdateChecked", array_like=True):
-    """A worker's answer to `CheckUpdate`: either the resulting `update` or a `problem`."""
+    """A worker's verdict on an `everstep update` request: the resulting `update` or a `problem`."""
 
     id: str
     update: Update | None = None

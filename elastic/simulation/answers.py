@@ -24,7 +24,7 @@ MOST_SPARES = 0.25
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The results of one policy, averaged over seeds.
+    """The simulation results of one recovery policy, averaged over seeds.
 
     `margin` is half of the 95% confidence interval of the goodput. `lost` has the fraction of the
     wall time lost to each cause. `beats` lists the policies whose goodput on the same failures is
@@ -44,7 +44,7 @@ Comparison = Mapping[Policy, Summary]
 
 
 def compare(scenario: Scenario, seeds: Iterable[int]) -> Comparison:
-    """Simulate every policy that can run the job, and return the summary of each."""
+    """Simulate every recovery policy that can run the job, and return the summary of each."""
     runs: dict[Policy, list[Result]] = {}
     for seed in seeds:
         for policy, result in simulate(scenario, scenario.draw(seed)).items():
@@ -81,7 +81,7 @@ def _margin(values: Sequence[float]) -> float:
 def least_spares(
     scenario: Scenario, policy: Policy, target: float, seeds: Sequence[int], track: Track
 ) -> int | None:
-    """Return the fewest spare domains with which the mean goodput reaches `target`, or None."""
+    """Return the fewest spare scale-up domains that give a mean goodput of `target`, or None."""
     most = max(8, ceil(MOST_SPARES * scenario.shape.workers / scenario.domain))
     source = scenario.failures
     if isinstance(source, Trace) and source.replayed:

@@ -1,4 +1,4 @@
-"""The number of healthy GPUs in each block over time, as failures overlap. Pure."""
+"""The number of healthy GPUs over time in each block of GPUs, such as a node or TP group. Pure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from everstep.elastic.simulation.scenario import Scenario
 
 
 class Change(NamedTuple):
-    """A change in the number of healthy GPUs in a block. `failure` is None for a repair."""
+    """A change in the healthy GPUs of a block, such as a node. `failure` is None for a repair."""
 
     at: float
     block: int
@@ -23,7 +23,10 @@ class Change(NamedTuple):
 
 
 def changes(scenario: Scenario, failures: Sequence[Failure], size: int) -> Iterator[Change]:
-    """Yield the changes of blocks of `size` GPUs in time order. A failed GPU cannot fail again."""
+    """Yield each change in the number of healthy GPUs in a block of `size` GPUs, in time order.
+
+    A GPU that has already failed is not subtracted again.
+    """
     total, end = scenario.gpus, scenario.days * DAY
     events = [(failure.at, True, failure) for failure in failures if failure.gpu < total]
     events += [(e.at + e.seconds, False, e) for _, _, e in events if e.seconds and e.gpus]

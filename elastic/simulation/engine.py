@@ -1,4 +1,4 @@
-"""The event-driven simulation of one job under one policy, with a time breakdown. Pure.
+"""The event-driven simulation of a job under one recovery policy, with a time breakdown. Pure.
 
 At any time, the job is stalled, waiting for GPUs, or training. Checkpoints are not simulated as
 events. Their cost and the redone work are computed at the end, for each stretch between two
@@ -34,7 +34,7 @@ LOSSES = {
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The outcome of simulating one policy on one sequence of failures.
+    """The outcome of simulating one recovery policy on one sequence of failures.
 
     `seconds` has the time for "training" and for each of the `LOSSES`, and sums to the wall time.
     `interval` is the checkpoint interval. `timeline` has each new layout with its time, if it was
@@ -49,7 +49,10 @@ class Result:
 
     @property
     def goodput(self) -> float:
-        """The time that the kept steps take in stock Megatron at full speed, over the wall time."""
+        """The time that stock Megatron needs for the job's progress, divided by the wall time.
+
+        Steps that were rolled back do not count, and Megatron is assumed to run at full speed.
+        """
         return self.seconds["training"] / sum(self.seconds.values())
 
 
@@ -59,7 +62,7 @@ def simulate(
     policies: Iterable[Policy] = tuple(Policy),
     timeline: bool = False,
 ) -> dict[Policy, Result]:
-    """Simulate each of these policies that can run the job, on the same `failures`."""
+    """Simulate each of these recovery policies that can run the job, on the same `failures`."""
     changes_of, results = cache(lambda size: list(changes(scenario, failures, size))), {}
     for policy in (candidate for candidate in policies if not why_not(scenario, candidate)):
         job = strategy(scenario, policy)
@@ -103,7 +106,7 @@ class _Run:
         return self._result()
 
     def _note(self, simultaneous: Iterable[Change]) -> list[Failure]:
-        """Tell the policy about these changes, and return the failures that hit a working GPU.
+        """Tell the recovery policy of failures and repairs, and return the failures of busy GPUs.
 
         A layout says only how many GPUs are idle, so those with the highest numbers count as idle.
         """
@@ -161,7 +164,7 @@ class _Run:
         self._stall_end = max(self._stall_end, self._now + seconds)
 
     def _advance(self, until: float) -> None:
-        """Account for the time up to `until`. Changes during a stall take effect at its end."""
+        """Simulate the time up to `until`. Changes during a stall take effect at its end."""
         while self._now < until:
             end = min(until, self._replica_back_at)
             if self._now < self._stall_end:

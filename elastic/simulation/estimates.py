@@ -30,11 +30,11 @@ from everstep.elastic.simulation.scenario import Scenario
 
 
 class EverstepEstimate:
-    """An estimate of the layouts on everstep's loop.
+    """An estimate of the replicas' TP degrees and throughput after failures, on everstep's loop.
 
-    A replica runs at the TP degree of its weakest stage. A spare node replaces only a TP group that
-    has no GPU left. For the other empty groups, replicas are dropped, and their healthy groups fill
-    the gaps.
+    A replica runs at the TP degree of its pipeline stage with the fewest GPUs. A spare node
+    replaces only a TP group that has no GPU left. For the other empty groups, replicas are dropped,
+    and their healthy groups fill the gaps.
     """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
@@ -71,10 +71,10 @@ class EverstepEstimate:
                 self._groups[degree][stage] += sign * (gpus <= degree)
 
     def layouts(self) -> Layouts:
-        """Return the current layouts, before and after consolidating the failures.
+        """Return the current layouts, before and after moving the lost GPUs into fewer replicas.
 
-        Consolidation puts the weakest group of each stage into one replica, the second weakest into
-        the next, and so on.
+        This consolidation puts the TP group of each stage that has the fewest GPUs into one
+        replica, the group with the second fewest into the next, and so on.
         """
         shape, empty = self._shape, max(0, self._empty_groups)
         dropped, left_over = min(shape.replicas, ceil(empty / shape.stages)), -empty % shape.stages
@@ -154,10 +154,10 @@ class _EverstepChoice:
 
 
 class MegatronEstimate:
-    """An estimate of the layouts on Megatron's loop.
+    """An estimate of the replicas' TP degrees and throughput after failures, on Megatron's loop.
 
-    Every plan regroups all healthy GPUs into as many full replicas as possible, and forms guests
-    from the rest. A TP group takes its GPUs from one scale-up domain.
+    Every plan regroups all healthy GPUs into as many replicas at full TP as possible, and forms
+    reduced-TP guests from the rest. A TP group takes its GPUs from one scale-up domain.
     """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
@@ -172,7 +172,10 @@ class MegatronEstimate:
         self._domains[after] += 1
 
     def layouts(self) -> Layouts:
-        """Return the current layout twice, because Megatron's loop needs no second plan."""
+        """Return the current layout as both the immediate and the final layout after a failure.
+
+        Megatron's loop needs no follow-up plan.
+        """
         shape, domains = self._shape, +self._domains
         together = rules_of(shape).replicas_together
         if shape.rules.tensor_across_nodes:
@@ -189,7 +192,8 @@ class MegatronEstimate:
 def _take(domains: Counter[int], degree: int, groups_each: int, most: int) -> int:
     """Form up to `most` replicas of `groups_each` TP groups each, and return their number.
 
-    A TP group has `degree` GPUs, which are removed from the `domains` that have the fewest.
+    A TP group has `degree` GPUs, which are removed from the scale-up `domains` that have the
+    fewest.
     """
     made = min(most, sum(gpus // degree * n for gpus, n in domains.items()) // groups_each)
     groups = made * groups_each
@@ -206,7 +210,7 @@ def _take(domains: Counter[int], degree: int, groups_each: int, most: int) -> in
 
 @lru_cache(maxsize=4)
 class _MegatronChoice:
-    """The choice of the guests that run, cached across a job's seeds."""
+    """The choice of the reduced-TP guests that run, cached across a job's seeds."""
 
     def __init__(self, shape: JobShape, lowest_degree: int) -> None:
         sizes = (size for size in allowed_sizes(shape) if size.degree >= lowest_degree)
@@ -215,9 +219,10 @@ class _MegatronChoice:
         self._shape, self.best = shape, cache(self._best)
 
     def _best(self, whole: int, possible: tuple[tuple[GuestSize, int], ...]) -> Layout:
-        """Return the layout with the fewest guests that is as fast as with all guests that fit.
+        """Return the layout that reaches the best speed with the fewest reduced-TP guests.
 
-        If the guests gain too little, the layout has none.
+        The best speed is that with all guests that fit. If the guests gain too little, the layout
+        has none.
         """
         shape, guests = self._shape, [size for size, count in possible for _ in range(count)]
         if whole < fewest_replicas(shape) or whole_memory_problem(shape, whole):

@@ -67,7 +67,7 @@ class Poisson:
     source: str = ""
 
     def share(self, scope: Scope) -> float:
-        """Return the fraction of failures that have this scope."""
+        """Return the fraction of failures that take out this scope of hardware, such as one GPU."""
         own = sum(cause.weight for cause in self.causes if cause.scope is scope)
         return own / sum(cause.weight for cause in self.causes)
 
@@ -108,7 +108,7 @@ class Trace:
         return 1000 * len(self.recorded) / self.nodes / (self.seconds / DAY)
 
     def share(self, scope: Scope) -> float:
-        """Return the fraction of failures that have this scope."""
+        """Return the fraction of failures that take out this scope of hardware, such as one GPU."""
         return sum(outage.scope is scope for outage in self.recorded) / len(self.recorded)
 
     def outages(self, nodes: int, gpus: int, end: float, rng: Generator) -> Iterator[Outage]:

@@ -1,6 +1,6 @@
 """The layouts that the real planner chooses for a cluster with failed GPUs. Pure.
 
-The planner is asked what the full job does if it loses all currently failed GPUs at once. So a
+The planner is asked what the healthy job does if it loses all currently failed GPUs at once. So a
 layout depends on which GPUs have failed, and not on the order of the failures. A plan for 2,048
 GPUs takes about 10 ms, so larger jobs use `elastic.simulation.estimates` instead.
 """
@@ -125,7 +125,10 @@ def _placed(choice: Choice) -> set[Member]:
 
 
 class PlannedLayouts:
-    """A tracker of failed GPUs that asks the real planner, with the interface of the estimates."""
+    """A tracker of failed GPUs that gets the job's layouts from the real planner.
+
+    It has the same interface as the classes in `elastic.simulation.estimates`.
+    """
 
     block = 1
 
@@ -137,5 +140,5 @@ class PlannedLayouts:
         self._lost ^= {block}
 
     def layouts(self) -> Layouts:
-        """Return the layouts without the GPUs that are currently out."""
+        """Return the layouts that the planner chooses without the currently failed GPUs."""
         return self._planner.without(frozenset(self._lost))

@@ -29,7 +29,7 @@ from everstep.elastic.simulation.scenario import Batch, Policy, Scenario
 
 
 class Strategy(ABC):
-    """The reaction of one policy to failures and repairs in one simulation. Times are seconds."""
+    """The reaction of a recovery policy to simulated failures and repairs. Times are seconds."""
 
     block: int
     """The size of the blocks in which the policy tracks healthy GPUs."""
@@ -50,7 +50,10 @@ class Strategy(ABC):
 
     @abstractmethod
     def layout(self, replicas: int) -> Layout:
-        """Return the best current layout. During a `replica_restart`, at most `replicas` run."""
+        """Return the best layout for the GPUs that are currently healthy.
+
+        While a failed replica restarts (`replica_restart`), at most `replicas` replicas run.
+        """
 
     @abstractmethod
     def grows(self, present: Layout, possible: Layout) -> bool:
@@ -58,7 +61,7 @@ class Strategy(ABC):
 
     @abstractmethod
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
-        """Return whether these failures within one recovery destroy every copy of some state."""
+        """Return whether these failures within one recovery destroy every copy of some shard."""
 
 
 class EverstepLoop(Strategy):
@@ -104,7 +107,7 @@ class EverstepLoop(Strategy):
 class MegatronLoop(Strategy):
     """The policy of Megatron's loop: all ranks restart from a snapshot in host memory.
 
-    Replicas that lost a GPU may become guests.
+    Replicas that lost a GPU may continue as reduced-TP guests.
     """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
@@ -121,7 +124,10 @@ class MegatronLoop(Strategy):
         return self._layouts().final
 
     def grows(self, present: Layout, possible: Layout) -> bool:
-        """Apply the rule of `elastic.planning.megatron_choice.is_worth_a_restart`."""
+        """Return whether a better layout gains enough to restart all ranks.
+
+        The rule is that of `elastic.planning.megatron_choice.is_worth_a_restart`.
+        """
         shape, gain = self._shape, possible.throughput - present.throughput
         if rules_of(shape).keeps_every_guest:
             return possible.gpus > present.gpus
@@ -130,9 +136,10 @@ class MegatronLoop(Strategy):
         return gain > 0 or (gain == 0 and len(present.degrees) > 1)
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
-        """Return whether a node and its buddy, assumed to be half the cluster away, both failed.
+        """Return whether both a node and the buddy node that backs up its snapshots have failed.
 
-        Without snapshots, every failure loses the state.
+        The buddy is assumed to be half the cluster away. Without snapshots, every failure loses the
+        training state.
         """
         node, nodes = self._scenario.node, self._scenario.nodes
         lost = {gpu // node for gpu in _gpus(e for e in failures if e.gpus >= node and e.seconds)}
@@ -141,7 +148,7 @@ class MegatronLoop(Strategy):
 
 
 class WholeReplicas(Strategy):
-    """The policies DROP and RESTART, which run only full replicas on fully healthy nodes.
+    """The policies DROP and RESTART, which run replicas only at full TP, on fully healthy nodes.
 
     With DROP, the other replicas continue while the failed one restarts, as in torchft. RESTART
     loads the last checkpoint, as with nvidia-resiliency-ext, and saves one before it restarts to
@@ -176,7 +183,7 @@ class WholeReplicas(Strategy):
         return Layout.of(shape, Counter({shape.tensor: replicas}), throughput)
 
     def grows(self, present: Layout, possible: Layout) -> bool:
-        """Return whether growing pays off before the next failure restarts the job anyway."""
+        """Return whether adding replicas pays off before the next failure restarts the job."""
         return possible.throughput - present.throughput > self._least_gain
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
@@ -192,7 +199,7 @@ def _gpus(failures: Iterable[Failure]) -> set[int]:
 
 
 def strategy(scenario: Scenario, policy: Policy) -> Strategy:
-    """Create the strategy of a policy, for a cluster without failures."""
+    """Create the object that simulates a recovery policy, starting from a healthy cluster."""
     if policy is Policy.EVERSTEP and (shape := scenario.on_everstep):
         return EverstepLoop(scenario, shape)
     if policy is Policy.MEGATRON:
@@ -201,7 +208,7 @@ def strategy(scenario: Scenario, policy: Policy) -> Strategy:
 
 
 def why_not(scenario: Scenario, policy: Policy) -> str:
-    """Explain why a policy cannot run the job even with all GPUs, or return "" if it can."""
+    """Explain why a recovery policy cannot run the job even with all GPUs, or return ""."""
     if policy is not Policy.EVERSTEP:
         return whole_memory_problem(scenario.on_megatron, scenario.shape.replicas)
     if (shape := scenario.on_everstep) is None:
@@ -212,7 +219,7 @@ def why_not(scenario: Scenario, policy: Policy) -> str:
 
 
 def layout_after(scenario: Scenario, policy: Policy, lost: Iterable[int]) -> Layout:
-    """Return the layout of a job that has lost these GPUs, assuming that changes are free."""
+    """Return the layout of a job that has lost these GPUs, if resharding costs nothing."""
     job = strategy(replace(scenario, costs=FREE), policy)
     failures = [Failure(0, gpu, 1, inf) for gpu in lost]
     for _, block, before, after, _ in changes(scenario, failures, job.block):

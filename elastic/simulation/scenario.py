@@ -118,29 +118,32 @@ class Scenario:
         return is_fast if self.planner is None else self.planner
 
     def for_sweeps(self) -> Scenario:
-        """Return the scenario for one run of a sweep, in which only small jobs use the planner."""
+        """Return the scenario for a sweep of many simulations, which must be fast.
+
+        Only small jobs then use the real planner, and larger ones use estimates.
+        """
         is_small = self.shape.workers <= PLANNED_GPUS // 4
         return replace(self, planner=None if is_small and self.planner is not False else False)
 
     @property
     def all_costs(self) -> Costs:
-        """The published costs for this job size, overridden by `costs`."""
+        """The published recovery and checkpoint costs for this job size, overridden by `costs`."""
         return costs_at(self.shape.workers, self.costs)
 
     @property
     def on_everstep(self) -> JobShape | None:
-        """The job's shape on everstep's loop, if it is known."""
+        """The planner's description of the job on everstep's loop, if it is known."""
         return self.other if self.shape.megatron else self.shape
 
     @property
     def on_megatron(self) -> JobShape:
-        """The job's shape on Megatron's loop."""
+        """The planner's description of the job on Megatron's loop."""
         return self.shape if self.shape.megatron else self.other or megatron_twin(self.shape)
 
     def resized(self, replicas: int) -> Scenario:
         """Return the scenario with this number of replicas.
 
-        The batch and the spares are scaled in proportion, and a trace is resampled.
+        The batch and the spares are scaled in proportion, and a failure trace is resampled.
         """
         factor = replicas / self.shape.replicas
 
@@ -175,7 +178,7 @@ class Scenario:
 
 
 def megatron_twin(shape: JobShape) -> JobShape:
-    """Return the job's shape on Megatron's loop without model sizes, allowing any TP degree."""
+    """Describe the same job for Megatron's loop, without model sizes and allowing any TP degree."""
     together, context = (
         (shape.ep_groups.size, shape.ep_groups.context) if shape.ep_groups else (1, 1)
     )

@@ -16,7 +16,7 @@ Record = tuple[str, float, float, Scope]
 
 
 def read_trace(text: str, name: str, nodes: int, days: float | None = None) -> Trace:
-    """Parse the trace in `text`, which comes from the file `name` and observed `nodes` nodes.
+    """Parse a failure trace of `nodes` nodes from `text`, the contents of the file `name`.
 
     Without `days`, the trace ends with its last event. An outage without an end lasts until the
     trace ends. Raises ValueError with the line number of a malformed entry.
@@ -63,7 +63,7 @@ def _from_csv(text: str, name: str) -> Iterator[Record]:
 
 
 def _from_json(text: str, name: str) -> Iterator[Record]:
-    """Parse a JSON trace. A fault of the class GPU takes one GPU, and any other takes its node."""
+    """Parse a JSON failure trace. A fault of class GPU disables one GPU, and any other its node."""
     started: defaultdict[tuple[str, Scope], list[float]] = defaultdict(list)
     decoder, separator, at, day = json.JSONDecoder(), re.compile(r"[\s,]*"), text.find("[") + 1, 0.0
     try:

@@ -24,9 +24,10 @@ MOST_DAMAGED = 0.03
 
 
 class Check(NamedTuple):
-    """Three layouts of one loop without the `lost` GPUs: planned, simulated and estimated.
+    """The planned, simulated and estimated layouts of a job that lacks the `lost` GPUs.
 
-    `planned` is the real planner's, and `simulated` is the one that this job's simulation uses.
+    All three are for the same training loop. `planned` is the real planner's, and `simulated` is
+    the one that this job's simulation uses.
     """
 
     loop: Policy
@@ -42,7 +43,10 @@ def agree(one: Layout, other: Layout) -> bool:
 
 
 def verify(scenario: Scenario, seeds: Iterable[int]) -> Iterator[Check]:
-    """Yield a check of random failures for each seed and each loop that can run the job."""
+    """Compare the simulator with the planner after random failures, per seed and training loop.
+
+    Yields a `Check` for each seed and each loop that can run the job.
+    """
     shapes = {Policy.MEGATRON: scenario.on_megatron}
     if scenario.on_everstep and not why_not(scenario, Policy.EVERSTEP):
         shapes = {Policy.EVERSTEP: scenario.on_everstep, **shapes}
@@ -71,8 +75,8 @@ def _random_state(scenario: Scenario, random: Generator) -> frozenset[int]:
 def _last_plan(shape: JobShape, planner: Planner, lost: frozenset[int]) -> Layout:
     """Return the layout after all plans that the controller of everstep's loop asks for.
 
-    One plan handles the failures, one uses the workers that are then idle, and one consolidates the
-    failures.
+    One plan handles the failures, one uses the workers that are then idle, and one moves the
+    failures into fewer replicas.
     """
     everyone, workers, homes = planner.workers(), planner.workers(lost), planner.homes
     full = plan_generation(shape, Situation(1, everyone, Answers(), {}, "", homes))

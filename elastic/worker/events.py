@@ -1,4 +1,4 @@
-"""The events that a worker's state machine receives, and the effects that it returns.
+"""The events that a worker's state machine receives, and the actions (effects) that it returns.
 
 An event is a message from the agent, or a notice that the runtime has finished something. An effect
 tells the runtime what to do next. Only the last effect of an event may lead to another event.
@@ -55,7 +55,7 @@ class BoundaryReached:
 
 @dataclass(frozen=True, slots=True)
 class VoteHeld:
-    """This rank holds the result of the commit vote.
+    """This rank has the result of the commit vote, in which the ranks agree to apply a step.
 
     All ranks see the same values, so they make the same decisions.
     """
@@ -71,7 +71,7 @@ class VoteHeld:
 
 @dataclass(frozen=True, slots=True)
 class StepGivenUp:
-    """All ranks abandon the current step because of `anomaly`, and wait for the controller."""
+    """All ranks abandon the step because of a numerical fault, and wait for the controller."""
 
     anomaly: Anomaly
 
@@ -87,7 +87,7 @@ class StepApplied:
 
 @dataclass(frozen=True, slots=True)
 class Interrupted:
-    """A step or the adoption of a plan was aborted, or ended with a connection error."""
+    """A step or the switch to a new plan was aborted, or ended with a connection error."""
 
     detail: str
 
@@ -113,7 +113,7 @@ Event = (
 
 
 class Order(Enum):
-    """The effects that carry no data."""
+    """The actions of a worker's state machine that need no arguments."""
 
     CLOSE_GROUPS = auto()
     """Close all communicators."""
@@ -159,7 +159,7 @@ class Abort:
 
 @dataclass(frozen=True, slots=True)
 class BuildGroups:
-    """Build the communicators of `plan` for `rank` of the reshard group, reusing those in `kept`.
+    """Build the communicators that `plan` gives to `rank`, reusing those in `kept`.
 
     Leads to GROUPS_BUILT.
     """
@@ -173,8 +173,8 @@ class BuildGroups:
 class Exchange:
     """Send and receive the shards that `plan` moves for the worker at `place`.
 
-    With `donates`, the worker has lost its position and only sends. Leads to SHARDS_EXCHANGED or
-    CheckpointUnusable.
+    With `donates`, the worker will not train under `plan` and only sends. Leads to SHARDS_EXCHANGED
+    or CheckpointUnusable.
     """
 
     plan: Plan
@@ -184,7 +184,7 @@ class Exchange:
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """Update the parameters from the gradients of `step`, with its vote. Leads to StepApplied."""
+    """Update the parameters from the gradients and commit vote of `step`. Leads to StepApplied."""
 
     step: int
     vote: tuple[float, ...]
@@ -192,7 +192,7 @@ class Apply:
 
 @dataclass(frozen=True, slots=True)
 class Save:
-    """Write this rank's shard of `checkpoint` to the `tiers` for which it is due.
+    """Write this rank's shard of `checkpoint` to the storage `tiers` (shared or node-local).
 
     The state is captured between the commit of the checkpoint's step and the next commit. The
     training thread waits only for a copy.

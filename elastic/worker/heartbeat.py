@@ -11,7 +11,7 @@ time simultaneously instead of delaying each other's collectives in turn. Petrin
 
 Reports that nobody waits for are sent with the heartbeats, because waking up is most of an agent's
 cost. The first and the last rank report each step at once. One report would not suffice for the
-step's line: a step that only one rank committed before it died is redone.
+step's line in steps.jsonl, because a step that only one rank committed before it died is redone.
 """
 
 from __future__ import annotations

@@ -110,7 +110,10 @@ class AgentLink:
             self._inbox.put(received)
 
     def _whole(self, message: Received | PlanChange) -> Received:
-        """Turn a plan change into a complete plan. Raises ValueError if it cannot be rebuilt."""
+        """Rebuild the complete plan from a message that has only its changes.
+
+        Raises ValueError if the plan cannot be rebuilt.
+        """
         if not isinstance(message, Adopt | PlanChange):
             return message
         self._plans.add(message)

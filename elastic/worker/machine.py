@@ -1,8 +1,9 @@
-"""The decisions of a worker on everstep's loop, as a pure state machine from events to effects.
+"""The decisions of a worker on everstep's loop, as a pure state machine from events to actions.
 
 The states are the activities of the training thread (`health.heartbeat.Activity`), which heartbeats
 report. The table at the end of this file lists the events that each state allows. Any other event
-is a bug. The runtime (`elastic.worker.runtime`) and the simulation perform the effects in order.
+is a bug. The runtime (`elastic.worker.runtime`) and the simulation perform the actions (effects) in
+order. An *announcement* is the controller's order to stop for a new plan.
 
     AWAITING_PLAN  answer announcements, and adopt the first plan that none has superseded
     REBUILD        resolve the interrupted step, build communicators, and compare plan digests
@@ -84,14 +85,14 @@ class GroupView(Protocol):
     """The state machine's view of its worker's communicators."""
 
     def intact(self, key: GroupKey, members: tuple[str, ...]) -> bool:
-        """Return whether `key` has a communicator of exactly `members` that was not aborted."""
+        """Return whether process group `key` has exactly these `members` and was not aborted."""
 
 
 class WorkerMachine:
     """The state machine of one worker process, in a job of `steps` steps.
 
-    `save_every` is the checkpoint interval of each tier, in steps. Other tiers are saved only when
-    the controller requests it.
+    `save_every` is the checkpoint interval of each storage tier (shared or node-local), in steps.
+    Other tiers are saved only when the controller requests it.
     """
 
     def __init__(
@@ -135,7 +136,7 @@ class WorkerMachine:
 
     @property
     def generation(self) -> int:
-        """The generation of the current plan, or 0 before the first plan."""
+        """The generation number of the current plan, or 0 before the first plan."""
         return self.plan.generation if self.plan else 0
 
     @property
@@ -145,17 +146,17 @@ class WorkerMachine:
 
     @property
     def awaits_plan(self) -> bool:
-        """Whether there is nothing to do before another plan is adopted."""
+        """Whether this worker has nothing to do until it gets a new plan."""
         return self.activity is Activity.AWAITING_PLAN
 
     @property
     def pause_requested(self) -> bool:
-        """Whether a new generation is announced."""
+        """Whether the controller has ordered a stop for a new plan, now or after the step."""
         return self.announcement is not None and self.announcement.generation > self.generation
 
     @property
     def stop_requested(self) -> bool:
-        """Whether a new generation is announced that does not wait for the current step."""
+        """Whether the controller has ordered a stop without finishing the current step."""
         announcement = self.announcement
         return (
             announcement is not None
@@ -164,10 +165,10 @@ class WorkerMachine:
         )
 
     def seconds_to_stop(self, limit: float) -> float:
-        """Return the time that this worker's replica can need to reach the boundary, up to `limit`.
+        """Return the longest that this replica may need to end its backward pass, up to `limit`.
 
-        The first step of a generation has no estimate. The second has none if the first step
-        continued from kept gradients.
+        The first step under a plan has no estimate, and gets `limit`. So does the second, if the
+        first step reused gradients from an interrupted attempt.
         """
         plan = self.plan
         if self.cold or plan is None or plan.is_continued(self.session.step - 1):
@@ -175,7 +176,7 @@ class WorkerMachine:
         return min(limit, LEAST_SECONDS_TO_STOP + 2 * self.compute_seconds)
 
     def wants_save(self, tier: Tier) -> bool:
-        """Return whether the controller's request for a checkpoint of `tier` is still open."""
+        """Return whether the controller's request for a checkpoint in this storage tier is open."""
         request = self.save_requests.get(tier)
         return (
             request is not None
@@ -185,15 +186,15 @@ class WorkerMachine:
 
     @property
     def wants_pause(self) -> bool:
-        """Whether all ranks must stop after this step, for a new generation or a final save."""
+        """Whether all ranks must stop after this step, for a new plan or a final checkpoint."""
         request = self.save_requests.get(Tier.SHARED)
         ends = request is not None and request.last and self.wants_save(Tier.SHARED)
         return self.pause_requested or ends
 
     def receive(self, message: object) -> list[EffectAtOnce]:
-        """Return the immediate effects of a message from the agent.
+        """Return the actions to take at once for a message from the agent.
 
-        These effects abort operations that cannot complete, or start work that does not involve the
+        These actions abort operations that cannot complete, or start work that does not involve the
         training thread. `handle` gets the message later, once that thread awaits a plan.
         """
         match message:
@@ -218,7 +219,10 @@ class WorkerMachine:
         return []
 
     def _finalizes(self, plan: Plan, tier: Tier) -> bool:
-        """Return whether this worker is the first of the job, or of its node for the local tier."""
+        """Return whether this worker writes the manifest of a checkpoint.
+
+        The job's first worker does, or each node's first worker for a node-local checkpoint.
+        """
         if tier is Tier.SHARED:
             return plan.placement[0].member == self.member
         here = (
@@ -227,7 +231,7 @@ class WorkerMachine:
         return next(here, None) == self.member
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Handle one event at time `now` on the job's clock, and return its effects in order.
+        """Handle one event at the job time `now`, and return the actions to take, in order.
 
         Raises WorkerProtocolError for an event that the state does not allow.
         """
@@ -281,7 +285,7 @@ class WorkerMachine:
         return self._settle(plan)
 
     def may_adopt(self, plan: Plan) -> bool:
-        """Return whether the plan is as new as every announcement that this worker answered."""
+        """Return whether `plan` is at least as new as the last plan this worker stopped for."""
         return plan.generation >= self._answered
 
     def _ignore(self, event: Event, now: float) -> list[Effect]:
@@ -341,7 +345,7 @@ class WorkerMachine:
         return [self._phase_done(RecoveryPhase.RESHARD, now), Order.PASS_BARRIER]
 
     def _refuse(self, event: events.CheckpointUnusable, now: float) -> list[Effect]:
-        """Report an unusable checkpoint. Other ranks wait in intact groups until told to stop."""
+        """Report an unusable checkpoint. The other ranks wait until the controller stops them."""
         assert self.plan is not None and self.plan.checkpoint is not None
         refused = CheckpointRefused(
             self.generation, self.member, self.plan.checkpoint, event.reason, self.plan.tier
@@ -406,7 +410,11 @@ class WorkerMachine:
         return []
 
     def _give_up(self, event: events.StepGivenUp, now: float) -> list[Effect]:
-        """Stop, as all ranks do. A rank that needs repair drops its state to get it from others."""
+        """Stop after a numerical fault, as all ranks do.
+
+        A rank whose state must be repaired drops that state, and later receives it from other
+        ranks.
+        """
         report: list[Effect] = [events.Send(event.anomaly)] if self.reports_at_once else []
         if event.anomaly.remedy is Remedy.REPAIR and self.member in event.anomaly.suspects:
             # The connections stay open, because others may still be in the check's collective.
@@ -451,7 +459,7 @@ class WorkerMachine:
         return [report, *self._save(step)]
 
     def _save(self, step: int) -> list[Effect]:
-        """Save `step`, which was just committed, if all ranks do."""
+        """Save a checkpoint of `step`, which was just committed, if one is due on all ranks."""
         asked, writing = self._save_vote
         by_steps = {tier for tier, every in self._save_every.items() if (step + 1) % every == 0}
         due = asked | by_steps
@@ -493,16 +501,17 @@ class WorkerMachine:
         return effects
 
     def may_keep_groups(self) -> bool:
-        """Return whether an interrupted worker knows that no rank waits for it in their groups.
+        """Return whether an interrupted worker may keep its replica's process groups.
 
-        The worker cannot know that inside the model, where such a group broke, or in the vote or
-        the barrier, which other ranks of its replica may have passed.
+        It may only if it knows that no rank waits for it in those groups. The worker cannot know
+        that if it was stopped inside the model, where such a group broke. Nor can it in the commit
+        vote or the resharding barrier, which other ranks of its replica may have passed.
         """
         in_barrier = self.pending_generation > 0
         return self.activity not in (Activity.COMPUTING, Activity.VOTE) and not in_barrier
 
     def _replica_groups(self, lost: tuple[Member, ...] = ()) -> frozenset[GroupKey]:
-        """Return the groups inside this worker's replica, or none if the replica lost a worker."""
+        """Return the process groups inside this worker's replica, or none if it lost a worker."""
         # Both threads call this method, so the plan is read once.
         plan = self.plan
         if plan is None or any(mate.member in lost for mate in replica_mates(plan, self.member)):
@@ -522,13 +531,13 @@ class WorkerMachine:
 
 
 def replica_mates(plan: Plan, member: Member) -> tuple[Assignment, ...]:
-    """Return the assignments of a worker's EP group or replica, or () if it has no position."""
+    """Return the workers in a worker's EP group or replica, or () if the worker does not train."""
     place = next((a.coordinate for a in plan.placement if a.member == member), None)
     return () if place is None else plan.ep_group_row(plan.ep_group_of(place.replica))
 
 
 def replica_groups(plan: Plan, member: Member) -> dict[GroupKey, tuple[str, ...]]:
-    """Return the groups that a worker uses in forward and backward, with their members' names."""
+    """Return the process groups that a worker uses in forward and backward, with their workers."""
     ep_group = replica_mates(plan, member)
     place = next((a.coordinate for a in ep_group if a.member == member), None)
     if place is None:

@@ -1,12 +1,11 @@
-"""The decisions of a worker on Megatron's loop, as a pure state machine from events to effects.
+"""The decisions of a worker on Megatron's loop, as a pure state machine from events to actions.
 
 Such a worker is a standby process that has done all imports and never touches the GPU. For each
-plan that includes the worker, it forks a *rank*, a process that runs the user's script. A new
-generation ends the rank, because all state that matters is in the agents' memory
-(`elastic.snapshots`). The worker holds no state, and answers an announcement as soon as its rank
-has exited.
+plan that includes the worker, it forks a *rank*, a process that runs the user's script. A new plan
+ends the rank, because all state that matters is in the agents' memory (`elastic.snapshots`). The
+worker holds no state, and answers the controller's order to stop as soon as its rank has exited.
 
-After a non-urgent announcement, the ranks may first finish and commit their step. They get only
+If that order is not urgent, the ranks may first finish and commit their step. They get only
 `pause_seconds` for that, because an evaluation or a save may take longer than the controller waits.
 """
 
@@ -23,9 +22,10 @@ from everstep.ntp.layout.groups import Coordinate
 
 @dataclass(frozen=True, slots=True)
 class RankEnded:
-    """The event that the rank exited after reporting why, or that the worker killed it.
+    """The event that the rank, the process that runs the training script, has ended.
 
-    If the rank dies in any other way, the worker dies with it, and the agent reports a failure.
+    The rank either exited after reporting why, or was killed by its worker. If the rank dies in any
+    other way, the worker dies with it, and the agent reports a failure.
     """
 
 
@@ -36,7 +36,7 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class StartRank:
-    """The effect that forks the process that runs the script at `place` of `plan`."""
+    """Fork the process that runs the training script as the rank at `place` of `plan`."""
 
     plan: Plan
     place: Coordinate
@@ -44,12 +44,12 @@ class StartRank:
 
 @dataclass(frozen=True, slots=True)
 class PauseRank:
-    """The effect that asks the rank to exit with all other ranks once their step is committed."""
+    """Ask the training script's process to exit with all ranks once their step is committed."""
 
 
 @dataclass(frozen=True, slots=True)
 class KillRank:
-    """The effect that kills the rank's process. `RankEnded` follows."""
+    """Kill the process that runs the training script. `RankEnded` follows."""
 
 
 Event: TypeAlias = Quiesce | Adopt | RankEnded | Tick
@@ -58,7 +58,10 @@ Effect: TypeAlias = StartRank | PauseRank | KillRank | Quiesced
 
 
 class Restarts:
-    """The state machine that starts and ends one worker's ranks. `now` is on the job's clock."""
+    """The state machine that starts and ends the training script's processes on one GPU.
+
+    `now` is a time on the job's clock.
+    """
 
     def __init__(self, member: Member, pause_seconds: float) -> None:
         self.has_rank = False
@@ -72,7 +75,7 @@ class Restarts:
         self._kill_at: float | None = None
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Handle one event, and return its effects in order."""
+        """Handle one event, and return the actions to take, in order."""
         match event:
             case Quiesce(generation, urgent) if generation > self._generation:
                 self._generation = self._unanswered = generation

@@ -1,12 +1,14 @@
 """The runtime inside a worker process, which performs what the worker's state machine decides.
 
 The training thread waits for messages from the agent, adopts plans and runs steps. It passes each
-event to the state machine (`elastic.worker.machine`) and performs the resulting effects in order.
+event to the state machine (`elastic.worker.machine`) and performs the resulting actions (effects)
+in order.
 
-When the agent announces a new generation, the link's reader thread aborts the process groups that
-cannot continue. That ends any collective in which the training thread is blocked. The training
-thread then reports its progress, waits for the plan and adopts it. Another failure during this
-recovery raises an exception, after which the worker is ready for the next generation.
+When the agent passes on the order to stop for a new plan, the thread that reads the agent's
+messages aborts the process groups that cannot continue. That ends any collective in which the
+training thread is blocked. The training thread then reports its progress, waits for the plan and
+adopts it. Another failure during this recovery raises an exception, after which the worker is ready
+for the next plan.
 """
 
 from __future__ import annotations
@@ -49,11 +51,11 @@ from everstep.ntp.comm.stable_group import StableGroup
 
 
 class StepAborted(RuntimeError):
-    """The current step was abandoned because a new generation was announced."""
+    """The current step was abandoned because the controller told the workers to stop."""
 
 
 class PlanMismatch(RuntimeError):
-    """The ranks of a generation hold different plans."""
+    """The ranks hold different plans with the same generation number."""
 
 
 class Worker:
@@ -97,13 +99,14 @@ class Worker:
     def attach(self, trainable: Trainable, at: Callable[[FaultPhase], None]) -> None:
         """Attach the `trainable` to train, and the hook `at` in which injected faults fire.
 
-        The hook is called in each phase of adopting a plan, while other ranks wait for this worker.
+        The hook is called in each phase of switching to a new plan, while other ranks wait for this
+        worker.
         """
         self._trainable = trainable
         self._at = at
 
     def start(self, accelerator: str = "", defect: str = "") -> None:
-        """Start listening, and report that the worker is ready or its device has a `defect`."""
+        """Start listening to the agent, and report that the worker is ready or has a `defect`."""
         self._link.start(self._receive)
         self._heartbeats.start(
             partial(stack_snapshot, self.member.device, self.groups, FlightRecorder()), self._clock
@@ -111,9 +114,9 @@ class Worker:
         self._link.send(Ready(self.member, accelerator, defect))
 
     def adopt_next(self) -> bool:
-        """Handle messages until a plan is adopted that has steps for this worker.
+        """Handle messages until this worker has switched to a plan in which it has steps to run.
 
-        Returns False if the job is over. Raises RuntimeError if the adoption is interrupted.
+        Returns False if the job is over. Raises RuntimeError if the switch is interrupted.
         """
         while self.machine.awaits_plan:
             message = self._link.receive()
@@ -124,7 +127,7 @@ class Worker:
         return True
 
     def handle(self, event: Event) -> None:
-        """Pass an event to the state machine, perform its effects, and handle follow-up events."""
+        """Pass an event to the state machine, perform its actions, and handle follow-up events."""
         following: Event | None = event
         while following is not None:
             effects = self._decide(following)
@@ -192,19 +195,22 @@ class Worker:
             raise StepAborted(effect.reason)
 
     def run_ahead(self, of: StableGroup) -> bool:
-        """Skip the wait for a group if it queues its operations, and return whether it does."""
+        """Let the host run ahead of a process group that queues its operations on the GPU.
+
+        Returns whether the group is of that kind.
+        """
         if of.queues:
             self.groups.collective_log.run_ahead(of.newest, self.groups.communicators)
         return of.queues
 
     def _wait_for(self, *groups: StableGroup | None) -> None:
-        """Wait for the queued operations of these groups. Raises GroupAborted after an abort."""
+        """Wait for these process groups' queued operations. Raises GroupAborted if aborted."""
         for group in groups:
             if group is not None:
                 group.settle(self._device)
 
     def hold_gradients(self) -> None:
-        """Record that the gradients are reduced, and wait for the GPU if the host is ahead."""
+        """Record that the gradients are reduced, after waiting for work queued on the GPU."""
         collective_log = self.groups.collective_log
         if collective_log.ahead:
             self._wait_for(self.groups.stage)
@@ -218,16 +224,16 @@ class Worker:
         self.machine.cold = True
 
     def repeat_step(self) -> None:
-        """Record that all ranks run the step again, because the vote's result is suspicious."""
+        """Record that all ranks run the step again, because its result is suspicious."""
         self._decide(Progress.STEP_REPEATED)
         self._compute_began, self._user_seconds = time.perf_counter(), 0.0
 
     def give_up_step(self, anomaly: Anomaly) -> None:
-        """Abandon the step, as all ranks do, and leave the anomaly to the controller."""
+        """Abandon the step, as all ranks do, and leave the numerical fault to the controller."""
         self.handle(events.StepGivenUp(anomaly))
 
     def report(self, anomaly: Anomaly) -> None:
-        """Report an anomaly that does not stop the step."""
+        """Report a numerical fault that does not stop the step."""
         if self.machine.reports_at_once:
             self._link.send(anomaly)
 
@@ -239,11 +245,14 @@ class Worker:
         save: frozenset[Tier] = frozenset(),
         writing: int = 0,
     ) -> None:
-        """Apply the current step with its vote, and report it. See `VoteHeld` for the arguments."""
+        """Apply the current step's optimizer update after the commit vote, and report the step.
+
+        See `VoteHeld` for the arguments.
+        """
         self.handle(events.VoteHeld(vote, pause, save, writing))
 
     def interrupted(self, error: Exception) -> None:
-        """Handle an `error` in a step or an adoption, and unblock the waiting ranks."""
+        """Handle an `error` in a step or in the switch to a plan, and unblock the waiting ranks."""
         self.groups.collective_log.clock.end()
         # The replica's groups count as intact only once backward has left them.
         self.groups.tensor.catch_up()
@@ -262,7 +271,7 @@ class Worker:
 
     # This is a method so that gradient sync can poll it as a callback.
     def stop_requested(self) -> bool:
-        """Return whether a new generation is announced that does not wait for the current step."""
+        """Return whether the controller has ordered a stop without finishing the current step."""
         return self.machine.stop_requested
 
     def _receive(self, message: Received) -> None:
@@ -290,7 +299,10 @@ class Worker:
         self.groups.abort(keep=effect.keep)
 
     def _abort_all_if_late(self) -> None:
-        """Abort the kept groups too if this worker is late to stop (`elastic.worker.machine`)."""
+        """Start a timer that aborts all process groups if this worker does not stop in time.
+
+        That includes the groups inside its replica (`elastic.worker.machine`).
+        """
         machine, generation = self.machine, self.machine.generation
 
         def check() -> None:
@@ -321,7 +333,7 @@ class Worker:
         )
 
     def _perform(self, effect: Effect) -> Event | None:
-        """Perform one effect, and return the event that it leads to, if any."""
+        """Perform one action of the state machine, and return the resulting event, if any."""
         trainable = self._trainable
         match effect:
             case events.Send(message):

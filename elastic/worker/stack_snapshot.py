@@ -101,7 +101,10 @@ class FlightRecorder:
         self._reading = threading.Thread()
 
     def says(self, wait: Wait | None) -> str:
-        """Return the result of the previous read, or "" without NCCL or without a lasting wait."""
+        """Describe the first unfinished NCCL collective, as of the previous read of the recorder.
+
+        Returns "" without NCCL, or unless the rank has been in the same `wait` for several calls.
+        """
         self._waits.append(wait)
         if wait is None or self._waits.count(wait) != self._waits.maxlen:
             self._says = ""

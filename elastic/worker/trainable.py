@@ -33,7 +33,7 @@ class Trainable(Protocol):
     """The operations on the training state that the runtime needs from the trainer."""
 
     def apply(self, step: int, vote: tuple[float, ...]) -> None:
-        """Update parameters from the reduced gradients held for `step`, with its vote."""
+        """Update the parameters from the reduced gradients and the commit vote of `step`."""
 
     def describe(self, step: int, vote: tuple[float, ...]) -> StepOutcome:
         """Return the metrics and digests of `step`, which was just applied."""
@@ -45,7 +45,7 @@ class Trainable(Protocol):
         """
 
     def donate(self, plan: Plan, place: Coordinate) -> None:
-        """Send the shards that other ranks need from `place`, a position that `plan` vacates."""
+        """Send the shards that other ranks need from `place`, a rank that `plan` removes."""
 
     def promote(self) -> None:
         """Switch to the most recently received shards."""
@@ -57,17 +57,17 @@ class Trainable(Protocol):
         """Free all shards, because the job continues without this worker."""
 
     def save(self, checkpoint: CheckpointId, tiers: frozenset[Tier]) -> None:
-        """Start writing this slot's current state as its shard of `checkpoint`, for these `tiers`.
+        """Start writing this rank's state as its shard of `checkpoint`, to these storage tiers.
 
         The call returns before the write finishes, and raises no errors. The implementation reports
         the result itself.
         """
 
     def drop_save(self) -> None:
-        """Abandon the running save, if any. The shards may change once this call returns."""
+        """Abandon any running checkpoint save. The shards may change once this call returns."""
 
     def finalize(self, plan: Plan, finalize: Finalize) -> None:
-        """Finalize a checkpoint that was saved under `plan`.
+        """Write the manifest that completes a checkpoint that was saved under `plan`.
 
         Another thread may call this method at any time, and it returns at once.
         """

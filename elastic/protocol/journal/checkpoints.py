@@ -34,7 +34,7 @@ class CheckpointIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="chec
 
 
 class CheckpointSkippedEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_skipped"):
-    """A save was skipped because an earlier one was still being written or copied."""
+    """A checkpoint was skipped because an earlier one was still being written or copied."""
 
     step: int
     """The step of the skipped save, or of the earlier save if the skipped one was due by time."""
@@ -47,7 +47,7 @@ class CheckpointSkippedEntry(JournalEntry, frozen=True, kw_only=True, tag="check
 
 
 class CheckpointGivenUpEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_given_up"):
-    """A save failed, timed out or was interrupted by a failure, and was abandoned."""
+    """A checkpoint save failed, timed out or was interrupted by a failure, and was abandoned."""
 
     identified_by = ("step", "generation", "tier", "failures")
 
@@ -102,9 +102,10 @@ class CheckpointRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="check
 
 
 class SnapshotIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_interval"):
-    """The interval between snapshots changed.
+    """The interval between in-memory snapshots changed.
 
-    It is above one step while copies to the buddy nodes cannot keep up.
+    The interval is above one step while the backup copies to other nodes (buddy nodes) cannot keep
+    up.
     """
 
     step: int

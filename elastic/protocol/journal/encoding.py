@@ -34,12 +34,12 @@ ENTRY_DECODER: Final[msgspec.json.Decoder[JournalEntry]] = msgspec.json.Decoder(
 
 
 def entry_to_json(entry: JournalEntry) -> dict[str, Any]:
-    """Return the JSON object of an entry, which begins with `at` and `event`."""
+    """Return the JSON object of a journal entry, which begins with `at` and `event`."""
     return {"at": entry.at, **msgspec.to_builtins(entry)}
 
 
 def encode_entry(entry: JournalEntry) -> bytes:
-    """Return the line of an entry, with its line break."""
+    """Return a journal entry as a line of journal.jsonl, with its line break."""
     fields = entry_to_json(entry)
     try:
         return msgspec.json.encode(fields) + b"\n"
@@ -50,7 +50,7 @@ def encode_entry(entry: JournalEntry) -> bytes:
 
 
 def entry_from_json(fields: Mapping[str, Any]) -> JournalEntry:
-    """Return the entry of a JSON object, ignoring unknown fields.
+    """Build a journal entry from its JSON object, ignoring unknown fields.
 
     Raises msgspec.ValidationError if a field is missing or has the wrong type.
     """

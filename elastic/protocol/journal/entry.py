@@ -30,13 +30,13 @@ class JournalEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag_fiel
 
     @property
     def identity(self) -> EntryId | None:
-        """The key of an entry that is written only once, or None if the entry may repeat."""
+        """The key of a journal entry that is written only once, or None if it may repeat."""
         names = self.identified_by
         return (self.event, *[getattr(self, name) for name in names]) if names else None
 
 
 class UnknownEntry(JournalEntry, frozen=True, kw_only=True, tag="unknown"):
-    """An entry whose event this version does not know. It is read, but never written."""
+    """A journal entry whose event this version does not know. It is read, but never written."""
 
     name: str
     """The name of the event in the journal."""

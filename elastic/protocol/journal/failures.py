@@ -72,7 +72,7 @@ class WorkerStack(Struct, frozen=True, kw_only=True):
 class HangEntry(JournalEntry, frozen=True, kw_only=True, tag="hang"):
     """Training hangs, and the workers that cause the hang were identified.
 
-    On Megatron's loop, the ranks of guests are numbered after Megatron's ranks.
+    On Megatron's loop, the ranks of reduced-TP guest replicas are numbered after Megatron's ranks.
     """
 
     cause: str
@@ -93,8 +93,10 @@ class HangEntry(JournalEntry, frozen=True, kw_only=True, tag="hang"):
 
 
 class StalledEntry(JournalEntry, frozen=True, kw_only=True, tag="stalled"):
-    """All workers wait for each other, so the controller aborts their communicators and starts a
-    new generation."""
+    """All workers wait for each other, so the controller aborts their communicators.
+
+    A recovery with a new plan follows.
+    """
 
     generation: int
     """The generation that stalled."""

@@ -83,7 +83,7 @@ class TookOverEntry(JournalEntry, frozen=True, kw_only=True, tag="took_over"):
 
 
 class StoreOutageEntry(JournalEntry, frozen=True, kw_only=True, tag="store_outage"):
-    """The store answers again after an outage. All deadlines were extended by the outage."""
+    """The key-value store answers again after an outage, which extended all deadlines."""
 
     seconds: float
     """The duration of the outage."""
@@ -116,7 +116,7 @@ class FinishEntry(JournalEntry, frozen=True, kw_only=True, tag="finish"):
 
 
 class FilesWrittenLateEntry(JournalEntry, frozen=True, kw_only=True, tag="files_written_late"):
-    """Lines that were buffered while the disk was full or broken have been written."""
+    """The run's files received the lines that were buffered while the disk was full or broken."""
 
     seconds: float
     """The time for which the run's files could not be written."""
@@ -136,7 +136,7 @@ class DamagedFileEntry(JournalEntry, frozen=True, kw_only=True, tag="damaged_fil
 
 
 class WallClockSetEntry(JournalEntry, frozen=True, kw_only=True, tag="wall_clock_set"):
-    """The wall clock of the leader's host was changed during the job.
+    """The wall clock on the active controller's host was changed during the job.
 
     Times in the run's files do not follow the change.
     """
@@ -147,7 +147,7 @@ class WallClockSetEntry(JournalEntry, frozen=True, kw_only=True, tag="wall_clock
 
 
 class ProfileEntry(JournalEntry, frozen=True, kw_only=True, tag="profile"):
-    """A rank reached a new state of a trace that `everstep profile` requested."""
+    """A rank reached a new phase of recording a trace that `everstep profile` requested."""
 
     identified_by = ("id", "rank", "state")
 

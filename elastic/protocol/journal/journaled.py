@@ -1,7 +1,8 @@
-"""An index of the entries that a journal has only once.
+"""An index of the journal entries that must be written only once.
 
-A leader writes to the store first and to the journal second, and may be lost between the two. Its
-successor therefore repeats the entries that may be missing, except for those in this index.
+The active controller writes to the store first and to the journal second, and may be lost between
+the two. Its successor therefore repeats the entries that may be missing, except for those in this
+index.
 """
 
 from collections import defaultdict
@@ -17,7 +18,10 @@ Kind = TypeVar("Kind", bound=JournalEntry)
 
 
 class Journaled:
-    """The entries of a journal that have an `identity`. Plans are kept without their layouts."""
+    """An index of the journal entries that are written only once, which have an `identity`.
+
+    Entries about plans are kept without their layouts.
+    """
 
     def __init__(self, entries: Iterable[JournalEntry] = ()) -> None:
         self._entries: defaultdict[type[JournalEntry], dict[EntryId, JournalEntry]] = defaultdict(
@@ -31,11 +35,11 @@ class Journaled:
         return entry.identity in self._entries[type(entry)]
 
     def of(self, kind: type[Kind]) -> list[Kind]:
-        """Return the entries of one event, in the order in which they were written."""
+        """Return the indexed journal entries of one event type, in the order of writing."""
         return cast("list[Kind]", list(self._entries[kind].values()))
 
     def add(self, entry: JournalEntry) -> None:
-        """Add an entry if it has an identity."""
+        """Add a journal entry to the index, if it is of a kind that is written only once."""
         if isinstance(entry, PlanEntry):
             # These grow with the cluster, and a run may have ten thousand plans.
             entry = replace(
@@ -45,6 +49,6 @@ class Journaled:
             self._entries[type(entry)][identity] = entry
 
     def forget(self, entries: Iterable[JournalEntry]) -> None:
-        """Remove entries, so that others with the same identities can be written."""
+        """Remove journal entries from the index, so that they can be written again."""
         for entry in entries:
             self._entries[type(entry)].pop(entry.identity or (), None)

@@ -1,4 +1,4 @@
-"""Notices that listeners get like journal entries, but that are never written to the journal."""
+"""Notices that the journal's listeners receive, but that are never written to the journal."""
 
 from everstep.elastic.protocol.journal.entry import JournalEntry
 

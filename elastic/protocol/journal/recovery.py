@@ -8,7 +8,7 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 
 
 class QuiesceEntry(JournalEntry, frozen=True, kw_only=True, tag="quiesce"):
-    """The controller told the workers to stop for a new generation."""
+    """The controller told the workers to stop and wait for a new plan."""
 
     identified_by = ("generation",)
 
@@ -49,8 +49,7 @@ class PlannedGuest(Struct, frozen=True, kw_only=True):
 
 
 class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
-    """The controller published the plan of a generation, which gives each worker its position
-    and its work."""
+    """The controller published a new plan, which gives each worker its rank and its work."""
 
     identified_by = ("generation",)
 
@@ -149,7 +148,7 @@ class PhaseDoneEntry(JournalEntry, frozen=True, kw_only=True, tag="phase_done"):
 
 
 class RunningEntry(JournalEntry, frozen=True, kw_only=True, tag="running"):
-    """All workers are training in a new generation."""
+    """All workers are training under a new plan."""
 
     identified_by = ("generation",)
 
@@ -158,7 +157,7 @@ class RunningEntry(JournalEntry, frozen=True, kw_only=True, tag="running"):
 
 
 class ResumedEntry(JournalEntry, frozen=True, kw_only=True, tag="resumed"):
-    """A generation committed its first step. The entry has the time of that commit."""
+    """The job committed its first step under a new plan. The entry has the time of that commit."""
 
     identified_by = ("generation",)
 
@@ -188,7 +187,7 @@ class RestoredEntry(JournalEntry, frozen=True, kw_only=True, tag="restored"):
 class TakenBackEntry(JournalEntry, frozen=True, kw_only=True, tag="taken_back"):
     """The job rolled back, and repeats committed steps.
 
-    Their lines are removed from steps.jsonl.
+    The lines of those steps are removed from steps.jsonl.
     """
 
     identified_by = ("generation", "step")
@@ -205,10 +204,10 @@ class CalibratedEntry(JournalEntry, frozen=True, kw_only=True, tag="calibrated")
     """Measured step times differed from the plan's estimate by over 5 %, and the estimate was
     corrected.
 
-    On everstep's loop, a new leader measures again. On Megatron's loop, the median of 20 steps
-    with guests is compared with 20 earlier steps without guests, at the full batch size and
-    without stragglers, evaluations or saves. That correction survives a change of leader, ends
-    when all GPUs are back, and is withdrawn if the new plan is no faster.
+    On everstep's loop, a new leader measures again. On Megatron's loop, the median of 20 steps with
+    reduced-TP guest replicas is compared with 20 earlier steps without guests, at the full batch
+    size and without stragglers, evaluations or saves. That correction survives a change of leader,
+    ends when all GPUs are back, and is withdrawn if the new plan is no faster.
     """
 
     generation: int

@@ -26,7 +26,7 @@ class UpdateRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_
 
 
 class UpdateCheckedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_checked"):
-    """A worker checked an update and found what it changes."""
+    """A worker checked a request of `everstep update`, and found what it changes."""
 
     id: str
     """The identifier of the request."""
@@ -37,7 +37,7 @@ class UpdateCheckedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_ch
 
 
 class UpdateAppliedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_applied"):
-    """The job trains with an update."""
+    """The job trains with the change that `everstep update` requested."""
 
     identified_by = ("id",)
 
@@ -54,7 +54,7 @@ class UpdateAppliedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_ap
 
 
 class UpdateRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_reverted"):
-    """The job failed with an update, and returned to its previous command or settings."""
+    """The job failed after `everstep update`, and returned to its previous command or settings."""
 
     identified_by = ("id",)
 
@@ -73,7 +73,7 @@ class UpdateRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_r
 
 
 class UpdateRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_refused"):
-    """An update was rejected, and the job continues unchanged."""
+    """A request of `everstep update` was rejected, and the job continues unchanged."""
 
     identified_by = ("id",)
 
@@ -84,7 +84,7 @@ class UpdateRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_re
 
 
 class UpdateSkippedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_skipped"):
-    """An update was not applied because it changes nothing or was a dry run."""
+    """A request of `everstep update` changes nothing or was a dry run, so it was not applied."""
 
     identified_by = ("id",)
 
@@ -122,7 +122,7 @@ class ScaleRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_refu
 
 
 class ScaleRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_reverted"):
-    """The job could not train at a new size, and returns to its previous size."""
+    """The job could not train with a new number of replicas, and returns to the previous number."""
 
     identified_by = ("generation",)
 
@@ -137,7 +137,7 @@ class ScaleRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_rev
 
 
 class ScaledEntry(JournalEntry, frozen=True, kw_only=True, tag="scaled"):
-    """The job trains at a new size."""
+    """The job trains with a new number of replicas."""
 
     identified_by = ("request", "generation")
 

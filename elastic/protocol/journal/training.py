@@ -68,7 +68,7 @@ class RunsComparedEntry(JournalEntry, frozen=True, kw_only=True, tag="runs_compa
 
 
 class RollbackEntry(JournalEntry, frozen=True, kw_only=True, tag="rollback"):
-    """The job rolls back to a checkpoint, and skips the data that caused an anomaly."""
+    """The job rolls back to a checkpoint, and skips the data that caused a numerical fault."""
 
     generation: int
     """The generation that had the anomaly."""

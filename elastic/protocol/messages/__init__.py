@@ -7,12 +7,12 @@ them.
 
 Most keys belong to the author or the subject of a message, and the next message of the same type
 replaces the previous one. A long job therefore leaves no more keys than a short one. Plans are
-deleted once no reader can need them (`elastic.protocol.plan_history`). Failures and the counters of
-agent lives are few, and are never deleted.
+deleted once no reader can need them (`elastic.protocol.plan_history`). Failures and the keys that
+number an agent's registrations are few, and are never deleted.
 
-Every message that could arrive late carries its generation. A field named `at` is a time on the
-job's clock (`elastic.store.job_clock`). Messages are encoded as arrays, because field names would
-take up most of their bytes.
+Every message that could arrive late carries its plan generation. A field named `at` is a time on
+the job's clock (`elastic.store.job_clock`). Messages are encoded as arrays, because field names
+would take up most of their bytes.
 """
 
 from __future__ import annotations

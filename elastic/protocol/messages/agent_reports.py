@@ -32,9 +32,10 @@ from everstep.health.liveness import Stalled
 
 
 class ForkServerLost(msgspec.Struct, frozen=True, tag="ForkServerLost", array_like=True):
-    """A report that an agent's fork server exited, for the `number`-th time in this `life`.
+    """A report that an agent's fork server exited, for the `number`-th time since it registered.
 
-    Running workers are not affected, but no new worker starts until `ForkServerReady`.
+    `life` is the number of that registration. Running workers are not affected, but no new worker
+    starts until `ForkServerReady`.
     """
 
     node: int
@@ -96,7 +97,7 @@ class SnapshotDamaged(msgspec.Struct, frozen=True, tag="SnapshotDamaged", array_
 
 
 class SnapshotWritten(msgspec.Struct, frozen=True, tag="SnapshotWritten", array_like=True):
-    """A report that a node has carried out a `WriteSnapshot`, or has failed with a `problem`."""
+    """A report that a node wrote its snapshot shards to disk, or failed to because of `problem`."""
 
     node: int
     snapshot: SnapshotId
@@ -117,7 +118,10 @@ NodeNotice = (
 
 
 class AgentRecord(msgspec.Struct, frozen=True, tag="AgentRecord", array_like=True):
-    """The record of a live agent and its ready workers. Key ``agents/<node>``, under its lease."""
+    """The registration of a live agent, which lists its ready workers.
+
+    Key ``agents/<node>``, under the agent's lease.
+    """
 
     node: int
     life: int
@@ -180,17 +184,17 @@ class ComponentFault(msgspec.Struct, frozen=True, tag="ComponentFault", array_li
 
 
 class NodeAlive(msgspec.Struct, frozen=True, tag="NodeAlive", array_like=True):
-    """An agent's acknowledgment of the `Quiesce` of `generation`. Key ``alive/<node>``."""
+    """An agent's acknowledgment of the order to stop for a new plan. Key ``alive/<node>``."""
 
     generation: int
     node: int
 
 
 class NodeReport(msgspec.Struct, frozen=True, tag="NodeReport", array_like=True):
-    """The answers of a node's workers to a `Quiesce`. Key ``reports/<node>``.
+    """The answers of a node's workers to an order to stop (`Quiesce`). Key ``reports/<node>``.
 
-    `snapshots` lists the snapshots in the agent's memory. Earlier generations cannot add to them
-    after this report.
+    `snapshots` lists the snapshots in the agent's memory. Ranks of earlier plan generations cannot
+    add to them after this report.
     """
 
     generation: int
@@ -200,7 +204,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag="NodeReport", array_like=True)
 
 
 class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
-    """A summary of a worker's reports, for the generation that it is adopting or running."""
+    """A summary of a worker's reports under the plan that it is switching to or running."""
 
     member: Member
     generation: int
@@ -226,7 +230,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=True):
-    """The reports of a node since its previous `NodeProgress`. Key ``progress/<node>``."""
+    """A node's progress reports since its previous `NodeProgress`. Key ``progress/<node>``."""
 
     node: int
     reports: tuple[

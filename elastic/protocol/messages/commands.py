@@ -16,7 +16,7 @@ from everstep.ntp.layout.ranges import Range
 
 
 class Quiesce(msgspec.Struct, frozen=True, tag="Quiesce", array_like=True):
-    """The order to stop, because `generation` is about to be planned. Key ``commands/quiesce``."""
+    """The order that all workers stop and wait for plan `generation`. Key ``commands/quiesce``."""
 
     generation: int
     urgent: bool
@@ -33,7 +33,7 @@ class Quiesce(msgspec.Struct, frozen=True, tag="Quiesce", array_like=True):
 
 
 class Adopt(msgspec.Struct, frozen=True, tag="Adopt", array_like=True):
-    """The order to adopt a generation's plan. Key ``plan/<generation>``, created once.
+    """The order that the workers switch to a new plan. Key ``plan/<generation>``, created once.
 
     Most plans are published as a `PlanChange` instead.
     """
@@ -51,8 +51,8 @@ class Fence(msgspec.Struct, frozen=True, tag="Fence", array_like=True):
     """The order to kill a worker. Key ``commands/fence/<device>``.
 
     `kind` is the type of the failure, and `evidence` describes what the worker did. A worker that
-    is fenced as hung is spared if it has answered the latest `Quiesce`, unless the hang
-    `is_certain`.
+    is to be killed as hung is spared if it has answered the latest order to stop (`Quiesce`),
+    unless the hang `is_certain`.
     """
 
     member: Member
@@ -64,7 +64,7 @@ class Fence(msgspec.Struct, frozen=True, tag="Fence", array_like=True):
 class Leave(msgspec.Struct, frozen=True, tag="Leave", array_like=True):
     """The permission for a draining agent to exit, because no plan uses its node any more.
 
-    The message applies only to the agent life with the number `life`. Key
+    The message applies only to the agent's registration with the number `life`. Key
     ``commands/leave/<node>``.
     """
 
@@ -82,7 +82,8 @@ class Stop(msgspec.Struct, frozen=True, tag="Stop", array_like=True):
 class SaveRequested(msgspec.Struct, frozen=True, tag="SaveRequested", array_like=True):
     """The order to save a checkpoint after the next committed step. Key ``commands/save/<tier>``.
 
-    The order applies to workers of `generation` whose latest save is of step `after` or earlier.
+    The order applies to workers of plan `generation` whose latest save is of step `after` or
+    earlier.
     """
 
     generation: int
@@ -139,7 +140,7 @@ class WriteSnapshot(msgspec.Struct, frozen=True, tag="WriteSnapshot", array_like
 
 
 class ScaleState(msgspec.Struct, frozen=True, tag="ScaleState", array_like=True):
-    """The requested and the reached number of replicas of the job. Key ``scale``."""
+    """The job's requested number of replicas, and the number that it has reached. Key ``scale``."""
 
     request: str = ""
     """The id of the latest `ScaleRequested`."""

@@ -37,7 +37,7 @@ class Ready(msgspec.Struct, frozen=True, tag="Ready", array_like=True):
 
 
 class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
-    """A worker's answer to the `Quiesce` of `generation`, sent once the worker has stopped.
+    """A worker's report that it has stopped and waits for plan `generation`, as `Quiesce` ordered.
 
     `step_progress` is None if the worker holds no training state. `replica_groups_intact` is true
     if the worker aborted none of the process groups inside its replica.
@@ -51,7 +51,7 @@ class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
 
 
 class PhaseDone(msgspec.Struct, frozen=True, tag="PhaseDone", array_like=True):
-    """A report that a worker has finished one phase of the recovery into `generation`."""
+    """A report that a worker has finished one phase of the recovery for plan `generation`."""
 
     generation: int
     member: Member
@@ -161,14 +161,18 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
 
     @property
     def finalized(self) -> Finalized | None:
-        """A substitute for the checkpoint's `Finalized` report, which a failure may prevent."""
+        """The report that this step's checkpoint is complete, if this step report implies so.
+
+        It substitutes for the worker's own `Finalized` report, which a failure may prevent.
+        """
         checkpoint = CheckpointId(self.step, self.generation)
         return Finalized(checkpoint, self.member, 0) if self.is_saved and self.awaited else None
 
     def is_of_guest(self, plan: Plan | None) -> bool:
-        """Return whether a guest of `plan` sent this report. A guest's times are not the step's.
+        """Return whether a reduced-TP guest replica of `plan` sent this report.
 
-        If a step was restored from a snapshot, a new worker reports it under the old replica.
+        A guest's timings do not represent the step. If a step was restored from a snapshot, a new
+        worker reports it under the old replica.
         """
         if plan is None or self.awaited or self.member not in plan.guest_members:
             return False
@@ -219,8 +223,8 @@ class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", arra
     """A report of the average number of `steps` between snapshots, as of `step`.
 
     The first rank of Megatron's loop sends the report when the interval changes. An interval above
-    1 means that the copies to the buddy nodes cannot keep up. If the job takes no snapshots at all,
-    any rank sends the report with the reason in `why_none`, as a clause.
+    1 means that the backup copies to other nodes cannot keep up. If the job takes no snapshots at
+    all, any rank sends the report with the reason in `why_none`.
     """
 
     generation: int
@@ -231,11 +235,11 @@ class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", arra
 
 
 class GuestsRefused(msgspec.Struct, frozen=True, tag="GuestsRefused", array_like=True):
-    """A report that the model on Megatron's loop cannot run as a guest, for this `reason`.
+    """A report that the model cannot run as a reduced-TP guest replica on Megatron's loop.
 
-    A rank of a full replica sends the report after building the model, and continues. A guest sends
-    the report if it raises an exception before its first gradient or runs out of memory. The
-    guest's worker is then ready for another plan, as after `ScriptRaised`.
+    `reason` says why. A rank of a replica at full TP sends the report after building the model, and
+    continues. A guest sends the report if it raises an exception before its first gradient or runs
+    out of memory. The guest's worker is then ready for another plan, as after `ScriptRaised`.
     """
 
     generation: int
@@ -299,7 +303,7 @@ class SaveSkipped(msgspec.Struct, frozen=True, tag="SaveSkipped", array_like=Tru
 
 
 class CheckpointRefused(msgspec.Struct, frozen=True, tag="CheckpointRefused", array_like=True):
-    """A report that a worker cannot resume from the checkpoint in the plan of `generation`."""
+    """A report that a worker cannot resume from the checkpoint that plan `generation` names."""
 
     generation: int
     member: Member
@@ -339,12 +343,12 @@ class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
 
     @property
     def id(self) -> str:
-        """The unique id of the anomaly, which is the same in both of its reports."""
+        """The unique id of the numerical fault, which is the same in every report of it."""
         return f"{self.generation}.{self.step}.{self.number}"
 
     @property
     def needs_controller(self) -> bool:
-        """Whether the controller has to act on the anomaly."""
+        """Whether the controller has to act on the numerical fault."""
         return self.has_stopped or self.is_open or self.remedy in _BY_CONTROLLER
 
     @property
