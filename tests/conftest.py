@@ -1,4 +1,4 @@
-"""Signals as a terminal would have them, and a report that ends with the planted bugs it caught."""
+"""Restores the default signal handlers, and reports the planted bugs that the tests caught."""
 
 import gc
 import os

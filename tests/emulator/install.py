@@ -1,4 +1,4 @@
-"""Arranges for each part of the emulator to be installed with the package that it stands behind."""
+"""Installs each part of the emulator when the package that it patches is imported."""
 
 import os
 from importlib import import_module

@@ -1,4 +1,4 @@
-"""Has megatron-core take its plain torch paths where it would launch Triton kernels."""
+"""Makes megatron-core use its plain torch code instead of Triton kernels."""
 
 from tests.emulator.imports import after_import
 

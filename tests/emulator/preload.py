@@ -1,7 +1,8 @@
-"""What a fork server with emulated GPUs imports first.
+"""The first imports of a fork server with emulated GPUs.
 
 Transformer Engine initializes CUDA when it is imported, so the product has each worker import it.
-That would take most of the time of a test. Here it is imported once, and the emulator forgets it.
+That would take most of the time of a test. Here it is imported once, and the emulator forgets the
+initialization.
 """
 
 from contextlib import suppress

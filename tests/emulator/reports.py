@@ -1,4 +1,4 @@
-"""What the emulator finds that raises no error on a GPU either, and the file that collects it."""
+"""The emulator's reports of bugs that raise no error on a GPU, and the file that collects them."""
 
 import json
 import os

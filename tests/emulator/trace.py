@@ -1,8 +1,8 @@
-"""What a process launches on its GPU, and when its host waits for the GPU.
+"""A trace of the kernels that a process launches, and of the host's waits for the GPU.
 
-The emulator's own kernels write the trace, so it has all threads, autograd's too. A dispatch mode
-would not do: torch takes other paths under one, and it does not see collectives of a Python group.
-Views and allocations launch nothing, and are left out.
+The emulator's own kernels write the trace, so it covers all threads, including autograd's. A
+dispatch mode would not work, because torch takes other code paths under one, and it misses the
+collectives of a Python group. Views and allocations launch nothing, so the trace omits them.
 """
 
 from contextlib import contextmanager

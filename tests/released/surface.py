@@ -1,8 +1,9 @@
-"""What a version offers by name, and others therefore write into scripts, jobs and dashboards.
+"""Lists the public names of a version, which users write into scripts, jobs and dashboards.
 
     python -m tests.released.surface > tests/released/COMMIT/surface.json
 
-keeps it for a commit that is released; from then on `test_released.py` looks for every name.
+This command stores the list for a released commit. `test_released.py` then checks that every name
+still exists.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What released versions offered is still there, and what they stored opens.
+"""The names that released versions offered still exist, and the data that they stored opens.
 
 A folder beside this file is named after the commit of a release. `surface.json` has the names that
 it offered (see `surface.py`); `runs` has jobs that it ran, of which one lost a worker, and

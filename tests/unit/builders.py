@@ -1,7 +1,7 @@
-"""Small jobs, models, layouts and messages that the tests of several rooms start from.
+"""Small jobs, models, layouts and messages that the tests of several packages start from.
 
-Each builder gives a valid value; a test names the fields that matter to it and changes only those.
-What is drawn by hypothesis is at the end, with the functions that read a layout atom by atom.
+Each builder returns a valid value, and a test overrides only the fields that matter to it. The
+hypothesis strategies are at the end, with the functions that read a layout atom by atom.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ LIMITS = HealthConfig(
     quarantine_max_seconds=60.0,
 )
 VOTE = (8.0, 0.0)
-FIGURES = StepMetrics(loss=2.0, grad_norm=1.0, tokens=64, sample_digest="cafe")
+STEP_METRICS = StepMetrics(loss=2.0, grad_norm=1.0, tokens=64, sample_digest="cafe")
 
 
 def job_clock(now: Callable[[], float] = lambda: 0.0) -> JobClock:
@@ -184,7 +184,7 @@ def step_done(generation: int, member: Member, step: int, at: float, **changes: 
         "member": member,
         "replica": member.device.node,
         "step": step,
-        "step_metrics": FIGURES,
+        "step_metrics": STEP_METRICS,
         "sharded_digest": None,
         "replicated_digest": None,
         "started_at": at - 1,

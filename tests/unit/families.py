@@ -1,4 +1,4 @@
-"""The section ``model`` of each family in small. No count of atoms divides by 3."""
+"""A small ``model`` section for each model family. No atom count is divisible by 3."""
 
 SIZES = {
     "num_layers": 2,

@@ -1,12 +1,12 @@
-"""What a worker process holds, and what a plan makes of it, without processes and tensors.
+"""A model of a worker's state, and of how a plan changes it, without processes or tensors.
 
-A process holds a session, its shards in one layout, and those of the next layout once it has
-received them. Shards are pieces, each with the last step that went into it, so that one that is
-missing, too much or of another time is seen.
+A process holds a session, its shards in one layout, and the shards of the next layout once it has
+received them. Each piece of a shard records the last step that updated it, so a missing, surplus or
+outdated piece is detected.
 
-A plan takes a process through a chain of states, each a function of the one before: as it was,
-*settled*, with the new shards *received*, and *passed* behind the barrier. The functions fail
-where a worker could not do what the plan counts on.
+A plan takes a process through a chain of states, each computed from the previous one: the initial
+state, *settled*, *received* (it has the new shards), and *passed* (after the barrier). The
+functions fail if a worker could not do what the plan requires.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Whether a reshard plan gives every slot exactly what it is to own: a slow check for the tests."""
+"""A slow check that a reshard plan gives every slot exactly the atoms that it should own."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""A real controller with a store of its own, driven event by event.
+"""A real controller with its own store, driven event by event.
 
-`Stage` plays everybody else: the agents, whose records say who is ready, and the workers, who
-answer, finish the parts of a change and commit steps. Its time is `now`, which a test sets.
+`Stage` plays all other processes. As the agents, it writes the records that say which workers are
+ready. As the workers, it answers, finishes the phases of a layout change and commits steps. A test
+sets the time through `now`.
 """
 
 from __future__ import annotations
@@ -203,9 +204,9 @@ class Stage:
     def written(
         self, checkpoint: CheckpointId, members: Iterable[Member], tier: Tier = Tier.SHARED
     ) -> list[Effect]:
-        """Workers report their shares of a checkpoint, each of 25 bytes."""
-        shares = tuple(ShardWritten(checkpoint, m, 25, 3, 0.01, 0.5, tier) for m in members)
-        return self.handle(NodeProgress(0, shares))
+        """Workers report their shards of a checkpoint, each of 25 bytes."""
+        shards = tuple(ShardWritten(checkpoint, m, 25, 3, 0.01, 0.5, tier) for m in members)
+        return self.handle(NodeProgress(0, shards))
 
     def has_on_disk(self, node: int, *checkpoints: CheckpointId) -> list[Effect]:
         """The disk of `node` has its half of these checkpoints, of 50 bytes each."""

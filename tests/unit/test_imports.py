@@ -1,4 +1,4 @@
-"""What the modules of the product import from each other, read from their source.
+"""The imports between the product's modules, read from their source.
 
 A name is imported from the module that defines it, so that a reader finds it in one hop, and no
 circle of imports leaves a module half made.

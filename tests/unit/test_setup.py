@@ -1,4 +1,4 @@
-"""`make setup` beside an interpreter that only records how it is called."""
+"""`make setup` with a fake interpreter that only records its calls."""
 
 from __future__ import annotations
 

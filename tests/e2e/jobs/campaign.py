@@ -1,8 +1,8 @@
-"""One seed of the campaign: a job is killed whole at random instants, each time with damage to its
-newest checkpoint, and goes on at random layouts until it is complete.
+"""Runs one seed of the campaign, in which an entire job is killed at random times.
 
-All that happens follows from the seed but for the speed of the machine. The process of a seed
-inherits whatever a launcher leaves behind, so it can tell whether anything is.
+After each kill, the newest checkpoint is corrupted, and the job resumes with a random layout, until
+it completes. Apart from the speed of the machine, the seed determines everything. The process of a
+seed inherits any process that a launcher leaves running, so it can detect leaks.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class KilledJob:
         """The command at a random layout, with a worker that is killed in some step, or without."""
         tensor, replicas, stages = self.rng.choice(LAYOUTS)
         workers = tensor * replicas * stages
-        # A fault strikes once in all runs of the job, known by its place in the file.
+        # A fault fires once in all runs of the job, known by its position in the file.
         faults = PAUSES * (number + 1)
         if self.rng.random() < 0.5:
             target = {

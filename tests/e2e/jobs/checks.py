@@ -1,4 +1,4 @@
-"""What must hold of a run with failures, beside a run of the same job without."""
+"""Assertions that compare a run with failures to a run of the same job without failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calm runs to hold the others against, one per kind and session."""
+"""Reference runs without failures. Each kind runs once per test session."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""The command line in processes that are forked with all of its imports.
+"""Runs the everstep command in forked processes that have already done its imports.
 
 Within `tests.emulator.environment.emulated_gpus`, the workers have emulated GPUs.
 
-The imports take most of the time of a small job. What a launcher does then is the product's own
-code; only its fork server is forked, too, in the place of being started.
+The imports take most of the time of a small job. The launcher runs the product's own code, except
+that its fork server is also forked instead of started.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Takes two functions away from Python when it is imported, as conda-forge's builds lack them."""
+"""Importing this module removes two functions that conda-forge's builds of Python lack."""
 
 import os
 

@@ -1,7 +1,7 @@
-"""Runs the real command in its own session, and accounts for every process it starts.
+"""Runs the real command in its own session, and tracks every process that it starts.
 
-Each launch carries a unique variable in its environment, which all its descendants inherit; whoever
-still has it after the launcher is gone is a leak.
+Each launch has a unique environment variable, which all its descendants inherit. A process that
+still has the variable after the launcher has exited is a leak.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Imported by a fork server that is never to be done with its imports."""
+"""A module whose import never finishes, to test a fork server that hangs."""
 
 import os
 import signal

@@ -1,8 +1,7 @@
-"""The command ``everstep``, with workers that leave the cores alone for most of a step, as they do
-where a GPU computes.
+"""The command ``everstep``, with workers that leave the CPU idle for most of a step.
 
-It is for jobs that train until a test has seen enough. At full speed such a job takes all cores
-from whatever the test waits for, and from the tests beside it.
+Workers on GPUs do the same. Use this for jobs that train until the test stops them. At full speed,
+such a job would take all cores from the processes that the test waits for, and from other tests.
 """
 
 from __future__ import annotations

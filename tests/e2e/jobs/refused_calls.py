@@ -1,4 +1,4 @@
-"""Lets a fork server fail to fork workers when it is imported there."""
+"""Importing this module in a fork server makes it fail to fork workers."""
 
 from everstep.elastic.agent import fork_server
 

@@ -1,4 +1,4 @@
-"""Has a short job wait for a lost worker, which would otherwise return after the job is over."""
+"""Makes a short job wait for a lost worker, which would otherwise return after the job is over."""
 
 import threading
 

@@ -1,9 +1,9 @@
-"""Random sequences of faults, each a pure function of its seed, that a job must survive.
+"""Random sequences of faults that a job must survive. Each is a pure function of its seed.
 
-The job has a replica on each node. A sequence always leaves one replica that nobody struck for a
-while, so every atom has a holder: a slot that was struck counts as gone for `REST` steps (it is
-long back by then, and may be struck again), and the replica on a node whose agent is killed for the
-rest of the job, as a new agent takes seconds to import torch.
+The job has one replica on each node. A sequence always leaves one replica that no fault has hit
+recently, so some worker holds every atom. A slot that was hit counts as lost for `REST` steps, by
+which time it has returned and may be hit again. The replica on a node whose agent is killed counts
+as lost for the rest of the job, because a new agent takes seconds to import torch.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ Fault = dict[str, Any]
 
 @dataclass
 class Losses:
-    """What counts as gone: when each slot was struck last, and whole replicas."""
+    """What counts as gone: when each slot was hit last, and whole replicas."""
 
-    struck: dict[Slot, int] = field(default_factory=dict)
+    hit_at: dict[Slot, int] = field(default_factory=dict)
     dropped: set[int] = field(default_factory=set)
 
     def gone(self, slot: Slot, step: int) -> bool:
         """Whether `slot` may be without a worker at `step`."""
-        return slot[0] in self.dropped or step - self.struck.get(slot, -REST) < REST
+        return slot[0] in self.dropped or step - self.hit_at.get(slot, -REST) < REST
 
     def intact(self, step: int) -> set[int]:
         """Replicas that surely have all of their workers."""
@@ -44,7 +44,7 @@ class Losses:
         }
 
     def targets(self, step: int) -> list[Slot]:
-        """Slots that may be struck, so that an intact replica is left."""
+        """Slots that may be hit, so that an intact replica is left."""
         intact = self.intact(step)
         return [
             (replica, slot)
@@ -58,7 +58,7 @@ def random_faults(seed: int) -> list[Fault]:
     """A faults file of `FAULTS` entries for a job of `STEPS` steps."""
     rng = Random(seed)
     losses = Losses()
-    # Late, as little can be struck once a replica is gone for good.
+    # Late, as little can be hit once a replica is gone for good.
     agent_is = rng.randrange(FAULTS * 3 // 5, FAULTS * 4 // 5)
     faults: list[Fault] = []
     while len(faults) < FAULTS:
@@ -97,15 +97,15 @@ def _made(kind: str, step: int, losses: Losses, rng: Random) -> list[Fault]:
 
 def _failures(step: int, losses: Losses, rng: Random, recovers: tuple[str, ...]) -> list[Fault]:
     """A worker's failure in the step, and one in each phase named of the recovery from it."""
-    before = dict(losses.struck)
+    before = dict(losses.hit_at)
     faults = []
     for phase in (rng.choice(STEP_PHASES), *recovers):
         targets = losses.targets(step)
         if not targets:
-            losses.struck = before
+            losses.hit_at = before
             return []
         replica, slot = rng.choice(targets)
-        losses.struck[replica, slot] = step
+        losses.hit_at[replica, slot] = step
         faults.append(
             {
                 "at_step": step,

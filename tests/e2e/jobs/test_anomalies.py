@@ -1,4 +1,4 @@
-"""Devices that compute wrongly, and bad data, in real jobs."""
+"""Real jobs with devices that compute wrong results, and with bad data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Saves that fail stop no training, and damaged checkpoints are passed by.
+"""Failed saves do not stop training, and corrupted checkpoints are skipped.
 
 What one writer, one file or one controller does is in ``tests/integration/gloo/test_saver.py``,
 ``test_reading_checkpoints.py`` and ``tests/unit``. Here whole jobs meet several troubles each, are

@@ -1,4 +1,4 @@
-"""Bits of a device's memory that flip, in real jobs.
+"""Real jobs in which bits flip in a device's memory.
 
 ``make test`` runs a seed for parameters and for a moment, ``make chaos`` twenty with three
 replicas.

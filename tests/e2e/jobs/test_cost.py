@@ -1,4 +1,4 @@
-"""Real jobs whose damage is gathered, whose steps leave samples, and whose slots own heads."""
+"""Real jobs that consolidate failures, defer samples and shard by query head."""
 
 import json
 from random import Random

@@ -1,4 +1,4 @@
-"""Jobs whose replicas share experts and sequences lose workers: real processes, real signals."""
+"""Real jobs with expert and context parallelism lose workers to real signals."""
 
 import json
 

@@ -1,5 +1,4 @@
-"""The fork server of a running job is killed: workers go on, and the next one replaces those that
-fail."""
+"""A job's fork server is killed. Workers continue, and a new server replaces failed ones."""
 
 from __future__ import annotations
 

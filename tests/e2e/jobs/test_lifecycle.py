@@ -1,4 +1,4 @@
-"""Nothing is left behind, however a run ends; and nothing is started that cannot work."""
+"""A run leaks nothing however it ends, and a job that cannot work is not started."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole jobs on two nodes that save on the disks of these, and lose one place or the other."""
+"""Two-node jobs with node-local checkpoints lose a node's disk or the shared location."""
 
 from __future__ import annotations
 

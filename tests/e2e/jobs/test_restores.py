@@ -1,4 +1,4 @@
-"""Jobs go back to a checkpoint: as no worker holds some shard, and past one that is damaged."""
+"""Jobs roll back to a checkpoint when no worker holds a shard, and skip corrupted checkpoints."""
 
 from __future__ import annotations
 

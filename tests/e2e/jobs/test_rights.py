@@ -1,4 +1,4 @@
-"""Who may do what with a job on an etcd that knows users, as docs/security.md sets them up."""
+"""The permissions of each etcd user that docs/security.md sets up."""
 
 from __future__ import annotations
 

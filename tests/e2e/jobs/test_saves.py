@@ -1,4 +1,4 @@
-"""A job saves beside its training, and leaves whole checkpoints and nothing else."""
+"""A job saves asynchronously, and leaves only complete checkpoints."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a job keeps secret is in nothing that it leaves, shows or passes as an argument.
+"""A job's secrets appear in none of its files, output or process arguments.
 
 That are the password of its store, and the token by which its processes know each other.
 """

@@ -1,4 +1,4 @@
-"""The parts of a job on many hosts, as a cluster manager starts them: at any time, and twice."""
+"""Controllers and agents start as under a cluster manager: at any time, and twice."""
 
 from __future__ import annotations
 

@@ -49,8 +49,8 @@ def test_a_random_sequence_of_faults_changes_nothing(seed: int, tmp_path: Path, 
     assert run.summary["lost_steps"] == 0
     assert run.summary["replicas_bitwise_equal"] is True
     check_comparison(run.directory, calm.directory, tolerance=1e-9)
-    struck = {entry["fault"] for entry in run.journal if entry["event"] == "fault_injected"}
-    assert struck == set(range(1, FAULTS + 1)), "a fault never struck"
+    fired = {entry["fault"] for entry in run.journal if entry["event"] == "fault_injected"}
+    assert fired == set(range(1, FAULTS + 1)), "a fault never fired"
     assert run.left_over == (), f"processes were left behind: {run.left_over}"
 
 
@@ -70,5 +70,5 @@ def test_a_sequence_leaves_an_intact_replica(seed: int) -> None:
                 f"it may still be gone, as {REST} steps have to pass"
             )
             if fault["kind"] != "slow":
-                losses.struck[slot] = step
+                losses.hit_at[slot] = step
         assert losses.intact(step)

@@ -1,4 +1,4 @@
-"""Slow devices, hangs and crashes get a name, in real jobs."""
+"""Real jobs identify slow devices, hangs and crashes."""
 
 from everstep.trainer.views.report import report
 from everstep.trainer.views.status import StatusReader

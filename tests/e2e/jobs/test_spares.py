@@ -1,4 +1,4 @@
-"""A spare device takes the place of a lost one, and the replica stays whole."""
+"""A spare device replaces a lost one, and the replica keeps its TP degree."""
 
 from __future__ import annotations
 

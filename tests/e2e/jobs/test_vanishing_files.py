@@ -1,4 +1,4 @@
-"""What the launcher read, it hands on: the user's files may be pipes, and may be gone by then."""
+"""The launcher passes on the contents of the user's files, which may be pipes or deleted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A job whose processes are all killed goes on when the same command runs again, as if nothing was.
+"""A job whose processes are all killed resumes unchanged when the same command runs again.
 
 What it goes on from is a checkpoint, so some steps are taken again: their losses and samples are
 those of a job that was left alone, bit for bit at the same layout.

@@ -1,10 +1,10 @@
-"""A control plane of Kubernetes, and kubelets that start the processes of everstep's pods.
+"""A Kubernetes control plane, and simulated kubelets that start the processes of everstep's pods.
 
-`EVERSTEP_KUBE` names a folder with the programs of a control plane, `up.sh` and `down.sh`. It has
-no kubelet, so `Kubelet` stands for those of all nodes: it registers them and renews their leases,
-and for each pod that is bound to one it starts the command of the container, with the environment
-that the pod describes. A pod's network is an address of the loopback interface of its own, and its
-volumes are folders, so paths in its arguments are replaced.
+`EVERSTEP_KUBE` names a directory with the programs of a control plane, `up.sh` and `down.sh`. That
+control plane has no kubelet, so `Kubelet` stands in for the kubelets of all nodes. It registers the
+nodes, renews their leases, and starts the container's command of each bound pod with the pod's
+environment. Each pod gets its own loopback address. Volumes are directories, so the paths in a
+pod's arguments are replaced.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One control plane for all tests of this folder."""
+"""One control plane for all tests in this directory."""
 
 from __future__ import annotations
 

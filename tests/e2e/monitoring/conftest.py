@@ -1,4 +1,4 @@
-"""The programs that these tests need, of Debian's packages."""
+"""Finds the programs that the monitoring tests need, which come from Debian's packages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is exported, and queries as Prometheus takes them."""
+"""The exported metrics, and queries in the form that Prometheus accepts."""
 
 from __future__ import annotations
 

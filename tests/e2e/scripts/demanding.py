@@ -28,7 +28,7 @@ logging.basicConfig(format="logged: %(message)s")
 
 
 def has(quirk, now):
-    """Whether the quirk strikes now; that is noted in a file of its name."""
+    """Whether the quirk fires now; that is noted in a file of its name."""
     if quirk in QUIRKS and now:
         with (FOLDER / quirk).open("a") as file:
             print(os.getpid(), file=file)
@@ -36,7 +36,7 @@ def has(quirk, now):
     return False
 
 
-def strikes(quirk):
+def firings(quirk):
     """The processes in which it did, in order."""
     return [int(each) for each in (FOLDER / quirk).read_text().split()]
 
@@ -63,7 +63,7 @@ class Records:
             raise ValueError(f"record {number} cannot be parsed: " + "\udc80" * 5000)
         if has("hiccup", number == 9 and not (FOLDER / "hiccup").exists()):
             raise RuntimeError("the object store timed out")
-        if has("stale-file", number == BAD) and strikes("stale-file")[0] == os.getpid():
+        if has("stale-file", number == BAD) and firings("stale-file")[0] == os.getpid():
             raise OSError("Stale file handle")
         if has("slow-shard", number == 13):
             await_journal("waiting_for_data")
@@ -124,7 +124,7 @@ def on_step(step_metrics):
         with suppress(Exception):
             threading.Event().wait()
     if has("callback-raises", step >= 4) or (
-        has("callback-hiccup", step == 1) and len(strikes("callback-hiccup")) == 1
+        has("callback-hiccup", step == 1) and len(firings("callback-hiccup")) == 1
     ):
         raise ConnectionError("the tracker does not answer")
 

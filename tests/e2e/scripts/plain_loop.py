@@ -1,5 +1,8 @@
-"""A script's training in one process: megatron-core's model, schedule, sizes of batches and
-learning rates, and torch's Adam. Of everstep it has the initial weights alone."""
+"""Trains a script in one process, as a reference for everstep.
+
+The model, the schedule, the batch sizes and the learning rates are megatron-core's, and Adam is
+torch's. Only the initial weights come from everstep.
+"""
 
 import runpy
 import sys

@@ -1,6 +1,6 @@
-"""A script in Megatron-LM's form that knows nothing of everstep: a GPT with a focal loss.
+"""A Megatron-LM script that does not use everstep: a GPT with a focal loss.
 
-Its tokens count upwards by a stride that each sample has of its own, and a part of them is masked.
+The tokens of a sample count upwards, with a different stride in each sample. Some are masked.
 """
 
 import json

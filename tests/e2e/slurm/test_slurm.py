@@ -1,4 +1,4 @@
-"""What Slurm does to a job."""
+"""Jobs under a real Slurm."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A script that knows nothing of everstep. It says who it is, and works until a file is there."""
+"""A script that does not use everstep. It prints its rank, and runs until a file exists."""
 
 import sys
 import time

@@ -1,4 +1,4 @@
-"""A job that trains until a test has seen enough, on one device a node."""
+"""A job with one device per node that trains until the test stops it."""
 
 import json
 import time

@@ -1,6 +1,6 @@
-"""FOLDER...: how far the logits of each export in transformers are from those in FOLDER.pt.
+"""`read_exports.py FOLDER...` compares each export's logits in transformers with FOLDER.pt.
 
-It prints JSON, and imports nothing of everstep, so that it runs with any version of transformers.
+The script prints JSON. It does not import everstep, so it runs with any version of transformers.
 """
 
 import json

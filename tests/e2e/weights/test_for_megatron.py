@@ -1,5 +1,7 @@
-"""What `--to torch_dist` refuses or warns of. tests/gpu/stock_megatron/test_exports.py has Megatron
-load it."""
+"""The errors and warnings of `--to torch_dist`.
+
+tests/gpu/stock_megatron/test_exports.py loads the export in Megatron.
+"""
 
 import json
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""What the families with Mamba or gated delta net layers need beyond the test of all families."""
+"""Additional tests for the model families with Mamba or gated delta net layers."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Matrix products with cuBLAS's epilogues, alone and in groups.
+"""Single and grouped matmuls with cuBLAS's epilogues.
 
 cuBLAS stores matrices by columns, so its product of A and B is `B @ A` in torch's terms.
 """

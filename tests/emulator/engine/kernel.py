@@ -1,4 +1,4 @@
-"""What sets a compiled kernel apart from a function of torch operators."""
+"""Makes a function of torch operators behave like a compiled kernel."""
 
 import functools
 

@@ -1,4 +1,4 @@
-"""Python runs this file when it starts, if this folder is on PYTHONPATH."""
+"""Python runs this file when it starts, if this directory is on PYTHONPATH."""
 
 import os
 import sys

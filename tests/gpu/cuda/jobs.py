@@ -1,4 +1,4 @@
-"""A job that loses a worker on emulated GPUs and gets it back, beside the same job on one CPU."""
+"""A job that loses and regains a worker on emulated GPUs, compared with the same job on one CPU."""
 
 import pytest
 

@@ -17,7 +17,7 @@ from everstep.trainer.step.shard_state import ShardState
 from tests.e2e.jobs.launcher import SMALL_JOB
 
 
-def described_job(model):
+def job_with_metadata(model):
     """The configuration of a job with this `model` in bfloat16, and the description of the model.
 
     Call it in pytest's own process, since models are measured without a GPU.

@@ -39,7 +39,7 @@ def computed(job, first_token=0):
     return torch.cat(losses[-2:]).cpu(), gradient.cpu()
 
 
-def check_documents_are_apart(job):
+def check_documents_are_isolated(job):
     """Another first token changes the losses of the first document, and of no other."""
     (losses, _), (others, _) = computed(job), computed(job, first_token=1)
     for ours, theirs, (first, *_) in zip(losses, others, LENGTHS, strict=True):

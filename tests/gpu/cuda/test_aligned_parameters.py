@@ -6,7 +6,7 @@ from tests.e2e.jobs.checks import check_like_calm
 from tests.e2e.jobs.launcher import shape
 from tests.emulator.forking import call
 from tests.gpu.cuda.jobs import check_lost_and_returned, kill, run_on_gpus, run_on_one_cpu
-from tests.gpu.cuda.one_rank import described_job, first_rank, losses_of
+from tests.gpu.cuda.one_rank import first_rank, job_with_metadata, losses_of
 
 # A KV group has 3 * 4 biases. The two groups of a rank at TP4 fill 48 bytes, but the three of rank
 # 0 at TP3 fill 72.
@@ -46,7 +46,7 @@ def train_at_tp3(job):
 
 
 def test_grouped_gemm_runs_after_a_tp_reduction_and_no_parameter_is_misaligned():
-    assert call(train_at_tp3, described_job(GROUPED_EXPERTS)) == []
+    assert call(train_at_tp3, job_with_metadata(GROUPED_EXPERTS)) == []
 
 
 def leave_two_workers_unpadded():

@@ -1,4 +1,4 @@
-"""The fused Adam makes torch's update, with the same bits at any place and in any shard."""
+"""The fused Adam computes torch's update, with the same bits at any offset and in any shard."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""A step of everstep's loop stays within its targets beside megatron-core's own, by counts."""
+"""A step of everstep's loop meets its targets for operation counts, relative to megatron-core."""
 
 import pytest
 import torch

@@ -15,7 +15,7 @@ from tests.emulator.environment import emulated_gpus
 from tests.emulator.forking import call
 from tests.emulator.trace import SYNCHRONIZE, traced
 from tests.gpu.cuda.jobs import ON_GPUS
-from tests.gpu.cuda.one_rank import described_job, first_rank, losses_of
+from tests.gpu.cuda.one_rank import first_rank, job_with_metadata, losses_of
 
 LENGTH, PROMPT = 16, 5
 WITH_MTP = SMALL_JOB["model"] | {"megatron": {"mtp_num_layers": 1}}
@@ -66,7 +66,7 @@ def passes_of(job):
 
 
 def test_labels_are_ignored_and_ids_are_checked_without_another_host_sync():
-    syncs, masked, ignored, token, label = call(passes_of, described_job(WITH_MTP), gpus=1)
+    syncs, masked, ignored, token, label = call(passes_of, job_with_metadata(WITH_MTP), gpus=1)
     assert ignored == masked and len(ignored[1]) > 10
     assert [each[2] for each in (ignored, token, label)] == [syncs] * 3
     assert token[3] == "sample 21 has token 257 at position 9, but model.vocab_size is 257"

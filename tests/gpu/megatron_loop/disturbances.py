@@ -1,4 +1,4 @@
-"""Patches for `jobs.run_job` that do what no faults file can."""
+"""Patches for `jobs.run_job` that cause failures which a faults file cannot express."""
 
 import os
 import threading
@@ -11,7 +11,7 @@ WAIT_SECONDS = 60
 
 
 def lose_memory_with_workers(*nodes):
-    """When the first fault strikes, the agents of `nodes` begin anew, without workers or memory."""
+    """When the first fault fires, the agents of `nodes` restart, without workers or memory."""
     from everstep.elastic.agent.events import Notice
     from everstep.elastic.agent.machine import AgentMachine
     from everstep.elastic.protocol.messages import FaultFiredNotice
@@ -72,8 +72,8 @@ def signal_the_job(step, number):
     Steps.step_begins, Steps.receive = beginning, notifying
 
 
-def damage_shares(node, rank):
-    """A bit flips in each share of `rank` on `node`, when the node reports them after a failure."""
+def corrupt_shards(node, rank):
+    """A bit flips in each shard of `rank` on `node`, when the node reports them after a failure."""
     from everstep.elastic.snapshots.server import SnapshotServer
 
     fence = SnapshotServer.fence
@@ -81,8 +81,8 @@ def damage_shares(node, rank):
     def fencing(server, generation):
         held = fence(server, generation)
         for each in held if server._node == node else ():
-            if share := server._shards.find(each.snapshot, rank):
-                share.memory.view[2] ^= 64
+            if shard := server._shards.find(each.snapshot, rank):
+                shard.memory.view[2] ^= 64
         return held
 
     SnapshotServer.fence = fencing

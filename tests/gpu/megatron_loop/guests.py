@@ -1,4 +1,4 @@
-"""Runs jobs in which damaged replicas continue as guests, and compares them with stock Megatron."""
+"""Runs jobs in which replicas that lost a GPU continue as guests, for comparison with Megatron."""
 
 import re
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""pretrain_numbered.py with the hybrid model of --hybrid-layer-pattern in the place of its GPT."""
+"""pretrain_numbered.py with the hybrid model of --hybrid-layer-pattern instead of its GPT."""
 
 import runpy
 from pathlib import Path

@@ -91,7 +91,7 @@ def update(optimizer):
         for inner in optimizer.chained_optimizers:
             for weight, state in inner.optimizer.state.items():
                 drift(weight.detach(), state)
-    result, once = plain_update(optimizer), Path("has-struck")
+    result, once = plain_update(optimizer), Path("has-fired")
     is_due = (get_train_state().iteration, torch.distributed.get_rank()) == (3, 1)
     if TROUBLE == "nan" and is_due and not once.exists():
         once.touch()

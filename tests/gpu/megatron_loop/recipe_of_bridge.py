@@ -1,8 +1,8 @@
-"""A recipe in the form of Megatron Bridge's: `recipe_of_bridge.py [SECTION.FIELD=VALUE ...]`.
+"""A Megatron Bridge recipe: `recipe_of_bridge.py [SECTION.FIELD=VALUE ...]`.
 
-It pretrains a small GPT. With `peft=LoRA`, `DoRA` or `none`, and `base=FOLDER`, it fine-tunes the
-Hugging Face model in that folder on the JSONL files beside it, and writes the trained model's
-logits for `PROBE` to logits.pt.
+The recipe pretrains a small GPT. With `peft=LoRA`, `DoRA` or `none`, and `base=FOLDER`, it
+fine-tunes the Hugging Face model in that directory on the JSONL files next to it, and writes the
+trained model's logits for `PROBE` to logits.pt.
 """
 
 import ast

@@ -1,4 +1,4 @@
-"""Megatron-FSDP and HSDP: no rank has whole weights, and the optimizer updates DTensors."""
+"""Megatron-FSDP and HSDP: no rank has the full weights, and the optimizer updates DTensors."""
 
 import pytest
 

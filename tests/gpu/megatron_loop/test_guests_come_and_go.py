@@ -1,4 +1,4 @@
-"""Two replicas lose a GPU each, without a spare, continue as guests, and become whole again."""
+"""Two replicas lose a GPU each, continue as guests, and become full replicas again."""
 
 from functools import partial
 

@@ -1,4 +1,4 @@
-"""A job that turns out to be unfit for guests drops its damaged replicas, and says why."""
+"""A job that cannot run guests drops the replicas that lost a GPU, and says why."""
 
 import pytest
 import torch

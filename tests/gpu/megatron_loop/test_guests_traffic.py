@@ -1,4 +1,4 @@
-"""Counts the bytes that a whole rank exchanges with other replicas, with and without a guest."""
+"""Counts the bytes that a full replica's rank exchanges with others, with and without a guest."""
 
 import json
 from collections import Counter

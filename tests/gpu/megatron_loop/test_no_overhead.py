@@ -1,4 +1,4 @@
-"""While nothing fails, the GPU does what it does under stock Megatron, and copies beside that."""
+"""While nothing fails, the GPU runs stock Megatron's kernels, plus asynchronous copies."""
 
 import pytest
 

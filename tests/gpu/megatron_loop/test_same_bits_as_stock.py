@@ -6,8 +6,8 @@ from functools import partial
 import pytest
 
 from tests.gpu.megatron_loop.disturbances import (
+    corrupt_shards,
     cut_checkpoint,
-    damage_shares,
     lose_memory_with_workers,
 )
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
@@ -131,7 +131,7 @@ def test_a_damaged_copy_is_refused_and_the_other_one_is_used(stock, tmp_path):
         gpus=1,
         nodes=2,
         faults=[kill(4, "backward", 1, heal_at_step=0)],
-        patches=[partial(damage_shares, 0, 0)],
+        patches=[partial(corrupt_shards, 0, 0)],
         transformer_engine=True,
     )
     check_same_bits(job, stock(SMALL, TUNED, ranks=2, transformer_engine=True))

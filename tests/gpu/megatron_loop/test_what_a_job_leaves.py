@@ -1,4 +1,4 @@
-"""The output, files, curves and checkpoints of one job that loses the node of its last rank."""
+"""The output, files, TensorBoard and W&B logs, and checkpoints of a job that loses a node."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""What stops stock Megatron in some installations does not stop it under everstep."""
+"""Problems that stop stock Megatron in some installations do not stop it under everstep."""
 
 import shutil
 from pathlib import Path

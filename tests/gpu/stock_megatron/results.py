@@ -1,4 +1,4 @@
-"""What a run of Megatron's loop did, and where two runs differ."""
+"""The results of a run of Megatron's loop, and the differences between two runs."""
 
 import re
 from dataclasses import dataclass

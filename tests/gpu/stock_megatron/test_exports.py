@@ -1,4 +1,4 @@
-"""Stock Megatron-LM loads `--to torch_dist` with the flags beside it, and has everstep's loss."""
+"""Stock Megatron-LM loads a `--to torch_dist` export with its flags, and has everstep's loss."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""What the tests of the stand-in for Transformer Engine's kernels share."""
+"""Shared helpers for the tests of the emulated Transformer Engine kernels."""
 
 import functools
 import importlib

@@ -12,7 +12,7 @@ from everstep.trainer.step.loop import StepLoop
 from tests.e2e.jobs.launcher import shape
 from tests.emulator.forking import call
 from tests.gpu.cuda.jobs import STEPS, check_survives, kill, run_on_gpus
-from tests.gpu.cuda.one_rank import described_job, first_rank, losses_of
+from tests.gpu.cuda.one_rank import first_rank, job_with_metadata, losses_of
 from tests.unit.families import FAMILIES, OTHERS
 
 MODEL = {"num_layers": 2, "hidden_size": 32, "num_attention_heads": 4}
@@ -34,7 +34,7 @@ def chosen(job):
     ],
 )
 def test_explicit_settings_win_over_the_defaults(settings, expected):
-    assert call(chosen, described_job(MODEL | settings), transformer_engine=True) == expected
+    assert call(chosen, job_with_metadata(MODEL | settings), transformer_engine=True) == expected
 
 
 def beside_local_layers(job, local):
@@ -58,7 +58,7 @@ def beside_local_layers(job, local):
 )
 def test_the_default_layers_compute_what_the_local_ones_do(family):
     model = (FAMILIES | OTHERS)[family] | {"kv_channels": 8}
-    jobs = described_job(model), described_job(model | {"transformer_impl": "local"})
+    jobs = job_with_metadata(model), job_with_metadata(model | {"transformer_impl": "local"})
     layers = call(beside_local_layers, *jobs, transformer_engine=True)
     assert layers == (
         "local" if family in OWN_KERNELS + TWO_ROTARY_TABLES else "transformer_engine"
@@ -69,7 +69,9 @@ def test_the_default_layers_compute_what_the_local_ones_do(family):
 @pytest.mark.parametrize("family", TWO_ROTARY_TABLES)
 def test_the_engine_computes_windows_with_their_own_rope(family):
     model = OTHERS[family] | {"kv_channels": 8}
-    jobs = [described_job(model | {"transformer_impl": n}) for n in ("transformer_engine", "local")]
+    jobs = [
+        job_with_metadata(model | {"transformer_impl": n}) for n in ("transformer_engine", "local")
+    ]
     assert call(beside_local_layers, *jobs, transformer_engine=True) == "transformer_engine"
 
 
@@ -147,7 +149,7 @@ def trace_of_a_healthy_rank(job):
 
 
 def test_a_rank_without_the_target_does_not_look_faulty_in_the_fused_cross_entropy():
-    trace = call(trace_of_a_healthy_rank, described_job(MODEL), transformer_engine=True)
+    trace = call(trace_of_a_healthy_rank, job_with_metadata(MODEL), transformer_engine=True)
     assert trace.samples and trace.first_not_finite() is None
 
 

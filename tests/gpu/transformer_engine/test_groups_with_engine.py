@@ -13,7 +13,7 @@ from tests.e2e.jobs.checks import check_like_calm
 from tests.e2e.jobs.launcher import shape
 from tests.emulator.forking import call
 from tests.gpu.cuda.jobs import kill, run_on_gpus, run_on_one_cpu
-from tests.gpu.cuda.one_rank import described_job, first_rank, losses_of
+from tests.gpu.cuda.one_rank import first_rank, job_with_metadata, losses_of
 
 MODEL = {
     "num_layers": 1,
@@ -71,7 +71,7 @@ def train(job):
 
 
 def test_gradient_accumulation_fusion_needs_no_apex():
-    job = described_job(MODEL | {"megatron": {"gradient_accumulation_fusion": True}})
+    job = job_with_metadata(MODEL | {"megatron": {"gradient_accumulation_fusion": True}})
     call(train, job, transformer_engine=True)
 
 
@@ -91,4 +91,4 @@ def check_amax_group(job):
 @pytest.mark.parametrize("tp_only", [False, True])
 def test_fp8_reduces_amax_within_the_replica(tp_only):
     fp8 = {"fp8": "hybrid", "fp8_recipe": "tensorwise", "tp_only_amax_red": tp_only}
-    call(check_amax_group, described_job(MODEL | {"megatron": fp8}), transformer_engine=True)
+    call(check_amax_group, job_with_metadata(MODEL | {"megatron": fp8}), transformer_engine=True)

@@ -1,11 +1,11 @@
-"""Transformer Engine's layers keep documents apart and drop what the local layers drop."""
+"""Transformer Engine's layers apply the same document masks and dropout as the local layers."""
 
 import pytest
 
 from benchmarks.gpu_check.session import Verdict
 from tests.emulator.forking import call
-from tests.gpu.cuda.one_rank import described_job, first_rank
-from tests.gpu.cuda.packed import check_documents_are_apart, computed
+from tests.gpu.cuda.one_rank import first_rank, job_with_metadata
+from tests.gpu.cuda.packed import check_documents_are_isolated, computed
 from tests.gpu.transformer_engine.test_gpu_check_precisions import rows_of_check
 
 MODEL = {"num_layers": 2, "hidden_size": 32, "num_attention_heads": 4, "num_query_groups": 2}
@@ -13,7 +13,7 @@ MODEL |= {"hidden_dropout": 0.2, "init_method_std": 0.2, "recompute_granularity"
 
 
 def beside_local_layers(job, local):
-    check_documents_are_apart(job)
+    check_documents_are_isolated(job)
     for ours, theirs in zip(computed(job), computed(local), strict=True):
         assert (ours - theirs).norm() < 0.03 * theirs.norm()
     return type(first_rank(*job).decoder.layers[0].self_attention.core_attention).__name__
@@ -25,8 +25,8 @@ def beside_local_layers(job, local):
 )
 def test_packed_microbatches_with_dropout(rate, core):
     model = MODEL | {"attention_dropout": rate}
-    fused = described_job(model | {"megatron": {"apply_rope_fusion": True}})
-    local = described_job(model | {"transformer_impl": "local"})
+    fused = job_with_metadata(model | {"megatron": {"apply_rope_fusion": True}})
+    local = job_with_metadata(model | {"transformer_impl": "local"})
     assert call(beside_local_layers, fused, local, transformer_engine=True) == core
 
 

@@ -1,4 +1,4 @@
-"""Transformer Engine's Adam makes torch's update, with the same bits at any place and cut."""
+"""Transformer Engine's Adam computes torch's update, with the same bits in any sharding."""
 
 import pytest
 import torch

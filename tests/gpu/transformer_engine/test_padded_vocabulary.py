@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from tests.emulator.forking import call
-from tests.gpu.cuda.one_rank import described_job, first_rank, losses_of
+from tests.gpu.cuda.one_rank import first_rank, job_with_metadata, losses_of
 
 MODEL = {"num_layers": 1, "hidden_size": 32, "num_attention_heads": 4}
 
@@ -24,5 +24,5 @@ def compare(plain, padded):
 
 @pytest.mark.chaos
 def test_padding_changes_no_loss_and_gets_no_gradient():
-    jobs = described_job(MODEL), described_job(MODEL | {"padded_vocab_size": 512})
+    jobs = job_with_metadata(MODEL), job_with_metadata(MODEL | {"padded_vocab_size": 512})
     assert call(compare, *jobs, transformer_engine=True) == 0

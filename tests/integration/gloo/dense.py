@@ -1,6 +1,6 @@
-"""Dense references: whole tensors, and an independent way to cut and to assemble them.
+"""Dense references: unsharded tensors, and an independent way to shard and assemble them.
 
-Product code finds atoms with offsets into flat buffers; here every atom is an index.
+The product finds atoms by offsets into flat buffers. Here every atom is an index.
 """
 
 from __future__ import annotations

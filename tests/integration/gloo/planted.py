@@ -1,6 +1,6 @@
-"""Bugs of published implementations (design, section 7), to be planted in a rank's process.
+"""Bugs known from published implementations, to be planted in a rank's process.
 
-`plant` patches product code in the calling process, which ends with its test.
+`plant` patches the product's code in the calling process, which ends with its test.
 """
 
 from __future__ import annotations
@@ -227,7 +227,7 @@ def pipeline_directions_mixed() -> None:
     Neighbours._swap = swap  # type: ignore[method-assign]
 
 
-def tied_gradients_apart() -> None:
+def tied_gradients_not_summed() -> None:
     """The two stages that hold a tied weight keep each its own gradient of it."""
     ForwardBackward.sum_tied = lambda self, gradient: None  # type: ignore[method-assign]
 
@@ -246,7 +246,7 @@ def sequence_padding_counted() -> None:
     ForwardBackward._forward = forward  # type: ignore[method-assign]
 
 
-def salvaged_gradients_cleared() -> None:
+def kept_gradients_cleared() -> None:
     """A step that is taken up again begins with nothing, as if it were redone."""
 
     def clear(self: Training, step: int) -> None:
@@ -255,7 +255,7 @@ def salvaged_gradients_cleared() -> None:
     Training.begin_gradients = clear  # type: ignore[method-assign]
 
 
-def salvaged_tied_gradient_counted_twice() -> None:
+def kept_tied_gradient_counted_twice() -> None:
     """Both stages go on from the sum of a tied weight's gradients, and add them up again."""
     begin, tied_gradient = Training.begin_gradients, Training._tied_gradient
 
@@ -320,16 +320,16 @@ TRAPS: dict[str, Callable[[], None]] = {
         sent_after_one_pass,
         buckets_out_of_order,
         pipeline_directions_mixed,
-        tied_gradients_apart,
+        tied_gradients_not_summed,
         sequence_padding_counted,
-        salvaged_gradients_cleared,
-        salvaged_tied_gradient_counted_twice,
+        kept_gradients_cleared,
+        kept_tied_gradient_counted_twice,
     )
 }
 
 
-def fillers_counted() -> None:
-    """Routers take the tokens of a filler for those of the batch."""
+def dummy_microbatches_counted() -> None:
+    """Routers take the tokens of a dummy microbatch for those of the batch."""
     ForwardBackward._pass = lambda self, model, batch: self._forward(model, batch)
 
 

@@ -1,8 +1,7 @@
-"""What the fork server of these tests imports before it forks ranks: beside what workers need, all
-modules of this folder.
+"""The imports of these tests' fork server: those of a worker, and all modules in this directory.
 
-A rank would otherwise read, and where no bytecode is kept compile, the test's module and its
-helpers, which takes longer than most tests compute.
+Otherwise each rank would read the test's module and its helpers, and compile them if no bytecode is
+cached. That takes longer than most tests compute.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ JOBS = {
         {},
         {GroupAxis.WORLD, GroupAxis.TENSOR, GroupAxis.EP_GROUP, GroupAxis.HOME},
     ),
-    # The other stage of the dropped replica is a donor, and so there is a meeting group.
+    # The other stage of the dropped replica is a donor, and so there is a reshard group.
     "pipeline parallelism with tied embeddings": Job(
         {"pipeline": 2, "replicas": 2},
         DENSE | {"num_layers": 2, "untie_embeddings_and_output_weights": False},

@@ -1,8 +1,8 @@
-"""Runs of the real worker and step loop through a story of losses and returns.
+"""Runs the real worker and step loop through a scripted sequence of lost and returning workers.
 
-The real planner, worker, step loop and optimizer run; only the agent is missing: `Line` stands in
-for the link to it. It asks for a pause where the layout is to change, or, where workers are lost in
-the middle of a step, tells the others to stop.
+The planner, worker, step loop and optimizer are real. There is no agent, and `Line` stands in for
+the link to it. `Line` asks for a pause before a layout change. If workers are lost in the middle of
+a step, it tells the other workers to stop.
 """
 
 from __future__ import annotations
@@ -177,7 +177,7 @@ class Line:
         if step == self.chapter.until - 1 and not self.chapter.lost:
             self._on_message(Quiesce(generation + 1, False, (), "the story goes on"))
 
-    def strikes(self, step: int) -> bool:
+    def is_fault_due(self, step: int) -> bool:
         """Whether workers are lost in the middle of `step`."""
         assert self.chapter is not None
         return step == self.chapter.until and bool(self.chapter.lost)
@@ -192,7 +192,7 @@ class Line:
             and member.device.index % 2 > 0
         )
 
-    def strike(self, member: Member, generation: int) -> None:
+    def inject_fault(self, member: Member, generation: int) -> None:
         """`member` is lost, or hears of those who are."""
         assert self.chapter is not None
         if member in self.chapter.lost:
@@ -263,7 +263,7 @@ def story_rank(
     def run_and_tell(passes: ForwardBackward, *arguments: Any) -> float:
         plan, step = worker.machine.plan, worker.machine.session.step
         assert plan is not None
-        if not line.strikes(step):
+        if not line.is_fault_due(step):
             return run(passes, *arguments)
         # A rank that is still in the last vote, or in the gather of its parameters, would keep no
         # gradients, which the plans of a story do not foresee.
@@ -275,10 +275,10 @@ def story_rank(
         store.set(f"{plan.generation} {member}", "computes")
         store.wait([f"{plan.generation} {other}" for _, other in plan.placement])
         if not line.hears_late(member, plan):
-            line.strike(member, plan.generation)
+            line.inject_fault(member, plan.generation)
             return run(passes, *arguments)
         losses = run(passes, *arguments)
-        line.strike(member, plan.generation)
+        line.inject_fault(member, plan.generation)
         return losses
 
     ForwardBackward.run = run_and_tell  # type: ignore[method-assign]

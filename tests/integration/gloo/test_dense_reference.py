@@ -1,4 +1,4 @@
-"""Twenty steps at uneven degrees against the same model in one piece, in float64.
+"""Twenty steps at uneven TP degrees, compared with the unsharded model in float64.
 
 Every case runs the real worker and step loop through a story of losses and returns, and is held
 against one process at TP1 on the same global batches: loss and gradient norm of each step, and

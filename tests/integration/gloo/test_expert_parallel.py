@@ -1,4 +1,4 @@
-"""Replicas that share experts and sequences, against one process in float64.
+"""Expert and context parallelism, compared with one process in float64.
 
 The real planner, worker and step loop go through a story: a worker is lost in the middle of step 2,
 and all are back in step 4. Each gradient and parameter of each slot is compared, in a step at full
@@ -206,7 +206,7 @@ def test_context_and_experts_with_every_other_parallelism(cluster):
 @pytest.mark.parametrize(
     ("trap", "parallel"),
     [
-        ("fillers_counted", {"replicas": 2, "expert": 2}),
+        ("dummy_microbatches_counted", {"replicas": 2, "expert": 2}),
         ("experts_not_summed", {"replicas": 2, "expert": 2}),
         ("positions_from_zero", {"replicas": 2, "context": 2}),
     ],

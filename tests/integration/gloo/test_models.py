@@ -1,4 +1,4 @@
-"""Models of each family: whole jobs against one process, and what `everstep model check` finds."""
+"""Jobs of each model family compared with one process, and `everstep model check`."""
 
 import json
 import pickle

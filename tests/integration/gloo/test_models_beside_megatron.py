@@ -1,4 +1,4 @@
-"""Our router, experts, attention, further predictions and hybrid layers against megatron-core's.
+"""Our router, experts, attention, MTP and hybrid layers, compared with megatron-core's.
 
 Those compute some things in float32, which bounds how well the two can agree.
 """

@@ -1,4 +1,4 @@
-"""Bugs of published implementations, planted on purpose: a check of this folder must see each.
+"""The checks in this directory must catch each planted bug from published implementations.
 
 The list of what was caught, and by what, is printed at the end of the run. Traps of planning are
 planted in tests/unit, next to the checks that find them.
@@ -58,7 +58,7 @@ def keeps_gradients(cluster: Cluster, trap: str | None) -> None:
     check_kept_gradients(cluster, "second_failure", trap)
 
 
-def salvaged_tied(cluster: Cluster, trap: str | None) -> None:
+def kept_tied(cluster: Cluster, trap: str | None) -> None:
     check_kept_gradients(cluster, "tied_across_stages", trap)
 
 
@@ -79,10 +79,10 @@ PLANTED: list[tuple[str, Check]] = [
     ("sent_after_one_pass", even_sync),
     ("buckets_out_of_order", even_sync),
     ("pipeline_directions_mixed", staged("pp2_interleaved", (0, 1))),
-    ("tied_gradients_apart", tied),
+    ("tied_gradients_not_summed", tied),
     ("sequence_padding_counted", staged("sequence_parallel", (0, 2, 3))),
-    ("salvaged_gradients_cleared", keeps_gradients),
-    ("salvaged_tied_gradient_counted_twice", salvaged_tied),
+    ("kept_gradients_cleared", keeps_gradients),
+    ("kept_tied_gradient_counted_twice", kept_tied),
 ]
 
 

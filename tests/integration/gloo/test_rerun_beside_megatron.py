@@ -1,4 +1,4 @@
-"""The rerun machine beside megatron-core's own, on the same scripted results.
+"""The rerun machine, compared with megatron-core's on the same scripted results.
 
 Theirs reduces over WORLD on a GPU, reads the state of its generator, and gets another device by a
 restart of the job; a shim stands in for these. A script has the result of the first run, of the

@@ -1,4 +1,4 @@
-"""Shares that real writers write, whatever becomes of these or of the storage."""
+"""Real writers save checkpoint shards while the writers or the storage fail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Marked exchanges over real groups: what arrives, and what a lost peer leaves behind."""
+"""Sentinel exchanges over real groups: the received data, and the effects of a lost peer."""
 
 from __future__ import annotations
 

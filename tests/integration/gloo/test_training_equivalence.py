@@ -1,4 +1,4 @@
-"""Whole steps of two replicas at TP2 against one in one piece, on the same global batches."""
+"""Two replicas at TP2, compared with one unsharded replica on the same global batches."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Uneven shards on megatron-core layers against the same model at degree 1, in float64.
+"""Uneven shards on megatron-core layers, compared with the same model at TP1 in float64.
 
 Every rank runs the microbatches of a lone replica through its pipeline stages. Weights are cut and
 gradients put together here by atom index, independently of the product's offsets.

@@ -1,4 +1,4 @@
-"""The chart as Helm renders it, and what Kubernetes would say of that."""
+"""Renders the chart with Helm, and validates the result as Kubernetes would."""
 
 from __future__ import annotations
 

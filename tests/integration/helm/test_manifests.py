@@ -1,4 +1,4 @@
-"""The manifests beside the chart, against the schemas that their projects publish."""
+"""The manifests next to the chart, validated against the schemas that their projects publish."""
 
 from pathlib import Path
 

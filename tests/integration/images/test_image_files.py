@@ -1,4 +1,4 @@
-"""What the images are made from, as far as that can be tried without building them."""
+"""The source files of the container images, checked without building the images."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The location of checkpoints beside a leader's loop: real folders, and one that fails or hangs."""
+"""A leader's background work on the checkpoint location, which may fail or hang."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults of the runtime's own processes strike one that runs, and only then are announced."""
+"""A fault of a runtime process fires only in a running process, and is announced afterwards."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Folders have one owner, all processes of a job see the same ones, and a renamed one is
-followed."""
+"""Directories have one owner, are the same for all processes of a job, and may be renamed."""
 
 import asyncio
 import shutil

@@ -1,4 +1,4 @@
-"""What is asked of the controller for the Kubernetes nodes of a job, and by whom."""
+"""The requests to the controller about a job's Kubernetes nodes, and their senders."""
 
 from __future__ import annotations
 

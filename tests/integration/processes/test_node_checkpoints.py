@@ -1,4 +1,4 @@
-"""A checkpoint whose shares are on the disks of several nodes: listed, served, read and removed."""
+"""Listing, serving, reading and removing a checkpoint with shards on several nodes' disks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a launcher does about the signals that ask it to stop."""
+"""A launcher's handling of the signals that ask it to stop."""
 
 from __future__ import annotations
 

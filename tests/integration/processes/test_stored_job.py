@@ -1,4 +1,4 @@
-"""Who may have the name of a job, and how a job ends that nobody leads or answers for."""
+"""The ownership of a job's name, and ending a job that has no leader or does not respond."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `everstep status` reads from the store while user code holds the job up."""
+"""The status that `everstep status` reads from the store while user code blocks the job."""
 
 import asyncio
 

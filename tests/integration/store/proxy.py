@@ -1,4 +1,4 @@
-"""A line to etcd that can be cut for one client while the others go on."""
+"""A proxy for etcd that can disconnect one client while the others continue."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the port promises, held against every store: on memory and on a real etcd alike."""
+"""The guarantees of the store interface, tested on the memory store and on a real etcd."""
 
 from __future__ import annotations
 

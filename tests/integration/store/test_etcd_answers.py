@@ -1,4 +1,4 @@
-"""What etcd answers when it is full, cut off or of a newer version, and what the client does."""
+"""The client's handling of an etcd that is full, partitioned or of a newer version."""
 
 from __future__ import annotations
 

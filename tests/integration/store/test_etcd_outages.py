@@ -1,4 +1,4 @@
-"""etcd dies, stops, forgets or is out of reach: calls wait, watches go on, leases are honest."""
+"""Calls wait, watches resume and leases stay correct when etcd dies, stops or loses data."""
 
 from __future__ import annotations
 

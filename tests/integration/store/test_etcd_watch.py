@@ -1,4 +1,4 @@
-"""Streams that break at awkward moments, played to a watch: it goes on from what it gave out."""
+"""A watch whose stream breaks resumes after the last change that it delivered."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the embedded store has beyond the port: same-turn delivery, and leases that time cannot end.
+"""The embedded store also delivers changes in the same turn, and its leases never time out.
 
 The port's own promises are tested on every store in tests/integration/store.
 """

@@ -1,8 +1,7 @@
-"""What the oracle knows of devices that are to be avoided: those that drain or are asked to, and
-the quarantined.
+"""The oracle's checks of devices to avoid: draining, asked to drain, or quarantined.
 
-They get no place as long as there are others; and while nodes only drain, nobody is interrupted,
-so that nothing is redone.
+Such a device gets no position while other devices are available. As long as nodes only drain, no
+worker is interrupted, so no step is redone.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Injects what goes wrong in a simulated run: waits for the trigger of each strike, and strikes."""
+"""Waits for the trigger of each fault of a simulated run, and injects the fault."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 from network import WAIT_SECONDS
 from random_faults import (
     Kind,
-    Strike,
-    new_clock_strikes,
-    new_hardware_strikes,
-    new_node_disk_strikes,
-    new_save_strikes,
-    new_strikes,
-    new_vacating_strikes,
+    SimFault,
+    new_clock_faults,
+    new_faults,
+    new_hardware_faults,
+    new_node_disk_faults,
+    new_save_faults,
+    new_vacating_faults,
 )
 from sim_agent import DRAIN_SECONDS, SimAgent
 from sim_candidate import SimCandidate
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 STALL_SECONDS = 15.0
 """Long before the backend does, the runtime ends a wait that nothing else will end."""
 NOTICED_SECONDS = 5.0
-"""In which it does, behind a strike that kept it from noticing."""
+"""In which it does, behind a fault that kept it from noticing."""
 HANG_NOTICED_SECONDS = 4.0
 """After which the peers of a worker that hangs give its connections up."""
 
@@ -53,7 +53,7 @@ _HARMLESS = (
 
 
 class FaultInjector:
-    """The strikes of one world; `struck_at` is the time of the last.
+    """The faults of one world; `last_fault_at` is the time of the last.
 
     `sets_clocks`: they also set the wall clocks of hosts. That excuses nothing, and what is drawn
     for it comes from a source of its own, so all else is the same with and without.
@@ -62,27 +62,27 @@ class FaultInjector:
     def __init__(self, world: World, *, sets_clocks: bool) -> None:
         self._world = world
         self._clock = world.clock
-        self._strikes = new_strikes(world.clock.rng, world.shape.steps)
+        self._faults = new_faults(world.clock.rng, world.shape.steps)
         if world.checkpoints.is_on:
-            self._strikes += new_save_strikes(world.location.rng, world.shape.steps)
+            self._faults += new_save_faults(world.location.rng, world.shape.steps)
         if world.checkpoints.local.directory is not None:
             disk_rng = Random(f"{world.clock.seed} node disks")
-            self._strikes += new_node_disk_strikes(disk_rng, world.shape.steps)
+            self._faults += new_node_disk_faults(disk_rng, world.shape.steps)
         self._hardware_rng = Random(f"{world.clock.seed} hardware")
-        self._strikes += new_hardware_strikes(self._hardware_rng, world.shape.steps)
+        self._faults += new_hardware_faults(self._hardware_rng, world.shape.steps)
         self._vacating_rng = Random(f"{world.clock.seed} vacating")
-        self._strikes += new_vacating_strikes(self._vacating_rng, world.shape.steps)
+        self._faults += new_vacating_faults(self._vacating_rng, world.shape.steps)
         self._clock_rng = Random(f"{world.clock.seed} wall clocks")
         if sets_clocks:
-            self._strikes += new_clock_strikes(self._clock_rng, world.shape.steps)
+            self._faults += new_clock_faults(self._clock_rng, world.shape.steps)
         self._seen: Counter[str] = Counter()
-        self.struck_at = 0.0
+        self.last_fault_at = 0.0
 
     def begin(self) -> None:
         """Those whose time is known are due then."""
-        for strike in self._strikes:
-            if strike.trigger == "time":
-                self._clock.after(strike.at + strike.delay, self._strike, strike, None)
+        for fault in self._faults:
+            if fault.trigger == "time":
+                self._clock.after(fault.at + fault.delay, self._fault, fault, None)
 
     def happened(self, trigger: str) -> None:
         """A phase began, or a key was written."""
@@ -92,27 +92,27 @@ class FaultInjector:
     def reached(self, worker: SimWorker, point: str) -> None:
         """A worker's step came to a point."""
         if point == "computing" and worker.gradient.goes_on:
-            self.happened("salvaging")
+            self.happened("resuming")
         session = worker.machine.session
         step = session.committed if point == "committed" else session.step
         self._spring(point, step, worker)
 
     def _spring(self, trigger: str, at: int, worker: SimWorker | None) -> None:
-        for strike in self._strikes:
-            if strike.trigger == trigger and strike.at == at and not strike.done:
-                strike.done = True
-                self._clock.after(strike.delay, self._strike, strike, worker)
+        for fault in self._faults:
+            if fault.trigger == trigger and fault.at == at and not fault.done:
+                fault.done = True
+                self._clock.after(fault.delay, self._fault, fault, worker)
 
-    def _strike(self, strike: Strike, at: SimWorker | None) -> None:
-        strike.done = True
-        if strike.kind is Kind.CLOCK:
-            self._set_clocks(strike.seconds)
+    def _inject(self, fault: SimFault, at: SimWorker | None) -> None:
+        fault.done = True
+        if fault.kind is Kind.CLOCK:
+            self._set_clocks(fault.seconds)
             return
-        world, seconds = self._world, strike.seconds
-        self.struck_at = self._clock.now + seconds
-        if strike.kind not in _HARMLESS:
+        world, seconds = self._world, fault.seconds
+        self.last_fault_at = self._clock.now + seconds
+        if fault.kind not in _HARMLESS:
             world.oracle.avoidance.is_calm = False
-        match strike.kind:
+        match fault.kind:
             case (
                 Kind.KILL
                 | Kind.HANG
@@ -122,13 +122,13 @@ class FaultInjector:
                 | Kind.CUT
                 | Kind.LOSE
             ):
-                self._strike_workers(strike, at)
+                self._inject_into_workers(fault, at)
             case Kind.FORGET:
                 self._forget()
             case Kind.PARTITION:
                 self._partition(seconds)
             case Kind.AGENT_KILL | Kind.AGENT_STOP | Kind.AGENT_CUT | Kind.NODE_CUT:
-                self._strike_agent(strike, at)
+                self._inject_into_agent(fault, at)
             case Kind.DRAIN:
                 self._drain(at, seconds)
             case Kind.VACATE:
@@ -136,11 +136,11 @@ class FaultInjector:
                 self._clock.log("node %d is to hand its work over for %.1f s", node, seconds)
                 Task(Process(self._clock, "operator"), self._vacate(node, seconds)).start()
             case Kind.FORK_SERVER_KILL:
-                self._kill_fork_servers(strike.victims)
+                self._kill_fork_servers(fault.victims)
             case Kind.LEADER_KILL | Kind.LEADER_STOP | Kind.LEADER_CUT:
                 leaders = [each for each in world.candidates if each.term is not None]
                 for leader in leaders:
-                    self._strike_leader(strike.kind, leader, seconds)
+                    self._inject_into_leader(fault.kind, leader, seconds)
             case Kind.HARDWARE:
                 there = [each.hardware for each in world.agents.values() if each.hardware]
                 if there:
@@ -171,7 +171,7 @@ class FaultInjector:
 
     # Workers.
 
-    def _strike_workers(self, strike: Strike, at: SimWorker | None) -> None:
+    def _inject_into_workers(self, fault: SimFault, at: SimWorker | None) -> None:
         world, rng = self._world, self._clock.rng
         alive = [w for w in world.workers() if not w.dead and not w.hung]
         rng.shuffle(alive)
@@ -181,14 +181,14 @@ class FaultInjector:
         if not alive:
             return
         victim = alive[0]
-        match strike.kind:
+        match fault.kind:
             case Kind.KILL:
                 # Often enough somebody is left; now and then nobody is.
                 spared = world.shape.tensor if rng.random() < 0.95 else 0
-                for worker in alive[: max(1, min(strike.victims, len(alive) - spared))]:
+                for worker in alive[: max(1, min(fault.victims, len(alive) - spared))]:
                     world.kill(worker)
             case Kind.HANG:
-                self._hang(victim, strike.seconds)
+                self._hang(victim, fault.seconds)
             case Kind.SLOW:
                 self._clock.log("%s takes its time", victim.member)
                 world.oracle.saves.disturbed(6.0)
@@ -198,7 +198,7 @@ class FaultInjector:
                 self._clock.log("%s is taken for one that hangs", victim.member)
                 self._fence(victim)
             case Kind.FLAP:
-                self._flap(victim.member.device, strike.victims + 2)
+                self._flap(victim.member.device, fault.victims + 2)
             case Kind.CUT:
                 self._clock.log("the connections of %s break", victim.member)
                 for comm in victim.groups.comms.values():
@@ -221,7 +221,7 @@ class FaultInjector:
         clock = self._clock
         step = worker.machine.session.step
         clock.log("a result does not reach %s in step %d", worker.member, step)
-        self.struck_at = max(self.struck_at, clock.now)
+        self.last_fault_at = max(self.last_fault_at, clock.now)
         if worker.machine.cold:
             # How long others may take is not known yet, so only the backend's timeout ends that.
             self._world.disturb(WAIT_SECONDS)
@@ -231,8 +231,8 @@ class FaultInjector:
         return 2 * STALL_SECONDS
 
     def _must_be_over(self, worker: SimWorker, since: float) -> None:
-        """A wait is, once whoever ends it has had the time for it behind the last strike."""
-        early = self.struck_at + NOTICED_SECONDS - self._clock.now
+        """A wait is, once whoever ends it has had the time for it behind the last fault."""
+        early = self.last_fault_at + NOTICED_SECONDS - self._clock.now
         if early > 0.0:
             self._clock.after(early, self._must_be_over, worker, since)
         else:
@@ -311,7 +311,7 @@ class FaultInjector:
             return
         returns = rng.random() < 0.8
         self._clock.log("agent %d is to leave, %s", agent.node, seconds if returns else "for ever")
-        self.struck_at += DRAIN_SECONDS
+        self.last_fault_at += DRAIN_SECONDS
         agent.process.call(agent.drain, seconds if returns else None)
 
     def _vacate(self, node: int, seconds: float) -> Body:
@@ -328,14 +328,14 @@ class FaultInjector:
             self._clock.log("the fork server of agent %d dies", agent.node)
             agent.fork_server.kill()
 
-    def _strike_agent(self, strike: Strike, at: SimWorker | None) -> None:
-        world, rng, seconds = self._world, self._clock.rng, strike.seconds
+    def _inject_into_agent(self, fault: SimFault, at: SimWorker | None) -> None:
+        world, rng, seconds = self._world, self._clock.rng, fault.seconds
         agents = [agent for agent in world.agents.values() if not agent.process.dead]
         agent = self._pick(agents, at)
         if agent is None:
             return
         world.disturb(seconds)
-        match strike.kind:
+        match fault.kind:
             case Kind.AGENT_KILL:
                 returns = rng.random() < 0.8
                 self._clock.log("agent %d dies, %s", agent.node, seconds if returns else "for ever")
@@ -348,13 +348,13 @@ class FaultInjector:
             case _:
                 self._clock.log("agent %d loses the store for %.1f s", agent.node, seconds)
                 self._cut_off(agent, seconds)
-                if strike.kind is Kind.NODE_CUT:
+                if fault.kind is Kind.NODE_CUT:
                     self._clock.log("node %d loses all others", agent.node)
                     others = [node for node in world.agents if node != agent.node]
                     world.network.cut([agent.node], others, seconds)
                     world.network.cut(others, [agent.node], seconds)
 
-    def _strike_leader(self, kind: Kind, leader: SimCandidate, seconds: float) -> None:
+    def _inject_into_leader(self, kind: Kind, leader: SimCandidate, seconds: float) -> None:
         name = leader.process.name
         match kind:
             case Kind.LEADER_KILL:

@@ -1,12 +1,12 @@
-"""What must hold in a job that may have guests, beyond what holds on Megatron's own loop.
+"""The additional invariants of a job on Megatron's loop that may have guests.
 
-`MegatronOracle` checks that a group of replicas is always whole, and that committed steps are lost
-only with the memory of whole replicas. Here:
+`MegatronOracle` checks that one group of replicas is always full, and that committed steps are lost
+only together with the memory of full replicas. This module adds the following checks:
 
 - Every sample of a step is computed once.
-- Guests are refused only for a cause, and then for good. The journal says so once.
+- Guests are rejected only for a reason, and then permanently. The journal says so once.
 - If only guests fail, no committed step is lost and the job completes.
-- Guests then become whole again when their devices have returned.
+- Guests then become full replicas again when their devices have returned.
 """
 
 from __future__ import annotations

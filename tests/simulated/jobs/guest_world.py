@@ -1,7 +1,7 @@
-"""A simulated job on Megatron's own loop that loses a GPU early, and may run guests.
+"""A simulated job on Megatron's loop that loses a GPU early, and may run guests.
 
-The ranks are `sim_guests`, and `guest_oracle` checks what must hold. Besides the strikes of any
-job, guests die, hang, raise, run out of memory or lose their node at any moment.
+The ranks are in `sim_guests`, and `guest_oracle` checks the invariants. In addition to the faults
+of any job, guests die, hang, raise, run out of memory or lose their node at any moment.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import replace
 from fault_injector import FaultInjector
 from guest_oracle import GuestOracle
 from megatron_world import MegatronInjector, MegatronWorld
-from sim_guests import GuestRank, Meeting, WholeRank
+from sim_guests import GuestLinks, GuestRank, WholeRank
 from sim_ranks import SimRank, SimSupervisor, Stopped
 
 from everstep.elastic.planning.job_shape import GuestRules, JobShape
@@ -39,7 +39,7 @@ class GuestWorld(MegatronWorld):
     def __init__(self, seed: int, *, sets_clocks: bool = True) -> None:
         self.only_guests_fail = seed % 3 == 0
         self.has_refused = False
-        self._meetings: dict[int, Meeting] = {}
+        self._guest_links: dict[int, GuestLinks] = {}
         super().__init__(seed, sets_clocks=sets_clocks)
         self.flaw = self._rng.choice(FLAWS) if self._rng.random() < 0.2 else ""
         self.oracle.avoidance.is_calm = False
@@ -72,24 +72,24 @@ class GuestWorld(MegatronWorld):
     def new_rank(self, worker: SimSupervisor, plan: Plan, place: Coordinate) -> SimRank:
         return (GuestRank if plan.guest_of(place.replica) else WholeRank)(worker, plan, place)
 
-    def meeting(self, plan: Plan) -> Meeting:
+    def guest_links(self, plan: Plan) -> GuestLinks:
         """Where the ranks of a plan meet their guests."""
-        if plan.generation not in self._meetings:
-            self._meetings[plan.generation] = Meeting(self, plan)
+        if plan.generation not in self._guest_links:
+            self._guest_links[plan.generation] = GuestLinks(self, plan)
             if plan.guests:
                 self.injector.guests_start()
-        return self._meetings[plan.generation]
+        return self._guest_links[plan.generation]
 
 
 class GuestInjector(MegatronInjector):
-    """Takes a GPU early in the job, and strikes the guests of some generations."""
+    """Takes a GPU early in the job, and injects faults into the guests of some generations."""
 
     _world: GuestWorld
 
     def __init__(self, world: GuestWorld, *, sets_clocks: bool) -> None:
         super().__init__(world, sets_clocks=sets_clocks)
         if world.only_guests_fail:
-            self._strikes = []
+            self._faults = []
         self._first_loss: int | None = self._rng.randint(0, 3)
         self._mishaps = self._rng.choices(MISHAPS, k=self._rng.randint(0, 3))
 
@@ -101,7 +101,7 @@ class GuestInjector(MegatronInjector):
 
     def _lose_a_gpu(self) -> None:
         if workers := [each for each in self._world.workers() if each.rank and not each.dead]:
-            self.struck_at = max(self.struck_at, self._clock.now)
+            self.last_fault_at = max(self.last_fault_at, self._clock.now)
             self._world.kill(self._rng.choice(workers), returns=("later", "later", "never"))
 
     def guests_start(self) -> None:
@@ -122,7 +122,7 @@ class GuestInjector(MegatronInjector):
         worker, seconds = rng.choice(workers), 1.0 + 7.0 * rng.random()
         rank, node = worker.rank, worker.member.device.node
         self._clock.log("the guest on %s %s", worker.member, mishap)
-        self.struck_at = max(self.struck_at, self._clock.now + seconds)
+        self.last_fault_at = max(self.last_fault_at, self._clock.now + seconds)
         hosts_whole = any(member.device.node == node for _, member in rank.plan.whole_placement)
         match mishap:
             case "stops":

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from oracle_state import EXCUSE_SECONDS, OracleState, _furthest, _layouts
+from oracle_state import EXCUSE_SECONDS, OracleState, held_layouts, newest_decided_step
 from sim_process import Process
 from sim_store import SimChange
 from sim_worker import SimWorker
@@ -234,19 +234,19 @@ class LeaderOracle(OracleState):
                 and all(
                     plan.kept_from(r.replica) == each.generation for r in plan.by_ep_group[ep_group]
                 ),
-                f"team {ep_group} goes on from gradients that are not those of all its replicas",
+                f"EP group {ep_group} keeps gradients that are not those of all its replicas",
             )
         since = newest_return(self.plans)
         if plan.rolls_back:
             answered = [m for generation, m in self._answered if generation == plan.generation]
             workers = [w for w in map(self._processes.__getitem__, answered) if not w.dead]
-            whole = any(self._is_held(layout, workers) for layout in _layouts(workers, since))
-            check(not whole, f"{plan.generation} goes back, but all is held: {plan.reason}")
+            whole = any(self._is_held(layout, workers) for layout in held_layouts(workers, since))
+            check(not whole, f"{plan.generation} rolls back, but all is held: {plan.reason}")
             return
         for assignment in plan.participants:
             worker = self._processes[assignment.member]
             if worker.machine.layout_generation > since and not worker.dead:
-                furthest = _furthest(worker)
+                furthest = newest_decided_step(worker)
                 check(
                     plan.resume_step > furthest,
                     f"{worker.member} holds step {furthest}, to resume at {plan.resume_step}",

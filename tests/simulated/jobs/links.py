@@ -1,12 +1,13 @@
-"""Simulated communicators: collectives that may reach some members and not others.
+"""Simulated communicators, whose collectives may reach some members and not others.
 
-Two shapes, because they break differently. In a *mesh* any member may get a result first and every
-member notices a broken peer. In a *star* (small all-reduces over gloo) the first rank combines: it
-alone notices the others, and the others only notice it. A member that severs its end, or dies, cuts
-the communicator; whoever waits for it gets Broken, unless the result was faster. Where the network
-is cut, neither the result nor the news of a broken peer gets through: the wait hangs until the
-network heals or its timeout is over. A result may also get lost for one member, who waits on while
-others may go on to the next collective, and wait there.
+There are two topologies, because they fail differently. In a *mesh*, any member may get a result
+first, and every member notices a broken peer. In a *star* (small all-reduces over gloo), the first
+rank combines the values. Only that rank notices the others, and the others notice only that rank.
+
+A member that aborts or dies breaks the communicator. Each waiting member then gets Broken, unless
+the result arrived first. During a network partition, neither the result nor the news of a broken
+peer arrives, so the wait hangs until the network heals or the wait times out. A result may also be
+lost for one member, which keeps waiting while the others wait in the next collective.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class Comm:
         self._losing: dict[int, Callable[[], float]] = {}
 
     def holds(self, member: Member) -> bool:
-        """Whether the member did not sever its end, which is all that it can know."""
+        """Whether the member did not abort its end, which is all that it can know."""
         return self._ranks[member] not in self._aborted
 
     # As waits of a member's task.
@@ -95,10 +96,10 @@ class Comm:
         self.cut(member)
         for waiting in (self._waiting, self._receiving):
             if me in waiting:
-                self._fail_soon(me, waiting[me][1], "severed here")
+                self._fail_soon(me, waiting[me][1], "aborted here")
 
     def cut(self, member: Member) -> None:
-        """The member's connections are gone: it died, or severed them."""
+        """The member's connections are gone: it died, or aborted them."""
         gone = self._ranks.get(member)
         if gone is None or gone in self._cut:
             return
@@ -134,7 +135,7 @@ class Comm:
         self._waiting[me] = (task, token, index)
         self._since[me] = self._clock.now
         if me in self._aborted:
-            self._fail_soon(me, token, "severed here")
+            self._fail_soon(me, token, "aborted here")
             return
         given = self._given.setdefault(index, {})
         given[me] = value
@@ -171,7 +172,7 @@ class Comm:
         self._receiving[me] = (task, token, wanted)
         self._since[me] = self._clock.now
         if me in self._aborted:
-            self._fail_soon(me, token, "severed here")
+            self._fail_soon(me, token, "aborted here")
             return
         self._posted[me] = messages
         for peer, (_, wait, needed) in list(self._receiving.items()):

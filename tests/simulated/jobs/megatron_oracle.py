@@ -1,9 +1,9 @@
-"""What must hold in a job on Megatron's own loop, beyond what holds in any job.
+"""The additional invariants of a job on Megatron's loop.
 
-- A snapshot is committed only when each share is on its node and on the buddy.
+- A snapshot is committed only when each shard is on its node and on the buddy node.
 - The committed snapshot is never overwritten.
-- No committed step is lost, unless both nodes of some share are.
-- A job that ends before its last step has saved what it committed, and has a true reason.
+- No committed step is lost, unless both nodes of some shard are lost.
+- A job that ends before its last step has saved what it committed, and gives a true reason.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from oracle import Oracle
 from sim_process import Process
 from sim_ranks import PAUSE_SECONDS
-from sim_snapshots import Share, SimMemory
+from sim_snapshots import Shard, SimMemory
 from sim_store import SimChange
 
 from everstep.elastic.controller.events import Finish
@@ -58,7 +58,7 @@ class MegatronOracle(Oracle):
         self._sound_before: int | None = None
         self._given_up: set[str] = set()
         self._dismissed: set[str] = set()
-        self._last_state: Share | None = None
+        self._last_state: Shard | None = None
 
     def observe(self, process: Process, change: SimChange, before: Any) -> None:
         super().observe(process, change, before)
@@ -82,7 +82,7 @@ class MegatronOracle(Oracle):
     # Snapshots.
 
     def _holders(self, snapshot: SnapshotId) -> list[list[SimMemory]]:
-        """The memories that are to have each rank's share."""
+        """The memories that are to have each rank's shard."""
         plan = self.plans[snapshot.generation]
         servers, buddies = plan.snapshots.servers, plan.snapshots.buddies
         by_rank = sorted(plan.whole_placement, key=lambda each: plan.megatron_rank(each.coordinate))
@@ -99,19 +99,19 @@ class MegatronOracle(Oracle):
         for rank, memories in enumerate(self._holders(snapshot)):
             for memory in memories:
                 self._clock.check(
-                    memory.shares.find(snapshot, rank) is not None,
-                    "%s is committed, but node %d lacks the share of rank %d",
+                    memory.shards.find(snapshot, rank) is not None,
+                    "%s is committed, but node %d lacks the shard of rank %d",
                     *(snapshot, memory.node, rank),
                 )
 
     def overwrites(self, memory: SimMemory, slot: SlotId) -> None:
         """A writer is about to use a slot again."""
-        held = memory.shares._held.get(slot)
+        held = memory.shards._held.get(slot)
         is_committed = held is not None and held.snapshot == self._snapshot
         self._clock.check(not is_committed, "the committed snapshot is overwritten in %s", slot)
 
     def _is_lost(self, snapshot: SnapshotId) -> bool:
-        """Whether both copies of some share were lost, and not by the controller's choice."""
+        """Whether both copies of some shard were lost, and not by the controller's choice."""
 
         def has_lost(memory: SimMemory, rank: int) -> bool:
             is_gone = memory.is_gone or memory.address in self._given_up
@@ -197,7 +197,7 @@ class MegatronOracle(Oracle):
 
     # The end.
 
-    def script_ended(self, state: Share, is_early: bool) -> None:
+    def script_ended(self, state: Shard, is_early: bool) -> None:
         """The script has ended well on all ranks."""
         if not is_early:
             self._last_state = state
@@ -207,7 +207,7 @@ class MegatronOracle(Oracle):
         finished = self._check_journal(finished, seen)
         outcome, reason = finished.outcome, finished.reason
         if outcome == "completed":
-            is_done = self._last_state == Share(self._shape.steps - 1)
+            is_done = self._last_state == Shard(self._shape.steps - 1)
             check(is_done, "completed, but the script ended with %s", self._last_state)
             return
         is_short = "the job needs" in reason

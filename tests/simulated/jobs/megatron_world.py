@@ -1,7 +1,7 @@
-"""A simulated cluster whose job runs Megatron's own loop.
+"""A simulated cluster whose job runs Megatron's loop.
 
-Store, leaders and agents are those of any `World`, and so are most strikes. The workers are
-`sim_ranks`, their state is in `sim_snapshots`, and `megatron_oracle` checks what must hold.
+The store, the leaders, the agents and most faults are those of any `World`. The workers are in
+`sim_ranks`, their state is in `sim_snapshots`, and `megatron_oracle` checks the invariants.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 
 from fault_injector import FaultInjector
 from megatron_oracle import MegatronOracle
-from random_faults import Kind, Strike, new_megatron_strikes
+from random_faults import Kind, SimFault, new_megatron_faults
 from sim_process import Body, Process, Task
 from sim_ranks import Collectives, SimRank, SimSupervisor
 from sim_snapshots import SaveDirectory, SimMemory
@@ -162,37 +162,37 @@ class MegatronWorld(World):
             worker.rank.abort()
 
     def copy_seconds(self, node: int) -> float:
-        """How much longer than usual the node takes to copy a share to its buddy."""
+        """How much longer than usual the node takes to copy a shard to its buddy."""
         until, seconds = self.slow_until.get(node, (0.0, 0.0))
         return seconds if self.clock.now < until else 0.0
 
 
 class MegatronInjector(FaultInjector):
-    """The strikes of any job, some with another meaning, and those of `new_megatron_strikes`."""
+    """The faults of any job, some with another meaning, and those of `new_megatron_faults`."""
 
     _world: MegatronWorld
 
     def __init__(self, world: MegatronWorld, *, sets_clocks: bool) -> None:
-        # Every strike draws a rank, so those on clocks must come up even if they set nothing.
+        # Every fault draws a rank, so those on clocks must come up even if they set nothing.
         super().__init__(world, sets_clocks=True)
         self._sets_clocks = sets_clocks
         self._rng = Random(f"{world.clock.seed} megatron strikes")
-        self._strikes += new_megatron_strikes(self._rng, world.shape.steps)
+        self._faults += new_megatron_faults(self._rng, world.shape.steps)
 
     def reached(self, worker: SimSupervisor, point: str) -> None:
         self._spring(point, worker.step, worker)
 
-    def _strike(self, strike: Strike, at: SimSupervisor | None) -> None:
+    def _inject(self, fault: SimFault, at: SimSupervisor | None) -> None:
         world, clock, rng = self._world, self._clock, self._rng
         ranks = [w.rank for w in world.workers() if w.rank and not w.dead and not w.rank.is_idle]
         rank = rng.choice(ranks) if ranks else None
-        match strike.kind:
+        match fault.kind:
             case Kind.CLOCK if not self._sets_clocks:
                 return
             case Kind.SLOW_NETWORK:
                 node = rng.choice(list(world.agents))
-                clock.log("node %d copies slowly for %.1f s", node, 2 * strike.seconds)
-                world.slow_until[node] = clock.now + 2 * strike.seconds, 0.5 + 2.0 * rng.random()
+                clock.log("node %d copies slowly for %.1f s", node, 2 * fault.seconds)
+                world.slow_until[node] = clock.now + 2 * fault.seconds, 0.5 + 2.0 * rng.random()
             case Kind.STOP:
                 clock.log("the job is asked to stop")
                 world.oracle.is_stopped = True
@@ -202,7 +202,7 @@ class MegatronInjector(FaultInjector):
                 world.has_lost_files = True
                 del world.save.checkpoints[max(world.save.checkpoints)]
             case Kind.FORGET if rank is not None:
-                self._lose_with_buddy(rank, strike.seconds)
+                self._lose_with_buddy(rank, fault.seconds)
             case Kind.DAMAGE if rank is not None:
                 self._damage(rank)
             case Kind.LOSE if rank is not None:
@@ -215,9 +215,9 @@ class MegatronInjector(FaultInjector):
             case Kind.LOCATION | Kind.FORGET | Kind.DAMAGE | Kind.LOSE | Kind.CUT:
                 return
             case _:
-                super()._strike(strike, at)
+                super()._inject(fault, at)
                 return
-        self.struck_at = max(self.struck_at, clock.now + strike.seconds)
+        self.last_fault_at = max(self.last_fault_at, clock.now + fault.seconds)
         world.oracle.avoidance.is_calm = False
 
     def _ask_to_stop(self, operator: Process) -> Body:
@@ -241,11 +241,11 @@ class MegatronInjector(FaultInjector):
             self._clock.after(seconds, agent.start)
 
     def _damage(self, rank: SimRank) -> None:
-        """Bits change in a node's own copies of a rank's shares, and then the rank dies."""
+        """Bits change in a node's own copies of a rank's shards, and then the rank dies."""
         worker = next(each for each in self._world.workers() if each.rank is rank)
         memory = self._world.memories[rank.plan.snapshots.servers[rank.member.device.node]]
-        self._clock.log("the shares of %s are damaged on its node", rank.member)
-        held = memory.shares._held.values()
+        self._clock.log("the shards of %s are damaged on its node", rank.member)
+        held = memory.shards._held.values()
         memory.damaged |= {(each.snapshot, rank.number) for each in held}
         # The agent may have given the committed one up for a newer one, which fares no better.
         memory.damaged.add((self._world.oracle._snapshot, rank.number))

@@ -1,7 +1,7 @@
-"""Who reaches whom: the network between the nodes, as the workers' connections use it.
+"""The simulated network between the nodes, as the workers' connections use it.
 
-A connection over a cut does not break. What is sent arrives when the cut heals; until then only a
-timeout tells.
+A partition does not break a connection. Sent data arrives when the partition heals, and until then
+only a timeout reveals the partition.
 """
 
 from __future__ import annotations

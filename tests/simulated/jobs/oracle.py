@@ -1,7 +1,8 @@
-"""The invariants of a run, checked at every event: what the README promises of any job.
+"""The oracle, which checks the invariants of a simulated run at every event.
 
-The oracle sees everything at once, which nobody in the run does: what is in the store and since
-when, what each worker holds, and what its values should be.
+Unlike the processes of the run, the oracle sees everything at once: the history of the store, the
+state that each worker holds, and the correct values of that state. `leader_oracle` and
+`worker_oracle` check the running job. This module checks how the job ends, and its files.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from leader_oracle import LeaderOracle
-from oracle_state import _layouts
+from oracle_state import held_layouts
 from worker_oracle import WorkerOracle
 
 from everstep.elastic.controller.events import Finish
@@ -23,6 +24,8 @@ from everstep.elastic.run_files.run_reader import RunReader
 
 
 class Oracle(LeaderOracle, WorkerOracle):
+    """All checks of a simulated run."""
+
     def ended(self, finished: Finish, seen: int) -> None:
         """The job is over: everything is done, or there is a true reason why it cannot be.
 
@@ -36,14 +39,14 @@ class Oracle(LeaderOracle, WorkerOracle):
         if finished.outcome == "completed":
             last = self._shape.steps - 1
             placed = {a.member for a in self.plans[max(self.plans)].placement}
-            behind = [
+            lagging = [
                 f"{w.member} at {w.machine.session.committed}"
                 for w in workers
                 if w.member in placed
                 and w.machine.layout_generation
                 and w.machine.session.committed < last
             ]
-            check(not behind, f"completed, but {behind} lack step {last}")
+            check(not lagging, f"completed, but {lagging} lack step {last}")
             unwritten = sorted(set(range(last + 1)) - self._lines.keys())
             unwritten = [step for step in unwritten if step > self._unread]
             check(not unwritten, f"completed, but no line tells of steps {unwritten}")
@@ -61,7 +64,7 @@ class Oracle(LeaderOracle, WorkerOracle):
             return
         check(finished.outcome == "halted", f"ended as {finished.outcome}: {finished.reason}")
         check("recoveries" not in finished.reason, f"gave up: {finished.reason}")
-        layouts = _layouts(workers, newest_return(self.plans))
+        layouts = held_layouts(workers, newest_return(self.plans))
         whole = any(self._is_held(layout, workers) for layout in layouts)
         whole = whole and "no slot (TP rank) has a worker" not in finished.reason
         if "its last checkpoint could not be saved" in finished.reason:
@@ -71,9 +74,9 @@ class Oracle(LeaderOracle, WorkerOracle):
     def _check_journal(self, finished: Finish, seen: int) -> Finish:
         """The journal has all that it must; returns how the job ended, whatever its files did."""
         check = self._clock.check
-        # The last attempt to write may have failed just before the disk was well again.
-        unwell = self._disk.trouble or self._clock.now < self._disk.well_since + 1.0
-        if finished.outcome == "failed" and unwell:
+        # The last attempt to write may have failed just before the disk recovered.
+        is_failing = self._disk.trouble or self._clock.now < self._disk.healthy_since + 1.0
+        if finished.outcome == "failed" and is_failing:
             outcome, _, reason = finished.reason.partition(": ")
             check("could not be written" in reason, finished.reason)
             finished = Finish(outcome, reason)
@@ -144,7 +147,7 @@ class Oracle(LeaderOracle, WorkerOracle):
             spent = sum(summary["ledger"].values())
             check(
                 abs(spent - length) < 0.01 or self._disk.has_failed,
-                f"the ledger has {spent} of {length} s",
+                f"the time breakdown has {spent} of {length} s",
             )
         step_metrics = JobStats()
         for entry in RunReader(run_dir).read():
@@ -153,6 +156,6 @@ class Oracle(LeaderOracle, WorkerOracle):
         condition = step_metrics.condition
         check(condition == finished.outcome, f"a reader would take the job for {condition}")
         for failure in summary["failures"]:
-            for figure in ("detect_seconds", "recover_seconds"):
-                if failure[figure] is not None:
-                    self.took(f"{figure} of {failure['id']}", failure[figure])
+            for metric in ("detect_seconds", "recover_seconds"):
+                if failure[metric] is not None:
+                    self.took(f"{metric} of {failure['id']}", failure[metric])

@@ -26,10 +26,10 @@ EXCUSE_SECONDS = 12.0
 
 
 class OracleState:
-    """Knows all.
+    """The state that the oracle has observed so far.
 
     `calm_at` is when the last disturbance of store, network or agents ends; `journaled` are the
-    entries that leaders wrote. Until `result_lost_until`, or until all groups are to be severed,
+    entries that leaders wrote. Until `result_lost_until`, or until all groups are to be aborted,
     somebody may wait for a result that is lost, longer than a leader waits for answers.
     """
 
@@ -113,7 +113,7 @@ class OracleState:
         return full * (1 - self._shape.batch_tolerance) <= samples <= full
 
     def took(self, what: str, seconds: float) -> None:
-        """A figure of the run's files: something took `seconds`."""
+        """A duration in the run's files: something took `seconds`."""
         # Of times on two hosts, each may be wrong by as much as wall clocks differ.
         possible = -SKEW_SECONDS <= seconds <= self._clock.now + SKEW_SECONDS
         self._clock.check(possible, "%s is said to have taken %.1f s", what, seconds)
@@ -137,17 +137,17 @@ class OracleState:
                 held |= {(worker.pending_at.stage, piece) for piece in worker.pending or ()}
             else:
                 continue
-            newest = max(newest, _furthest(worker))
-        return held == set(self._reference[0]) and newest == max(map(_furthest, workers))
+            newest = max(newest, newest_decided_step(worker))
+        return held == set(self._reference[0]) and newest == max(map(newest_decided_step, workers))
 
 
-def _layouts(workers: Iterable[SimWorker], since: int) -> set[int]:
+def held_layouts(workers: Iterable[SimWorker], since: int) -> set[int]:
     """The generations of whose layout some worker holds state, from `since` on."""
     machines = [worker.machine for worker in workers]
     layouts = {m.layout_generation for m in machines} | {m.pending_generation for m in machines}
     return {layout for layout in layouts - {0} if layout >= since}
 
 
-def _furthest(worker: SimWorker) -> int:
+def newest_decided_step(worker: SimWorker) -> int:
     """The newest step that this worker knows to be decided."""
     return max(worker.machine.session.committed, worker.machine.session.voted)

@@ -1,8 +1,8 @@
-"""What is trained: a number per atom, and one for all that is replicated.
+"""The simulated model state: one number per atom, and one for all replicated tensors.
 
-A step mixes its own number and its tokens into each: a step that is lost, applied twice or applied
-to the wrong atom shows in the value. In a job with the distributed optimizer an atom has several
-elements, which its shards divide among themselves; otherwise it has element 0 alone.
+A step mixes its step number and its tokens into each number. So the value reveals a step that is
+lost, applied twice or applied to the wrong atom. With the distributed optimizer, an atom has
+several elements, which are split among the optimizer shards. Otherwise it has only element 0.
 """
 
 from __future__ import annotations

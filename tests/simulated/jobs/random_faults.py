@@ -1,4 +1,4 @@
-"""What goes wrong in a simulated run, and when."""
+"""Draws the random faults of a simulated run, and their triggers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from everstep.elastic.controller.phases import Phase
 
 
 class Kind(StrEnum):
-    """What a strike does."""
+    """What a fault does."""
 
     KILL = "kill workers"
     FORGET = "kill all workers in one slot"
@@ -82,11 +82,11 @@ _BUSY = (
 
 
 @dataclass(slots=True)
-class Strike:
+class SimFault:
     """Something bad that happens once, when its trigger comes.
 
     `trigger`: "time" (at `at` seconds), the name of a phase that a controller enters (for the
-    `at`-th time), a point of a step (in step `at`), "salvaging" (the `at`-th time that a worker
+    `at`-th time), a point of a step (in step `at`), "resuming" (the `at`-th time that a worker
     goes on with a step from gradients that it kept), or a kind of key that is written, or deleted
     ("no ..."), for the `at`-th time. `seconds` is how long it lasts, where it passes.
     """
@@ -100,120 +100,120 @@ class Strike:
     done: bool = False
 
 
-def new_strikes(rng: Random, steps: int) -> list[Strike]:
-    """Random strikes on a job of so many steps."""
-    strikes = _strikes_on_processes(rng, steps)
+def new_faults(rng: Random, steps: int) -> list[SimFault]:
+    """Random faults on a job of so many steps."""
+    faults = _faults_on_processes(rng, steps)
     if rng.random() < 0.3:
-        failure = _new_strike(rng, steps, Kind.DISK)
-        strikes.append(failure)
+        failure = _new_fault(rng, steps, Kind.DISK)
+        faults.append(failure)
         if rng.random() < 0.5:
             # The leader is lost with what it could not write.
             kind = rng.choice((Kind.LEADER_KILL, Kind.LEADER_STOP, Kind.LEADER_CUT))
             delay = failure.delay + failure.seconds * rng.random()
-            strikes.append(replace(failure, kind=kind, delay=delay, seconds=8.0 * rng.random()))
-    return strikes
+            faults.append(replace(failure, kind=kind, delay=delay, seconds=8.0 * rng.random()))
+    return faults
 
 
-def _strikes_on_processes(rng: Random, steps: int) -> list[Strike]:
+def _faults_on_processes(rng: Random, steps: int) -> list[SimFault]:
     if rng.random() < 0.1:
         narrow = rng.choice(_NARROW)
         if Kind.SLOW in narrow and rng.random() < 0.5:
             # Each time another worker holds the others up, within one generation.
             return [
-                Strike("computing", at, Kind.SLOW, 1, 0.5 * rng.random(), 0.5)
+                SimFault("computing", at, Kind.SLOW, 1, 0.5 * rng.random(), 0.5)
                 for at in rng.sample(range(2, steps), 4)
             ]
-        return [_new_strike(rng, steps, rng.choice(narrow)) for _ in range(rng.randint(1, 4))]
+        return [_new_fault(rng, steps, rng.choice(narrow)) for _ in range(rng.randint(1, 4))]
     if rng.random() < 0.12:
         # Somebody is to leave, and meanwhile connections break that no failure explains.
         point = rng.choice(("prepared", "voted", "computing"))
         return [
-            Strike(point, at, kind, 1, delay, 0.5)
+            SimFault(point, at, kind, 1, delay, 0.5)
             for at in rng.sample(range(1, steps), 3)
             for kind, delay in ((Kind.DRAIN, 0.1 * rng.random()), (Kind.CUT, 0.5 + rng.random()))
         ]
-    # Many runs have strikes on workers and leaders alone: there nothing excuses a slow recovery.
+    # Many runs have faults on workers and leaders alone: there nothing excuses a slow recovery.
     kinds = _WORKERS + _LEADER + (Kind.DRAIN,) * 2 + (2 * _REST if rng.random() < 0.6 else ())
-    strikes = [_new_strike(rng, steps, rng.choice(kinds)) for _ in range(rng.randint(1, 5))]
+    faults = [_new_fault(rng, steps, rng.choice(kinds)) for _ in range(rng.randint(1, 5))]
     if rng.random() < 0.5:
         # The leader is lost in the middle of what it does about something.
         kind = rng.choice((Kind.LEADER_KILL, Kind.LEADER_STOP, Kind.LEADER_CUT))
         trigger = rng.choice(_BUSY)
         at, delay, seconds = rng.randint(1, 3), 0.1 * rng.random(), 8.0 * rng.random()
-        strikes.append(Strike(trigger, at, kind, 1, delay, seconds))
+        faults.append(SimFault(trigger, at, kind, 1, delay, seconds))
     if rng.random() < 0.15:
         # Whoever is lost is replaced only once there is another fork server.
         at = rng.randrange(steps)
-        strikes.append(Strike("voted", at, Kind.FORK_SERVER_KILL, 3, 0.0, 0.0))
-        strikes.append(Strike("voted", at, Kind.KILL, 1, 0.5 + rng.random(), 0.5))
+        faults.append(SimFault("voted", at, Kind.FORK_SERVER_KILL, 3, 0.0, 0.0))
+        faults.append(SimFault("voted", at, Kind.KILL, 1, 0.5 + rng.random(), 0.5))
     if rng.random() < 0.4:
         # Somebody is lost in a step that goes on from what is left of its last attempt.
         at, delay = rng.randint(1, 6), 0.8 * rng.random()
-        strikes.append(Strike("salvaging", at, Kind.KILL, 1, delay, 0.5))
-    return strikes
+        faults.append(SimFault("resuming", at, Kind.KILL, 1, delay, 0.5))
+    return faults
 
 
-def new_save_strikes(rng: Random, steps: int) -> list[Strike]:
+def new_save_faults(rng: Random, steps: int) -> list[SimFault]:
     """Somebody is lost in the middle of a save, and now and then the location fails."""
-    strikes: list[Strike] = []
+    faults: list[SimFault] = []
     if rng.random() < 0.3:
-        strikes.append(_new_strike(rng, steps, Kind.LOCATION))
+        faults.append(_new_fault(rng, steps, Kind.LOCATION))
     if rng.random() < 0.4:
         # Nobody holds some of the state any more, again and again.
-        strikes += [_new_strike(rng, steps, Kind.FORGET) for _ in range(rng.randint(1, 3))]
+        faults += [_new_fault(rng, steps, Kind.FORGET) for _ in range(rng.randint(1, 3))]
         if rng.random() < 0.5:
             kind = rng.choice((Kind.KILL, Kind.FORGET, Kind.LEADER_KILL, Kind.LEADER_STOP))
             at, delay = rng.randint(1, 3), 0.5 * rng.random()
-            strikes.append(Strike("restoring", at, kind, 1, delay, 8.0 * rng.random()))
+            faults.append(SimFault("restoring", at, kind, 1, delay, 8.0 * rng.random()))
     for _ in range(rng.choice((0, 0, 1, 2))):
         kind = rng.choice((Kind.KILL, Kind.KILL, Kind.HANG, Kind.LEADER_KILL, Kind.LEADER_STOP))
-        trigger, at = rng.choice(("saving", "sealing")), rng.randint(1, 8)
-        strikes.append(Strike(trigger, at, kind, 1, 0.5 * rng.random(), 8.0 * rng.random()))
-    return strikes
+        trigger, at = rng.choice(("saving", "finalizing")), rng.randint(1, 8)
+        faults.append(SimFault(trigger, at, kind, 1, 0.5 * rng.random(), 8.0 * rng.random()))
+    return faults
 
 
-def new_node_disk_strikes(rng: Random, steps: int) -> list[Strike]:
+def new_node_disk_faults(rng: Random, steps: int) -> list[SimFault]:
     """Some nodes lose their disks; now and then all that hold a shard are lost soon after."""
-    strikes = [_new_strike(rng, steps, Kind.NODE_DISK) for _ in range(rng.choice((0, 0, 1, 2)))]
+    faults = [_new_fault(rng, steps, Kind.NODE_DISK) for _ in range(rng.choice((0, 0, 1, 2)))]
     if rng.random() < 0.5:
-        strikes.append(_new_strike(rng, steps, Kind.FORGET))
-    return strikes
+        faults.append(_new_fault(rng, steps, Kind.FORGET))
+    return faults
 
 
-def new_hardware_strikes(rng: Random, steps: int) -> list[Strike]:
+def new_hardware_faults(rng: Random, steps: int) -> list[SimFault]:
     """In some runs, devices fail or degrade, links flap, and nodes die as many signs."""
     number = rng.choice((0, 0, 1, 2, 3))
-    return [_new_strike(rng, steps, Kind.HARDWARE) for _ in range(number)]
+    return [_new_fault(rng, steps, Kind.HARDWARE) for _ in range(number)]
 
 
-def new_vacating_strikes(rng: Random, steps: int) -> list[Strike]:
+def new_vacating_faults(rng: Random, steps: int) -> list[SimFault]:
     """In some runs, machines are to go soon, or so it is said."""
-    return [_new_strike(rng, steps, Kind.VACATE) for _ in range(rng.choice((0, 0, 1, 3)))]
+    return [_new_fault(rng, steps, Kind.VACATE) for _ in range(rng.choice((0, 0, 1, 3)))]
 
 
-def new_megatron_strikes(rng: Random, steps: int) -> list[Strike]:
+def new_megatron_faults(rng: Random, steps: int) -> list[SimFault]:
     """Copies fall behind or are damaged, nodes are lost with their memory, and jobs are stopped."""
     chances = {Kind.SLOW_NETWORK: 0.5, Kind.DAMAGE: 0.15, Kind.FORGET: 0.15, Kind.STOP: 0.15}
-    strikes = [_new_strike(rng, steps, k) for k, chance in chances.items() if rng.random() < chance]
+    faults = [_new_fault(rng, steps, k) for k, chance in chances.items() if rng.random() < chance]
     kinds = Kind.AGENT_KILL, Kind.AGENT_KILL, Kind.KILL, Kind.LEADER_KILL, Kind.DRAIN
     for trigger in ("restoring", "writing"):
         if rng.random() < 0.4:
             at, delay, seconds = rng.randint(1, 6), 0.5 * rng.random(), 8.0 * rng.random()
-            strikes.append(Strike(trigger, at, rng.choice(kinds), 1, delay, seconds))
-    return strikes
+            faults.append(SimFault(trigger, at, rng.choice(kinds), 1, delay, seconds))
+    return faults
 
 
-def new_clock_strikes(rng: Random, steps: int) -> list[Strike]:
+def new_clock_faults(rng: Random, steps: int) -> list[SimFault]:
     """Settings of wall clocks during a job of so many steps, by `seconds`, forwards or back."""
-    strikes = [_new_strike(rng, steps, Kind.CLOCK) for _ in range(rng.randint(0, 4))]
-    for strike in strikes:
+    faults = [_new_fault(rng, steps, Kind.CLOCK) for _ in range(rng.randint(0, 4))]
+    for fault in faults:
         if rng.random() < 0.5:
-            strike.trigger, strike.at = rng.choice(_BUSY), rng.randint(1, 3)
-        strike.seconds = rng.choice((-1.0, 1.0)) * rng.choice((5.0, 60.0, 600.0, 86400.0))
-    return strikes
+            fault.trigger, fault.at = rng.choice(_BUSY), rng.randint(1, 3)
+        fault.seconds = rng.choice((-1.0, 1.0)) * rng.choice((5.0, 60.0, 600.0, 86400.0))
+    return faults
 
 
-def _new_strike(rng: Random, steps: int, kind: Kind) -> Strike:
+def _new_fault(rng: Random, steps: int, kind: Kind) -> SimFault:
     trigger = rng.choice(
         (
             "time",
@@ -235,7 +235,7 @@ def _new_strike(rng: Random, steps: int, kind: Kind) -> Strike:
             at = rng.randint(1, 4)
         case _:
             at = rng.randrange(steps)
-    return Strike(
+    return SimFault(
         trigger=trigger,
         at=at,
         kind=kind,

@@ -1,9 +1,9 @@
-"""What must hold of checkpoints in a simulated run, whatever fails.
+"""The invariants of checkpoints in a simulated run, which hold whatever fails.
 
-A manifest names only whole shares, all of one step and generation, which have all of the state with
-the right values. Nothing is removed that somebody writes, nor any of the newest ones. A job that is
-completed leaves its last step and what it keeps, and nothing else. Where nothing is wrong, saves
-come as often as they should.
+A manifest names only complete shards of one step and generation, which together hold all state with
+the right values. Neither a checkpoint that is being written nor one of the newest checkpoints is
+removed. A completed job leaves only the checkpoint of its last step and those that it keeps. While
+nothing fails, saves happen at the configured interval.
 """
 
 from __future__ import annotations
@@ -90,17 +90,17 @@ class SavesOracle:
         folder, check = self._location.folders[checkpoint], self._clock.check
         held: dict[tuple[int, Piece], int] = {}
         for place in folder.manifest or ():
-            share = folder.shares.get(place)
-            if share is None:
+            shard = folder.shards.get(place)
+            if shard is None:
                 raise self._clock.violation(
                     f"{checkpoint.folder} names {place}, which is not whole"
                 )
             check(
-                (share.step, share.generation) == checkpoint,
-                "%s has a share of step %d in generation %d",
-                *(checkpoint.folder, share.step, share.generation),
+                (shard.step, shard.generation) == checkpoint,
+                "%s has a shard of step %d in generation %d",
+                *(checkpoint.folder, shard.step, shard.generation),
             )
-            held |= {(place.stage, piece): value for piece, value in share.values.items()}
+            held |= {(place.stage, piece): value for piece, value in shard.values.items()}
         check(
             held == self._reference(checkpoint.step + 1),
             "%s does not have all of the state after its step",

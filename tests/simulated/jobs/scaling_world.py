@@ -1,7 +1,7 @@
-"""Simulated jobs of either loop that are asked for other sizes, and whose nodes come late.
+"""Simulated jobs on either loop that are asked to scale, and whose nodes join late.
 
-All strikes and invariants of their worlds stay. A third of the runs have no strikes, and then every
-plan must be at full strength and the last request fulfilled.
+All faults and invariants of the underlying worlds apply. A third of the runs have no faults. In
+those runs, every plan must have full replicas, and the last request must be fulfilled.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Scaled:
         self.state, self.sizes, self._wanted = ScaleState(), list[int](), {0}
         super().__init__(seed, **named)
         if self.is_undisturbed:
-            self.injector._strikes, self.injector._first_loss = [], None
+            self.injector._faults, self.injector._first_loss = [], None
             self.injector._mishaps, self.flaw = [], ""
             self.numbers._is_odd = False
             if hasattr(self, "script"):
@@ -54,8 +54,8 @@ class Scaled:
         shape, rng = super().draw_shape(), self._scaling_rng
         ep_groups, rules = shape.ep_groups, shape.megatron
         self._together = ep_groups.size if ep_groups else rules.replicas_together if rules else 1
-        further = 0 if ep_groups and ep_groups.mirrors else rng.choice((0, 1, 2, 2))
-        most = shape.replicas + further * self._together
+        extra = 0 if ep_groups and ep_groups.mirrors else rng.choice((0, 1, 2, 2))
+        most = shape.replicas + extra * self._together
         return replace(
             shape,
             steps=shape.steps + STEPS_TO_SETTLE,
@@ -103,7 +103,7 @@ class Scaled:
     def _give_back(self, nodes: tuple[int, ...]) -> None:
         for agent in map(self.agents.get, nodes):
             if not agent.process.dead and not agent.leaving:
-                self.injector.struck_at = max(self.injector.struck_at, self.clock.now)
+                self.injector.last_fault_at = max(self.injector.last_fault_at, self.clock.now)
                 agent.process.call(agent.drain, self._scaling_rng.choice((1.0, 5.0, None)))
 
     # The oracle.

@@ -248,7 +248,7 @@ class SimProcesses:
         self.process = host.process
         self._call = partial(asyncio.get_running_loop().call_soon, call)
         self._fork_server = host.fork_server
-        self._may_strike: dict[Member, Collection[int]] = {}
+        self._may_fire: dict[Member, Collection[int]] = {}
         self._early: dict[Member, list[AgentMessage]] = {}
         # Killed before they were forked, and whether their hardware failed.
         self._unwanted: dict[Member, bool] = {}
@@ -266,10 +266,10 @@ class SimProcesses:
             await asyncio.sleep(LOOK_SECONDS)
 
     def spawn(self, member: Member, faults: Collection[int], *, thorough: bool) -> None:
-        """Ask for the process of `member`, in which the injected `faults` may strike."""
+        """Ask for the process of `member`, in which the injected `faults` may fire."""
         clock, server = self.world.clock, self._fork_server
         clock.check(server.is_reported_ready, "%s is to be forked, and nothing can fork it", member)
-        self._may_strike[member] = faults
+        self._may_fire[member] = faults
         self._early[member] = []
         delay = clock.delay(0.5)
         clock.after(delay, self.process.call, self._call, self._fork, member, server.number)
@@ -360,14 +360,14 @@ class SimProcesses:
             message = worker.link.pipe.popleft()
             self.deliver(events.WorkerWrote(worker.member, message))
 
-    def strike(self, worker: SimWorker, heal_at_step: int | None) -> None:
-        """An injected fault strikes a worker, which is about to fail.
+    def fire_fault(self, worker: SimWorker, heal_at_step: int | None) -> None:
+        """Fire an injected fault in a worker, which is about to fail.
 
         With `heal_at_step` 0, or without a fault of the kind, it fails by itself.
         """
         member = worker.member
-        may_strike = self._may_strike.get(member, ())
-        faults = [each for each in self.world.faults if each.id in may_strike]
+        may_fire = self._may_fire.get(member, ())
+        faults = [each for each in self.world.faults if each.id in may_fire]
         heals = (fault.id for fault in faults if fault.heal_at_step == heal_at_step != 0)
         if (fault := next(heals, None)) is not None:
             self.world.oracle.lost(member, heal_at_step)

@@ -1,7 +1,7 @@
 """The clocks of a simulated host.
 
 The monotonic clock began at some time, another one on each host, so that its readings mean nothing
-elsewhere. The wall clocks of all hosts agree nearly, until a strike sets one.
+elsewhere. The wall clocks of all hosts agree nearly, until a fault sets one.
 """
 
 from __future__ import annotations

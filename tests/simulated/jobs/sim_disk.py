@@ -26,12 +26,12 @@ class Trouble(StrEnum):
 
 
 class SimDisk:
-    """`has_failed`: it did at some time. `well_since`: when it last recovered."""
+    """`has_failed`: it did at some time. `healthy_since`: when it last recovered."""
 
     def __init__(self, clock: Clock) -> None:
         self.trouble: Trouble | None = None
         self.has_failed = False
-        self.well_since = 0.0
+        self.healthy_since = 0.0
         self.clock = clock
         self._until = 0.0
 
@@ -56,7 +56,7 @@ class SimDisk:
     def _recover(self) -> None:
         if self.clock.now >= self._until:
             self.trouble = None
-            self.well_since = self.clock.now
+            self.healthy_since = self.clock.now
             self.clock.log("the disk works again")
 
 

@@ -1,4 +1,4 @@
-"""What a simulated worker's gradient is the sum of."""
+"""Tracks the samples that a simulated worker's gradient is the sum of."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ class Gradient:
     def begin(self, clock: Clock, plan: Plan, replica: int, step: int, again: bool = False) -> None:
         """A run of a step begins, with what the plan keeps of it or, if it runs `again`, with
         nothing."""
-        share = next(each for number, each in plan.shares(step) if number == replica)
-        share = share.all_fresh if again else share
-        self.goes_on = bool(share.kept)
-        if share.kept:
+        local_batch = next(each for number, each in plan.shares(step) if number == replica)
+        local_batch = local_batch.all_fresh if again else local_batch
+        self.goes_on = bool(local_batch.kept)
+        if local_batch.kept:
             whole = self._under_way is None and not self.mixed
             clock.check(whole, "replica %d goes on from spoiled gradients", replica)
         else:
             self.samples = []
         self.mixed = False
-        self._under_way = indices(share.fresh)
+        self._under_way = indices(local_batch.fresh)
 
     def under(self, plan: Plan, replica: int, stays: bool) -> Gradient:
         """The gradient under a new plan: this one where the state `stays`, or else a new one.

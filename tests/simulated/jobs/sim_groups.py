@@ -47,7 +47,7 @@ class Groups:
         return None
 
     def intact(self, key: GroupKey, members: tuple[str, ...]) -> bool:
-        """Whether this member has the group, and did not sever it."""
+        """Whether this member has the group, and did not abort it."""
         live = self.comms.get(key)
         return live is not None and live.names == members and live.holds(self._member)
 
@@ -63,7 +63,7 @@ class Groups:
             if key in effect.kept:
                 live = self.comms.get(key)
                 if live is None or live.members != members or not live.holds(self._member):
-                    raise Broken(f"{key} was to go on, but was severed meanwhile")
+                    raise Broken(f"{key} was to go on, but was aborted meanwhile")
                 continue
             self.building = communicator(effect.plan, key, members)
             try:

@@ -1,8 +1,9 @@
 """Simulated ranks of a generation that may have guests.
 
-`GuestRank` does what `trainer.megatron_loop.guest` does, and `WholeRank` adds to a `SimRank` what
-`trainer.megatron_loop.guest_exchange` does. A guest holds no state, and takes part in no save and
-no vote. It waits for rank 0's order of each step, and the whole ranks wait for its gradients.
+`GuestRank` simulates `trainer.megatron_loop.guest`, and `WholeRank` adds the behavior of
+`trainer.megatron_loop.guest_exchange` to a `SimRank`. A guest holds no state, and takes part in no
+save and no vote. It waits for rank 0's order for each step, and the ranks of full replicas wait for
+its gradients.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import structs
 from sim_process import Body, Wait
 from sim_ranks import Collectives, SimRank, SimSupervisor, Stopped
-from sim_snapshots import Share
+from sim_snapshots import Shard
 
 from everstep.elastic.protocol.messages import GuestsRefused, RecoveryPhase, StepDone
 from everstep.elastic.protocol.plan import Plan
@@ -36,7 +37,7 @@ class Order:
     pauses: bool = False
 
 
-class Meeting:
+class GuestLinks:
     """Where the whole ranks and the guests of a plan meet. Orders and goodbyes are in rank 0's
     store, which ends with rank 0 alone."""
 
@@ -66,7 +67,7 @@ class _Linked(SimRank):
 
     def __init__(self, worker: SimSupervisor, plan: Plan, place: Coordinate) -> None:
         super().__init__(worker, plan, place)
-        self._meeting = self._world.meeting(plan)
+        self._guest_links = self._world.guest_links(plan)
         self._orders, self._next_step = 0, plan.resume_step
 
     def stack_snapshot(self) -> StackSnapshot:
@@ -90,7 +91,7 @@ class _Linked(SimRank):
         replica, context = self.place.replica, shape.megatron.context
         samples = samples_of(self.plan, replica, context, shape.global_batch_size)
         words = ((replica // context, sample) for sample in samples)
-        self._meeting.link.give(("gradients", step), self.member, words)
+        self._guest_links.link.give(("gradients", step), self.member, words)
 
 
 class WholeRank(_Linked):
@@ -102,14 +103,14 @@ class WholeRank(_Linked):
 
     def abort(self) -> None:
         super().abort()
-        self._meeting.link.cut()
+        self._guest_links.link.cut()
         if self.number == 0:
-            self._meeting.orders.cut()
+            self._guest_links.orders.cut()
 
     def _order(self, step: int | None, *, pauses: bool = False) -> None:
         if self.number == 0 and self.plan.guests:
             order = Order(step, tuple(self._committed), pauses)
-            self._meeting.orders.give(self._orders, self.member, (order,))
+            self._guest_links.orders.give(self._orders, self.member, (order,))
         self._orders, self._committed = self._orders + 1, []
 
     def _training_begins(self) -> Body:
@@ -120,18 +121,18 @@ class WholeRank(_Linked):
             self._world.has_refused = True
             self._worker.link.send(GuestsRefused(plan.generation, self.member, UNFIT))
         if plan.guests:
-            self._meeting.link.give("connected", self.member)
-            yield from self._wait("connected", self._meeting.link)
+            self._guest_links.link.give("connected", self.member)
+            yield from self._wait("connected", self._guest_links.link)
 
     def _compute(self, step: int) -> Body:
         if self.number == 0:
             self._world.oracle.step_begins(self.plan, step)
         self._order(step)
         self._next_step = step + 1
-        self._meeting.link.give(("weights", step), self.member)
+        self._guest_links.link.give(("weights", step), self.member)
         yield from super()._compute(step)
         self._give_gradients(step)
-        words = yield from self._wait(("gradients", step), self._meeting.link)
+        words = yield from self._wait(("gradients", step), self._guest_links.link)
         self._world.oracle.computed(step, [sample for _, sample in words])
 
     def _report(self, committed: int, *, is_saved: bool = False) -> None:
@@ -141,7 +142,7 @@ class WholeRank(_Linked):
     def _leave(self, *, pauses: bool) -> Body:
         self._order(None, pauses=pauses)
         if self.number == 0 and self.plan.guests:
-            yield from self._wait("gone", self._meeting.goodbyes)
+            yield from self._wait("gone", self._guest_links.goodbyes)
         yield from super()._leave(pauses=pauses)
 
 
@@ -153,7 +154,7 @@ class GuestRank(_Linked):
         self._has_computed = False
 
     def abort(self) -> None:
-        self._meeting.link.cut()
+        self._guest_links.link.cut()
 
     def raises(self, step: int, error: str) -> None:
         if not self._has_computed:
@@ -166,15 +167,15 @@ class GuestRank(_Linked):
             self.refuse("a guest raised ValueError")
         self._phase_done(RecoveryPhase.REBUILD)
         self._phase_done(RecoveryPhase.RESHARD)
-        self._meeting.link.give("connected", self.member)
-        yield from self._wait("connected", self._meeting.link)
+        self._guest_links.link.give("connected", self.member)
+        yield from self._wait("connected", self._guest_links.link)
         self._phase_done(RecoveryPhase.RESUME)
 
     def _train(self) -> Body:
         while (order := (yield from self._next_order())).step is not None:
             self._next_step = order.step + 1
             yield from self._guest_step(order.step)
-        self._meeting.goodbyes.give("gone", self.member)
+        self._guest_links.goodbyes.give("gone", self.member)
         if order.pauses:
             self._worker.kill_rank()
         else:
@@ -183,7 +184,7 @@ class GuestRank(_Linked):
 
     def _next_order(self) -> Generator[Wait, Any, Order]:
         self.awaits_step = True
-        (order,) = yield from self._wait(self._orders, self._meeting.orders)
+        (order,) = yield from self._wait(self._orders, self._guest_links.orders)
         self.awaits_step, self._orders = False, self._orders + 1
         for done in order.committed:
             own = structs.replace(done, member=self.member, replica=self.place.replica)
@@ -191,9 +192,9 @@ class GuestRank(_Linked):
         return order
 
     def _guest_step(self, step: int) -> Body:
-        self.state = Share(step - 1)
-        self._meeting.link.give(("weights", step), self.member)
-        yield from self._wait(("weights", step), self._meeting.link)
+        self.state = Shard(step - 1)
+        self._guest_links.link.give(("weights", step), self.member)
+        yield from self._wait(("weights", step), self._guest_links.link)
         if self._world.flaw == "hangs":
             self._clock.after(0.0, self.get_stuck)
         yield from self._compute(step)

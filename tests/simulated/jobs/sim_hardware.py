@@ -1,6 +1,6 @@
-"""The hardware of a simulated node: reports trouble, and says so as the kernel log would.
+"""The hardware of a simulated node, which reports problems as the kernel log would.
 
-What follows is up to the product (`health.hardware`, and the agent's machine).
+The product decides how to react (`health.hardware`, and the agent's state machine).
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ class SimHardware:
             case "device dies":
                 self._say(79, rng.choice(devices))
             case "device stops":
-                # It is well again after a reset.
+                # The GPU is healthy again after a reset.
                 device = rng.choice(devices)
                 self._say(46, device)
-                well = Message(Section.RECOVERY_ACTION, 0, device, "NVML")
-                self._after(3.0 + 10.0 * rng.random(), well)
+                recovered = Message(Section.RECOVERY_ACTION, 0, device, "NVML")
+                self._after(3.0 + 10.0 * rng.random(), recovered)
             case "device degrades":
                 self._say(rng.choice((63, 92)), rng.choice(devices))
             case "link flaps":

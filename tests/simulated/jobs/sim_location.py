@@ -1,7 +1,7 @@
-"""The simulated location of checkpoints: folders of shares, and what a leader does there.
+"""The simulated checkpoint location: directories of shards, and a leader's operations on them.
 
-A share is what its writer copied: the values of one worker after a step. Trouble at the location
-lets writes fail or take their time, and keeps a leader from listing and removing.
+A shard holds the values of one worker after a step, as its writer copied them. A fault of the
+location makes writes fail or slow, and keeps a leader from listing and removing checkpoints.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class LocationTrouble(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class Shard:
     """The values of a worker after `step`, as the plan of `generation` laid them out."""
 
     step: int
@@ -41,21 +41,21 @@ class Share:
 
 @dataclass(slots=True)
 class Folder:
-    """What is in the folder of a checkpoint: the `shares` that are whole, and the places whose
-    shares the `manifest` names. `is_damaged`: some bits changed since."""
+    """What is in the folder of a checkpoint: the `shards` that are whole, and the places whose
+    shards the `manifest` names. `is_damaged`: some bits changed since."""
 
-    shares: dict[Coordinate, Share] = field(default_factory=dict)
+    shards: dict[Coordinate, Shard] = field(default_factory=dict)
     manifest: frozenset[Coordinate] | None = None
     is_damaged: bool = False
     next_sample: int | None = None
 
     def values(self, stage: int) -> Values:
-        """What the shares have of a stage."""
+        """What the shards have of a stage."""
         return {
             piece: value
             for place in self.manifest or ()
             if place.stage == stage
-            for piece, value in self.shares[place].values.items()
+            for piece, value in self.shards[place].values.items()
         }
 
 
@@ -76,7 +76,7 @@ class SimLocation:
         return 0.01 + (3.0 if self.trouble is LocationTrouble.SLOW else 0.2) * self.rng.random()
 
     def write_seconds(self) -> float:
-        """How long a share takes: now and then longer than a step."""
+        """How long a shard takes: now and then longer than a step."""
         slow = 8.0 if self.trouble is LocationTrouble.SLOW else 1.0
         return slow * (0.05 + 2.0 * self.rng.random() ** 3)
 

@@ -1,7 +1,7 @@
-"""The simulated disks of the nodes, with what each has of checkpoints.
+"""The simulated disks of the nodes, with their node-local checkpoints.
 
-A disk outlives the agent and the workers of its node, and may be lost. What is read of it comes
-through the agent, so it takes one that lives.
+A disk outlives the agent and the workers of its node, and may be lost. Reads go through the node's
+agent, so they need a live agent.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from everstep.elastic.protocol.plan import Plan
 if TYPE_CHECKING:
     from sim_agent import SimAgent
 
-SHARE_BYTES = 25
+SHARD_BYTES = 25
 
 
 class SimNodeDisk:
@@ -41,18 +41,18 @@ class SimNodeDisk:
     def values(
         self, checkpoint: CheckpointId, source: CheckpointSource, stage: int
     ) -> Values | None:
-        """What the shares of a source have of a stage; None: they cannot be read."""
+        """What the shards of a source have of a stage; None: they cannot be read."""
         folder = self.folders.get(checkpoint)
         if self._host.process.dead or folder is None or folder.is_damaged:
             return None
-        shares = {str(place): (place, share) for place, share in folder.shares.items()}
-        if not shares.keys() >= set(source.shares):
+        shards = {str(place): (place, shard) for place, shard in folder.shards.items()}
+        if not shards.keys() >= set(source.shares):
             return None
         return {
             piece: value
-            for place, share in (shares[name] for name in source.shares)
+            for place, shard in (shards[name] for name in source.shares)
             if place.stage == stage
-            for piece, value in share.values.items()
+            for piece, value in shard.values.items()
         }
 
     # What the agent does there.
@@ -66,9 +66,9 @@ class SimNodeDisk:
             LocalCheckpoint(
                 each,
                 f"node{self._host.node}/{each.folder}",
-                tuple(sorted(map(str, folder.shares))),
+                tuple(sorted(map(str, folder.shards))),
                 len(folder.manifest),
-                SHARE_BYTES * len(folder.shares),
+                SHARD_BYTES * len(folder.shards),
                 folder.next_sample,
             )
             for each, folder in self.folders.items()

@@ -1,8 +1,8 @@
-"""Wrong numbers of a simulated job: what all ranks see in a vote, and agree on.
+"""The numerical faults of a simulated job, as all ranks see and agree on them in a vote.
 
-How they come to agree is the rerun machine's business, which has tests of its own; here counts what
-a job goes through meanwhile. So a step may run several times, be given up because of a device, or
-because the state of one worker is to be repaired.
+The rerun machine, which reaches that agreement, has its own tests. Only its effects on the job are
+simulated: a step may run several times, or be abandoned because of a faulty device or because one
+worker's state must be repaired.
 """
 
 from __future__ import annotations

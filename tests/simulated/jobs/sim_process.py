@@ -1,8 +1,8 @@
-"""A simulated process and the tasks in it.
+"""A simulated process and its tasks.
 
-A task is a generator that yields what it waits for. A wait is a function that is given the task,
-and sees to it that the task goes on. A process that is dead never goes on; one that is stopped
-does, with everything that came meanwhile, in order.
+A task is a generator that yields what it waits for. A wait is a function that receives the task and
+arranges to resume it. A dead process never resumes. A stopped process resumes later, and handles
+everything that arrived meanwhile, in order.
 """
 
 from __future__ import annotations

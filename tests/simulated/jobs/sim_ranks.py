@@ -17,7 +17,7 @@ from sim_candidate import LIMITS
 from sim_clocks import SimClocks
 from sim_link import SimLink
 from sim_process import Body, Mailbox, Process, Task, Wait
-from sim_snapshots import Share, SimMemory
+from sim_snapshots import Shard, SimMemory
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 PAUSE_SECONDS = LIMITS.pause_timeout_seconds * 2 / 3
 POLL_SECONDS = 0.2
-FIGURES = StepMetrics(0.0, 0.0, 1, "")
+STEP_METRICS = StepMetrics(0.0, 0.0, 1, "")
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
 DETECTED_AFTER = 2
 """Corrupt state shows so many steps later, or in the last step."""
@@ -225,7 +225,7 @@ class SimRank:
     def __init__(self, worker: SimSupervisor, plan: Plan, place: Coordinate) -> None:
         self.plan, self.member, self.place = plan, worker.member, place
         self.number, self.size = plan.megatron_rank(place), len(plan.whole_placement)
-        self.state = Share(plan.resume_step - 1)
+        self.state = Shard(plan.resume_step - 1)
         self.wants_pause = self.is_idle = self.is_dead = self.is_stuck = False
         self.awaits_step = False
         self.waits_since: float | None = None
@@ -295,13 +295,13 @@ class SimRank:
         if plan.snapshots.restore is not None or plan.checkpoint is not None:
             world.injector.happened("restoring")
             yield self._sleep(0.3)
-            shares = self._load()
-            states = {(each.step, each.corrupt_since) for each in shares}
-            is_right = len(states) == 1 and shares[0].step == plan.resume_step - 1
+            shards = self._load()
+            states = {(each.step, each.corrupt_since) for each in shards}
+            is_right = len(states) == 1 and shards[0].step == plan.resume_step - 1
             self._clock.check(is_right, "%s loads %s", self.member, states)
-            self.state = replace(shares[0], unreported=())
+            self.state = replace(shards[0], unreported=())
             own = partial(structs.replace, member=self.member)
-            self._unreported = [own(each) for each in shares[0].unreported]
+            self._unreported = [own(each) for each in shards[0].unreported]
         self._phase_done(RecoveryPhase.RESHARD)
         if plan.snapshots.restore is not None:
             yield from self._commit_now()
@@ -312,7 +312,7 @@ class SimRank:
         """What a job with guests does here is in `sim_guests`."""
         yield from ()
 
-    def _load(self) -> list[Share]:
+    def _load(self) -> list[Shard]:
         plan, save = self.plan, self._world.save
         snapshot, holders = plan.snapshots.restore, plan.snapshots.holders
         refused = partial(CheckpointRefused, plan.generation, self.member)
@@ -327,13 +327,13 @@ class SimRank:
         needed = (self.number,) if len(holders) == self.size else range(len(holders))
         return [self._read(snapshot, rank) for rank in needed]
 
-    def _read(self, snapshot: SnapshotId, rank: int) -> Share:
+    def _read(self, snapshot: SnapshotId, rank: int) -> Shard:
         snapshots, node = self.plan.snapshots, self.member.device.node
         for holder in sorted(snapshots.holders[rank], key=lambda each: each != node):
             memory = self._world.memories[snapshots.servers[holder]]
-            if self._reaches(memory) and (share := memory.read(snapshot, rank)) is not None:
-                return share
-        raise ConnectionError(f"no node gives the share of rank {rank}")
+            if self._reaches(memory) and (shard := memory.read(snapshot, rank)) is not None:
+                return shard
+        raise ConnectionError(f"no node gives the shard of rank {rank}")
 
     def _reaches(self, memory: SimMemory) -> bool:
         return memory.is_gone or self._world.network.meets(memory.address, (self.member,))
@@ -395,12 +395,12 @@ class SimRank:
         wrong = yield from self._meet(("gradients", step), world.script.corrupts(self, step))
         world.reached(self._worker, "prepared")
         since, now = min(wrong, default=self.state.corrupt_since), clocks.now()
-        self.state = Share(step, since)
+        self.state = Shard(step, since)
         if since is not None and step >= min(since + DETECTED_AFTER, world.shape.steps - 1):
             found = AnomalyKind.NAN, Diagnosis.PERSISTENT, Remedy.ROLLBACK, (), "it was corrupt"
             anomaly = Anomaly(self.plan.generation, self.member, step, 0, *found, now, now, since)
             raise Stopped(anomaly if self._speaks_for_all else None)
-        done = self.plan.generation, self.member, self.place.replica, step, FIGURES, None, None
+        done = self.plan.generation, self.member, self.place.replica, step, STEP_METRICS, None, None
         self._unreported.append(StepDone(*done, started_at, 0.5, now))
 
     def raises(self, step: int, error: str) -> None:
@@ -437,7 +437,7 @@ class SimRank:
     def _finalize(self) -> Body:
         self._report(self._saved, is_saved=True)
         if self.number == 0:
-            self._world.injector.happened("sealing")
+            self._world.injector.happened("finalizing")
             yield self._sleep(0.1)
             checkpoint = CheckpointId(self._saved, self.plan.generation)
             self._worker.link.send(Finalized(checkpoint, self.member, 100))
@@ -488,8 +488,8 @@ class SimRank:
         if number is not None:
             slot = SlotId(self.plan.generation, self.number, number)
             self._memory.clear(slot)
-            share = replace(self.state, unreported=tuple(self._unreported))
-            self._requests.put(self._copy(slot, share))
+            shard = replace(self.state, unreported=tuple(self._unreported))
+            self._requests.put(self._copy(slot, shard))
 
     # What the rank's agent does for it, one request after the other.
 
@@ -503,26 +503,26 @@ class SimRank:
         except ConnectionError as error:
             self._copy_error = error
 
-    def _copy(self, slot: SlotId, share: Share) -> Body:
+    def _copy(self, slot: SlotId, shard: Shard) -> Body:
         memory, buddy, sleep = self._memory, self._buddy, self._memory.process.sleep
         yield sleep(self._clock.delay(0.3))
         if self.is_dead or self._worker.dead:
             return
-        memory.shares.add(slot, share.step, self.size, share)
+        memory.shards.add(slot, shard.step, self.size, shard)
         if buddy is not None:
             yield from self._reach(buddy)
             buddy.clear(slot)
             yield sleep(self._clock.delay(0.3) + self._world.copy_seconds(memory.node))
             yield from self._reach(buddy)
-            memory.shares.admit(slot.generation)
-            buddy.shares.add(slot, share.step, self.size, share)
-        self._on_two_nodes.add(share.step)
+            memory.shards.admit(slot.generation)
+            buddy.shards.add(slot, shard.step, self.size, shard)
+        self._on_two_nodes.add(shard.step)
 
     def _release(self, snapshot: SnapshotId) -> Body:
-        self._memory.shares.release(snapshot)
+        self._memory.shards.release(snapshot)
         if self._buddy is not None:
             yield from self._reach(self._buddy)
-            self._buddy.shares.release(snapshot)
+            self._buddy.shards.release(snapshot)
 
     def _reach(self, buddy: SimMemory) -> Body:
         while not self._reaches(buddy):

@@ -1,7 +1,7 @@
 """Simulated snapshot memory of an agent, and the --save directory of a job on Megatron's loop.
 
 What a node holds is decided by the product's `HeldShards`. Simulated are the time that copies take
-and the network that they cross. A share has no tensors: it says after which step it was taken.
+and the network that they cross. A shard has no tensors: it says after which step it was taken.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class Shard:
     """A rank's state after `step`. It has been wrong since the step `corrupt_since`, if any."""
 
     step: int
@@ -37,27 +37,27 @@ class Share:
 
 @dataclass(slots=True)
 class SaveDirectory:
-    """The complete `checkpoints` by step, and the shares in each of the snapshots' `folders`."""
+    """The complete `checkpoints` by step, and the shards in each of the snapshots' `folders`."""
 
-    checkpoints: dict[int, Share] = field(default_factory=dict)
-    folders: dict[str, dict[int, Share]] = field(default_factory=dict)
+    checkpoints: dict[int, Shard] = field(default_factory=dict)
+    folders: dict[str, dict[int, Shard]] = field(default_factory=dict)
     world_sizes: dict[str, int] = field(default_factory=dict)
 
-    def snapshot_in(self, folder: str) -> list[Share] | None:
-        """All shares of a written snapshot; None unless it is complete."""
-        shares = self.folders.get(folder, {})
-        return list(shares.values()) if len(shares) == self.world_sizes.get(folder) else None
+    def snapshot_in(self, folder: str) -> list[Shard] | None:
+        """All shards of a written snapshot; None unless it is complete."""
+        shards = self.folders.get(folder, {})
+        return list(shards.values()) if len(shards) == self.world_sizes.get(folder) else None
 
     def newest_step(self) -> int:
         """The last step that can be loaded from here; -1: none."""
-        written = (shares[0].step for name in self.folders if (shares := self.snapshot_in(name)))
+        written = (shards[0].step for name in self.folders if (shards := self.snapshot_in(name)))
         return max((*self.checkpoints, *written), default=-1)
 
 
 class SimMemory:
     """In place of `SnapshotServer`, for one life of the agent of `host`.
 
-    `damaged` are the shares whose bits have changed, which only a reader finds out.
+    `damaged` are the shards whose bits have changed, which only a reader finds out.
     """
 
     refused = 0
@@ -66,7 +66,7 @@ class SimMemory:
         self, host: SimAgent, notify: Callable[[SnapshotDamaged | SnapshotWritten], None]
     ) -> None:
         self.node, self.process = host.node, host.process
-        self.shares: HeldShards[Share] = HeldShards()
+        self.shards: HeldShards[Shard] = HeldShards()
         self.damaged: set[tuple[SnapshotId, int]] = set()
         self.address = ""
         self._host, self._notify = host, notify
@@ -84,10 +84,10 @@ class SimMemory:
         return self.address
 
     def fence(self, generation: int) -> tuple[HeldSnapshot, ...]:
-        return self.shares.fence(generation)
+        return self.shards.fence(generation)
 
     def keep(self, generation: int, *kept: SnapshotId | None) -> None:
-        self.shares.keep(generation, *kept)
+        self.shards.keep(generation, *kept)
 
     def write(self, order: WriteSnapshot) -> None:
         Task(self.process, self._write(order)).start()
@@ -98,14 +98,14 @@ class SimMemory:
     def clear(self, slot: SlotId) -> None:
         """A slot is about to be overwritten. Raises Refused."""
         self._world.oracle.overwrites(self, slot)
-        self.shares.clear(slot)
+        self.shards.clear(slot)
 
-    def read(self, snapshot: SnapshotId, rank: int) -> Share | None:
-        """A share, unless it is not here or turns out to be damaged."""
-        share = None if self.is_gone else self.shares.find(snapshot, rank)
-        if share is None or (snapshot, rank) not in self.damaged:
-            return share
-        self.shares.drop(snapshot, rank)
+    def read(self, snapshot: SnapshotId, rank: int) -> Shard | None:
+        """A shard, unless it is not here or turns out to be damaged."""
+        shard = None if self.is_gone else self.shards.find(snapshot, rank)
+        if shard is None or (snapshot, rank) not in self.damaged:
+            return shard
+        self.shards.drop(snapshot, rank)
         self.process.call(self._notify, SnapshotDamaged(self.node, snapshot, rank))
         return None
 
@@ -114,10 +114,10 @@ class SimMemory:
         self._world.injector.happened("writing")
         for rank in (rank for rank, node in enumerate(order.writers) if node == self.node):
             yield self.process.sleep(self._world.clock.delay(2.0))
-            if (share := self.read(order.snapshot, rank)) is None:
-                problem = f"it has no sound share of rank {rank}"
+            if (shard := self.read(order.snapshot, rank)) is None:
+                problem = f"it has no sound shard of rank {rank}"
                 break
             save.world_sizes[order.folder] = len(order.writers)
-            save.folders.setdefault(order.folder, {})[rank] = share
+            save.folders.setdefault(order.folder, {})[rank] = shard
         if not self.is_gone:
             self._notify(SnapshotWritten(self.node, order.snapshot, problem))

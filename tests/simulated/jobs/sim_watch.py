@@ -1,6 +1,7 @@
-"""A simulated node's look at its workers: their heartbeats, and `NodeProcesses.watch`.
+"""A simulated node's monitoring of its workers: their heartbeats, and `NodeProcesses.watch`.
 
-`health.liveness` judges. The fault injector decides who hangs, so only stalls are looked for.
+`health.liveness` evaluates the heartbeats. The fault injector decides which workers hang, so this
+module looks only for stalls.
 """
 
 from __future__ import annotations

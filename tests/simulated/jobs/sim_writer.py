@@ -1,7 +1,7 @@
-"""The process beside a simulated worker that writes its shares.
+"""The checkpoint writer process of a simulated worker.
 
-It carries out one order after the other, as `trainer.checkpoint.writer` does, takes its time, and
-ends with its worker at the latest. What it was writing then stays as it is.
+Like `trainer.checkpoint.writer`, it carries out one order at a time, and each order takes time. The
+writer ends with its worker at the latest, and leaves an unfinished write as it is.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from sim_location import Folder, LocationTrouble, Share
+from sim_location import Folder, LocationTrouble, Shard
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.protocol.messages import (
@@ -33,11 +33,11 @@ DISK_FAILS = {Tier.SHARED: 0.0, Tier.LOCAL: 0.02}
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Order:
-    """Write a share, or a manifest, for a tier: `end` does it, and returns what is reported."""
+    """Write a shard, or a manifest, for a tier: `end` does it, and returns what is reported."""
 
     checkpoint: CheckpointId
     tier: Tier
-    is_share: bool
+    is_shard: bool
     end: Callable[[], SaveReport]
 
 
@@ -53,8 +53,8 @@ class SimWriter:
 
     @property
     def busy(self) -> bool:
-        """Whether a share is not written yet."""
-        return any(order.is_share for order in self._orders)
+        """Whether a shard is not written yet."""
+        return any(order.is_shard for order in self._orders)
 
     @property
     def writes(self) -> tuple[Tier, CheckpointId] | None:
@@ -65,20 +65,20 @@ class SimWriter:
         """Copy the worker's values, and write them once the writer is free: to the disk of the
         node, if it is used, and from there to the location, if that is due."""
         worker = self._worker
-        share = Share(worker.machine.session.committed, checkpoint.generation, dict(worker.values))
+        shard = Shard(worker.machine.session.committed, checkpoint.generation, dict(worker.values))
         place = worker.held_at
         if worker.world.checkpoints.local.directory is not None:
             tiers |= {Tier.LOCAL}
         for tier in sorted(tiers):
 
             def end(tier: Tier = tier) -> SaveReport:
-                self._folder(tier, checkpoint).shares[place] = share
+                self._folder(tier, checkpoint).shards[place] = shard
                 return ShardWritten(checkpoint, worker.member, 25, 3, 0.01, 0.5, tier)
 
             self._add(_Order(checkpoint, tier, True, end))
 
     def finalize(self, plan: Plan, finalize: Finalize) -> None:
-        """Write the manifest, which names the shares of all places."""
+        """Write the manifest, which names the shards of all places."""
         worker, checkpoint, tier = self._worker, finalize.checkpoint, finalize.tier
 
         def end() -> SaveReport:
@@ -99,8 +99,8 @@ class SimWriter:
         return store.folders.setdefault(checkpoint, Folder())
 
     def drop(self) -> None:
-        """Give up the shares, and what waits. A manifest that is being written appears."""
-        self._orders = deque(order for order in list(self._orders)[:1] if not order.is_share)
+        """Give up the shards, and what waits. A manifest that is being written appears."""
+        self._orders = deque(order for order in list(self._orders)[:1] if not order.is_shard)
 
     def _add(self, order: _Order) -> None:
         self._orders.append(order)
@@ -108,9 +108,9 @@ class SimWriter:
             self._begin(order)
 
     def _begin(self, order: _Order) -> None:
-        self._worker.world.injector.happened("saving" if order.is_share else "sealing")
-        if order.is_share:
-            # What is there until it is whole is not a share.
+        self._worker.world.injector.happened("saving" if order.is_shard else "finalizing")
+        if order.is_shard:
+            # What is there until it is whole is not a shard.
             self._folder(order.tier, order.checkpoint)
         seconds = 0.3 * self._disk.rng.random()
         if order.tier is Tier.SHARED:

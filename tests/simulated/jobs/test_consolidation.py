@@ -1,6 +1,6 @@
-"""Pipelines with a group on each node that lose devices for good, so that their damage is gathered.
+"""Pipelines with one TP group per node lose devices permanently, and consolidate the failures.
 
-In half of the jobs somebody else is lost while that happens, half have their usual strikes too, and
+In half of the jobs somebody else is lost while that happens, half have their usual faults too, and
 half let steps leave samples to the next one.
 """
 
@@ -25,9 +25,9 @@ class DamagedWorld(worlds.World):
         self.rng = Random(f"{seed} damage")
         super().__init__(seed)
         self.announced = 0
-        self.strikes_in_the_midst, self.is_calm = seed // 2 % 2, seed // 4 % 2
+        self.faults_in_the_midst, self.is_calm = seed // 2 % 2, seed // 4 % 2
         if self.is_calm:
-            self.injector._strikes.clear()
+            self.injector._faults.clear()
         replicas = self.rng.sample(range(self.shape.replicas), self.rng.randint(2, 3))
         self.losses = {
             (replica, turn % self.shape.stages, self.rng.randrange(self.shape.tensor)): 1 + 2 * turn
@@ -61,7 +61,7 @@ class DamagedWorld(worlds.World):
         super().reached(worker, point)
         # A job that commits steps is not stuck.
         if point == "committed":
-            self.injector.struck_at = max(self.injector.struck_at, self.clock.now)
+            self.injector.last_fault_at = max(self.injector.last_fault_at, self.clock.now)
         if worker.machine.session.step == self.losses.get(worker.machine.coordinate):
             del self.losses[worker.machine.coordinate]
             self.clock.after(0.01, self._lose, worker, ("never",))
@@ -70,7 +70,7 @@ class DamagedWorld(worlds.World):
         super()._observe(process, change, before)
         if isinstance(change.value, Quiesce) and "consolidated" in change.value.reason:
             self.announced += change.value != before
-            if self.strikes_in_the_midst and self.announced == 1:
+            if self.faults_in_the_midst and self.announced == 1:
                 victim = self.rng.choice(self.workers())
                 self.clock.after(5 * self.rng.random(), self._lose, victim, ("at once", "never"))
 
@@ -90,7 +90,7 @@ def test_damage_is_gathered_whatever_fails_and_nothing_flaps(half):
             before = plans[plan.source_generation]
             assert all(len(plan.rows[r]) >= len(row) for r, row in before.rows.items()), seed
             assert len(plan.placement) > len(before.placement), seed
-        if world.is_calm and not world.strikes_in_the_midst:
+        if world.is_calm and not world.faults_in_the_midst:
             assert world.announced == len(gathering) <= 2, seed
         seen["gathered"] += bool(gathering)
         seen["interrupted"] += world.announced > len(gathering) or any(

@@ -1,5 +1,7 @@
-"""Longer jobs whose guests are slower than estimated, or whose whole replicas become slow when a
-GPU is lost. Half of the seeds have their usual strikes too."""
+"""Longer jobs whose guests are slower than estimated, or whose full replicas slow down.
+
+The full replicas slow down when a GPU is lost. Half of the seeds also have their usual faults.
+"""
 
 import os
 from dataclasses import replace
@@ -23,7 +25,7 @@ class TimedRank(WholeRank):
         yield from super()._step(step)
         world, done = self._world, self._unreported.pop()
         # A job that commits steps is not stuck.
-        world.injector.struck_at = max(world.injector.struck_at, world.clock.now)
+        world.injector.last_fault_at = max(world.injector.last_fault_at, world.clock.now)
         seconds = world.seconds(self.plan, step) * world.clock.rng.lognormvariate(0, 0.01)
         step_metrics = structs.replace(done.step_metrics, samples=world.shape.global_batch_size)
         self._unreported.append(
@@ -42,7 +44,7 @@ class PacedWorld(GuestWorld):
         self.script.trouble, self.script.is_hopeless = "", False
         self.injector._first_loss = LOSS
         if self.is_calm:
-            self.injector._strikes, self.injector._mishaps = [], []
+            self.injector._faults, self.injector._mishaps = [], []
 
     def draw_shape(self):
         shape = super().draw_shape()

@@ -1,4 +1,4 @@
-"""What the controller keeps of who is silent and who is idle is what the planner would find."""
+"""The controller's cached sets of silent and idle workers match what the planner would find."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ def test_all_invariants_hold_for_all_seeds(half: int) -> None:
         assert outcomes["halted"] > 0, outcomes
         assert sum(each.generations for each in ended) > 2 * len(ended)
         assert sum(each.leaders for each in ended) > 1.3 * len(ended)
-    assert sum(each.salvages for each in played[World]) > 0.1 * len(played[World])
+    assert sum(each.kept_gradient_plans for each in played[World]) > 0.1 * len(played[World])
     assert any(each.outcome == "saved" for each in played[MegatronWorld])
     assert with_guests > 0.25 * len(played[MegatronWorld])
 

@@ -1,5 +1,7 @@
-"""Longer jobs in which devices become slow, and some of them well again. Every second seed has its
-usual strikes too."""
+"""Longer jobs in which devices become slow, and some of them recover.
+
+Every second seed also has its usual faults.
+"""
 
 import os
 from dataclasses import replace
@@ -22,11 +24,11 @@ class SlowWorld(worlds.World):
         slow = rng.sample(self.devices, 1 + (len(self.devices) > 7))
         self.slow = {device: (rng.choice((1.3, 2, 5)), rng.choice((55, STEPS))) for device in slow}
         if seed % 2:
-            self.injector._strikes.clear()
+            self.injector._faults.clear()
 
     def own_seconds(self, worker, step):
         # A job that commits steps is not stuck.
-        self.injector.struck_at = max(self.injector.struck_at, self.clock.now)
+        self.injector.last_fault_at = max(self.injector.last_fault_at, self.clock.now)
         plan, replica = worker.machine.plan, worker.machine.coordinate.replica
         factor, until = self.slow.get(worker.member.device, (1, 0))
         work = dict(zip(plan.rows, plan.batch_split, strict=True)).get(replica, 1)

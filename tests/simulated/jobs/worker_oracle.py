@@ -90,7 +90,7 @@ class WorkerOracle(OracleState):
         committed = self._committed[worker.member] = worker.machine.session.committed
         self._clock.check(
             not plan.rolls_back or committed == plan.resume_step - 1,
-            "%s goes on behind step %d, restored for step %d",
+            "%s resumes after step %d, restored for step %d",
             *(worker.member, committed, plan.resume_step),
         )
         self.saves.disturbed()

@@ -49,7 +49,7 @@ from everstep.ntp.layout.expert_parallel import EpGroups
 from everstep.ntp.layout.groups import GroupKey
 
 STUCK_SECONDS = 120.0
-"""Virtual time after the last strike, or its end, in which a job must be completed or halted."""
+"""Virtual time after the last fault, or its end, in which a job must be completed or halted."""
 
 GRIDS = ((2, 1, 2), (2, 1, 2), (3, 1, 2), (2, 1, 3), (4, 1, 2), (1, 1, 3), (2, 2, 2), (2, 3, 2))
 """Tensor-parallel degree, pipeline stages and replicas."""
@@ -73,14 +73,14 @@ FAULTS_OF_A_KIND = 6
 class Ended:
     """How a simulated run ended.
 
-    `salvages` counts the plans that keep gradients of a step, `leaders` the terms of leaders,
-    `checkpoints` those that were complete, `restores` how often the job went back.
+    `kept_gradient_plans` counts the plans that keep gradients of a step, `leaders` the terms of
+    leaders, `checkpoints` those that were complete, `restores` how often the job went back.
     """
 
     outcome: str
     reason: str
     generations: int
-    salvages: int
+    kept_gradient_plans: int
     leaders: int
     checkpoints: int
     restores: int
@@ -88,7 +88,7 @@ class Ended:
 
 
 class World:
-    """One run. `sets_clocks`: strikes set wall clocks too."""
+    """One run. `sets_clocks`: faults set wall clocks too."""
 
     staging = NO_STAGING
 
@@ -168,7 +168,7 @@ class World:
         self.injector.begin()
         while self.finished is None:
             clock.play()
-            if clock.now > STUCK_SECONDS + max(self.oracle.calm_at, self.injector.struck_at):
+            if clock.now > STUCK_SECONDS + max(self.oracle.calm_at, self.injector.last_fault_at):
                 raise clock.violation("stuck")
         finished = self.finished
         self.oracle.reads(self.run_dir, finished)
@@ -219,7 +219,7 @@ class World:
                 heal_at_step = None
         agent = self.agents[worker.member.device.node]
         if agent.processes is not None:
-            agent.processes.strike(worker, heal_at_step)
+            agent.processes.fire_fault(worker, heal_at_step)
             clock.after(clock.delay(0.3), agent.process.call, agent.processes.ended, worker)
 
     def end_process(self, worker: SimWorker) -> None:
@@ -275,7 +275,7 @@ class World:
         node, life = self.agent_at(rendezvous)
         return node if self.agents[node].serves(life) else None
 
-    # Triggers of strikes.
+    # Triggers of faults.
 
     def reached(self, worker: SimWorker, point: str) -> None:
         """A worker's step came to a point."""

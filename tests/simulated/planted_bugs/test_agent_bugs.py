@@ -23,7 +23,7 @@ from everstep.health.classify import ProcessExited, Signal
 Node = tuple[World, int]
 
 
-def test_a_fence_that_also_strikes_those_who_answered_is_found(
+def test_a_fence_that_also_kills_those_who_answered_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(AgentMachine, "_has_answered", lambda machine, member: False)
@@ -67,7 +67,7 @@ def test_an_agent_that_adopts_its_old_workers_again_is_found(
         if (before := left.pop((now.world, now.node), None)) is None:
             return start(machine)
         former, workers, former_machine = before
-        now.workers, now._may_strike, now._watch = workers, former._may_strike, former._watch
+        now.workers, now._may_fire, now._watch = workers, former._may_fire, former._watch
         machine.devices.by_id = former_machine.devices.by_id
         for worker in workers.values():
             worker.link.wrote = partial(now.wrote, worker)
@@ -163,4 +163,4 @@ def test_answers_to_an_earlier_announcement_that_count_again_are_found(
 
     monkeypatch.setattr(AgentMachine, "_announce", keep)
     found = first_violation()[0]
-    assert "to resume at" in found or "goes back, but all is held" in found
+    assert "to resume at" in found or "rolls back, but all is held" in found

@@ -115,7 +115,7 @@ def test_state_that_is_whole_in_another_layout_alone_and_not_used_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(planner, "other_states", lambda situation, state: iter(()))
-    assert "goes back, but all is held" in first_violation(since=1725)[0]
+    assert "rolls back, but all is held" in first_violation(since=1725)[0]
 
 
 def test_a_slot_that_lacks_a_stage_but_is_active_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

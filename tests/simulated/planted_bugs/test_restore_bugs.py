@@ -1,4 +1,4 @@
-"""Planted bugs in going back to a checkpoint: each is found, by the invariant that it breaks."""
+"""Planted bugs in rolling back to a checkpoint: each is found by the invariant that it breaks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_going_back_although_memory_helps_is_found(monkeypatch: pytest.MonkeyPat
         return from_memory(shape, situation)
 
     monkeypatch.setattr(planner, "_plan_from_memory", whole_replicas_alone)
-    assert "goes back, but all is held" in first_violation()[0]
+    assert "rolls back, but all is held" in first_violation()[0]
 
 
 def test_a_successor_whose_counts_do_not_roll_back_is_found(

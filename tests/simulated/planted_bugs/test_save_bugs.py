@@ -18,12 +18,12 @@ SEEDS = 1000
 
 
 def test_a_finalize_with_a_share_missing_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def add(saves: Saves, share: ShardWritten, now: float) -> list[Effect]:
+    def add(saves: Saves, shard: ShardWritten, now: float) -> list[Effect]:
         """All but one are enough."""
-        effects = add_shard(saves, share, now)
-        save = saves._under_way.get(share.checkpoint)
+        effects = add_shard(saves, shard, now)
+        save = saves._under_way.get(shard.checkpoint)
         if save is not None and len(save.awaited) == 1 and not effects:
-            return [Send(Finalize(share.checkpoint, 0))]
+            return [Send(Finalize(shard.checkpoint, 0))]
         return effects
 
     add_shard = Saves._add_shard
@@ -33,14 +33,14 @@ def test_a_finalize_with_a_share_missing_is_found(monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_finalize_with_shares_of_two_steps_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def add(saves: Saves, share: ShardWritten, now: float) -> list[Effect]:
+    def add(saves: Saves, shard: ShardWritten, now: float) -> list[Effect]:
         """Whatever a worker wrote counts for the oldest save."""
         for checkpoint, save in saves._under_way.items():
-            if checkpoint != share.checkpoint and share.member in save.awaited:
-                save.awaited.remove(share.member)
+            if checkpoint != shard.checkpoint and shard.member in save.awaited:
+                save.awaited.remove(shard.member)
                 if not save.awaited:
                     return [Send(Finalize(checkpoint, 0))]
-        return add_shard(saves, share, now)
+        return add_shard(saves, shard, now)
 
     add_shard = Saves._add_shard
     monkeypatch.setattr(Saves, "_add_shard", add)

@@ -1,4 +1,4 @@
-"""Plays seeds until one breaks an invariant."""
+"""Runs the simulation with successive seeds until one violates an invariant."""
 
 from __future__ import annotations
 

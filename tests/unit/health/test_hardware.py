@@ -1,4 +1,4 @@
-"""What is concluded from signs of hardware trouble: one test for each rule of `health.hardware`."""
+"""The diagnosis of hardware problems, with one test for each rule of `health.hardware`."""
 
 from __future__ import annotations
 

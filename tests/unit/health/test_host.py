@@ -1,4 +1,4 @@
-"""What a host says of itself, in a tree of files like those of the kernel."""
+"""A host's health signals, read from a directory tree that imitates the kernel's."""
 
 from __future__ import annotations
 

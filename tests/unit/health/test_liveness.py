@@ -1,4 +1,4 @@
-"""Who hangs is found within its limit, and nobody else is accused."""
+"""A hung worker is detected within its deadline, and no other worker is blamed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Probes of NVIDIA devices, through the real package and a library that says what tests want."""
+"""Probes of NVIDIA GPUs, through the real Python package and a fake NVML library."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What Kubernetes says of a pod that does not work."""
+"""The signals that Kubernetes gives for a failing pod."""
 
 from __future__ import annotations
 

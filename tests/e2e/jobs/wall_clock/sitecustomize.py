@@ -1,7 +1,7 @@
-"""A wall clock that a test can set, in every Python process whose PYTHONPATH has this folder.
+"""A wall clock that a test can set, in every Python process with this directory on PYTHONPATH.
 
-Python imports this module when it starts. The file that EVERSTEP_TEST_CLOCK names holds by how many
-seconds the clock is ahead, as a float64; all processes map it into their memory.
+Python imports this module when it starts. The file that EVERSTEP_TEST_CLOCK names holds the clock's
+offset in seconds, as a float64. All processes map that file into their memory.
 """
 
 import mmap

@@ -1,4 +1,4 @@
-"""What an agent decides about its processes: pure, without a store and without processes."""
+"""An agent's decisions about its processes, tested without a store or real processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a job fits into an allocation, and what its nodes make of each other."""
+"""Fitting a job into an allocation, and the rendezvous of the allocation's nodes."""
 
 import asyncio
 import os

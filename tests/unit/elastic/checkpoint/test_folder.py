@@ -1,4 +1,4 @@
-"""A folder is a checkpoint when its manifest is there, whatever was interrupted."""
+"""A directory is a checkpoint once its manifest exists, whatever was interrupted."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""A lost node is put down to the fault that struck its agent in that life, and to no other,
-by the controller that handled the fault and by its successor."""
+"""A lost node is attributed only to the fault that fired in that life of its agent.
+
+The controller that handled the fault and its successor must agree on that.
+"""
 
 from __future__ import annotations
 

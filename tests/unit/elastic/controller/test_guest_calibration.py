@@ -1,9 +1,9 @@
-"""The controller corrects the pace of guests by the step times that it measures."""
+"""The controller corrects the guests' time per sample with measured step times."""
 
 from dataclasses import replace
 
 import pytest
-from builders import FIGURES, step_done
+from builders import STEP_METRICS, step_done
 from megatron_stage import MegatronStage, shape_of
 from msgspec import structs
 
@@ -36,7 +36,7 @@ class Timed(MegatronStage):
     def train(self, seconds, steps=ENOUGH, samples=BATCH, waits=MEASURED_SECONDS, **fields):
         """So many steps pass; returns whether the controller then asks for a restart."""
         generation, first = self.plan.generation, self.ranks[0]
-        step_metrics = structs.replace(FIGURES, samples=samples)
+        step_metrics = structs.replace(STEP_METRICS, samples=samples)
         fields |= {"step_metrics": step_metrics, "compute_seconds": seconds, "awaited": True}
         for _ in range(steps):
             self.step += 1

@@ -1,5 +1,7 @@
-"""The controller of a job whose damaged replica runs as a guest. Most tests also run with a new
-leader before every event."""
+"""The controller of a job in which a replica that lost a GPU runs as a guest.
+
+Most tests also run with a new leader before every event.
+"""
 
 from dataclasses import replace
 from functools import partial

@@ -1,4 +1,4 @@
-"""A worker whose state was found wrong gets it anew, whether it has learnt of that or not."""
+"""A worker with corrupted state receives the state again, whether or not it knows of the fault."""
 
 import pytest
 from stage import running

@@ -1,4 +1,4 @@
-"""A job that goes back to a checkpoint: what was counted of steps goes back with it."""
+"""A rollback to a checkpoint also rolls back the job's step counters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the transcripts do not tell of saves: what a new leader goes on from, and bookkeeping."""
+"""Save tracking that the transcripts do not cover: a new leader's state, and bookkeeping."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""A job whose updates are all skipped halts with the reason; one that recovers goes on."""
+"""A job whose updates are all skipped halts with the reason. A job that recovers continues."""
 
 from __future__ import annotations
 
 import msgspec
 import pytest
-from builders import FIGURES, step_done
+from builders import STEP_METRICS, step_done
 from journals import journaled
 from stage import Stage, running
 
@@ -14,11 +14,11 @@ from everstep.elastic.controller.skipped_updates import SkippedUpdates
 from everstep.elastic.protocol.journal.training import NonFiniteEntry
 from everstep.elastic.protocol.messages import NodeProgress
 
-NOT_FINITE = msgspec.structs.replace(FIGURES, grad_norm=float("nan"))
+NOT_FINITE = msgspec.structs.replace(STEP_METRICS, grad_norm=float("nan"))
 
 
 def commit(stage: Stage, step: int, *, skipped: bool) -> None:
-    step_metrics = NOT_FINITE if skipped else FIGURES
+    step_metrics = NOT_FINITE if skipped else STEP_METRICS
     generation = stage.controller.generation
     notes = tuple(
         step_done(generation, member, step, stage.now, step_metrics=step_metrics)
@@ -55,7 +55,12 @@ def test_a_job_that_is_over_with_its_last_step_is_complete() -> None:
 def test_ranks_report_in_any_order() -> None:
     skipped = SkippedUpdates()
     member = running().placed[0]
-    for step, step_metrics in ((5, NOT_FINITE), (4, FIGURES), (6, NOT_FINITE), (3, NOT_FINITE)):
+    for step, step_metrics in (
+        (5, NOT_FINITE),
+        (4, STEP_METRICS),
+        (6, NOT_FINITE),
+        (3, NOT_FINITE),
+    ):
         skipped.record(step_done(1, member, step, 1.0, step_metrics=step_metrics))
     assert skipped.in_a_row == (5, 6)
 

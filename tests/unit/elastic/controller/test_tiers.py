@@ -1,4 +1,4 @@
-"""Checkpoints on the disks of two nodes, beside those at the common location."""
+"""Node-local checkpoints on two nodes, in addition to checkpoints at the shared location."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When the controller gathers damage, and what it learns from a job's own steps."""
+"""The controller's decisions to consolidate failures, and its calibration from measured steps."""
 
 import pytest
 import stage as stages

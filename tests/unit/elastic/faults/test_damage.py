@@ -1,4 +1,4 @@
-"""Damage to the stored bytes of a checkpoint hits what the fault names, and is found there."""
+"""A fault that corrupts a checkpoint changes the bytes that it names, and is detected there."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An injected fault strikes the target, time and way of its file, once, and is announced first."""
+"""An injected fault is announced, and then fires once, as its faults file specifies."""
 
 from __future__ import annotations
 

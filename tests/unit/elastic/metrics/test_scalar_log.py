@@ -1,4 +1,4 @@
-"""The curves of a run, as TensorBoard reads them and as Weights & Biases stores them."""
+"""A run's scalar logs, as TensorBoard reads them and as Weights & Biases stores them."""
 
 from __future__ import annotations
 

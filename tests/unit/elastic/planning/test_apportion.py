@@ -1,4 +1,4 @@
-"""The split of samples: nothing is done sooner, held against trying every split."""
+"""The split of samples finishes soonest, compared with an exhaustive search."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a sample costs: the work of the most loaded slot of the slowest stage, at its speed."""
+"""The cost of a sample is the time that the busiest slot of the slowest stage needs for it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plans that gather damage, and when the controller asks for one."""
+"""Plans that consolidate failures, and when the controller asks for one."""
 
 from dataclasses import replace
 from itertools import permutations, product

@@ -1,4 +1,4 @@
-"""Plans, forecasts and refusals of jobs whose replicas share experts and sequences."""
+"""Plans, forecasts and validation errors of jobs with expert and context parallelism."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""The forecast: figures by hand, against the plan itself, and against what workers really keep."""
+"""The forecast, compared with hand calculations, the plan, and the state that workers keep."""
 
 from __future__ import annotations
 

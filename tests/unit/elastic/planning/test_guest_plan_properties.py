@@ -1,4 +1,4 @@
-"""What holds for every plan of a job with guests, through any losses and returns of GPUs."""
+"""The invariants of every plan of a job with guests, through any losses and returns of GPUs."""
 
 from dataclasses import replace
 from itertools import product

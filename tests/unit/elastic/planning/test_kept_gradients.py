@@ -1,4 +1,4 @@
-"""What is kept of interrupted steps: every sample once, whatever fails in whatever attempt.
+"""Kept gradients of interrupted steps count every sample once, whatever fails.
 
 The oracle keeps for every worker the list of samples that its gradient really is the sum of, and
 what the worker reports of it. It plays chains of failures within one step, through the planner.

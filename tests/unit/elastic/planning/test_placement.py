@@ -1,4 +1,4 @@
-"""Which worker gets which place: spares, trades, memory, quarantine, restoring."""
+"""Assigning workers to positions: spares, swaps, memory, quarantine and restores."""
 
 from __future__ import annotations
 

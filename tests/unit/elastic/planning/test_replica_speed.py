@@ -1,4 +1,4 @@
-"""How fast replicas are: the slowest slot counts, new layouts start anew, oddities are left out."""
+"""Replica speed follows the slowest slot, is reset by a new layout, and ignores outliers."""
 
 from __future__ import annotations
 

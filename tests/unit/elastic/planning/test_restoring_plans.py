@@ -1,4 +1,4 @@
-"""Plans that go back to a checkpoint: only where memory cannot help, and again if one fails."""
+"""Plans roll back to a checkpoint only if state is lost, and again if a restore fails."""
 
 from __future__ import annotations
 

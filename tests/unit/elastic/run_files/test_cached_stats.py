@@ -1,4 +1,4 @@
-"""Figures that go on from the cache are those of a reader that begins at the beginning."""
+"""Statistics that resume from the cache equal those of a reader that starts at the beginning."""
 
 import asyncio
 import json

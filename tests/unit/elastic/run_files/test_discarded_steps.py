@@ -1,4 +1,4 @@
-"""steps.jsonl has each step of the history that goes on once, however often a job goes back."""
+"""steps.jsonl has each surviving step once, however often a job rolls back."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from builders import FIGURES, committed, step_done
+from builders import STEP_METRICS, committed, step_done
 from journals import entry_of, event_of
 from msgspec.structs import astuple, replace
 from stage import Stage, running
@@ -80,7 +80,7 @@ FAILURE_FIELDS = [
 ]
 
 
-NO_NUMBER = msgspec.structs.replace(FIGURES, grad_norm=float("nan"))
+NO_NUMBER = msgspec.structs.replace(STEP_METRICS, grad_norm=float("nan"))
 
 
 class Heard:
@@ -139,7 +139,7 @@ class LongerFigures(StepMetrics, frozen=True, array_like=True, kw_only=True):
 def test_a_new_figure_is_a_field_of_the_line_by_itself(
     tmp_path: Path, recorder: Recorder, stage: Stage
 ) -> None:
-    commit(recorder, stage, 0, step_metrics=LongerFigures(*astuple(FIGURES), temperature=31.5))
+    commit(recorder, stage, 0, step_metrics=LongerFigures(*astuple(STEP_METRICS), temperature=31.5))
     (line,) = written(recorder, "steps.jsonl")
     step_metrics = [
         each for each in StepMetrics.__struct_fields__ if each not in (*OPTIONAL, "metrics")

@@ -1,5 +1,7 @@
-"""The figures of a job on Megatron's loop: it begins at iteration 50,000, and its steps are
-reported late, some only after the recovery that followed them."""
+"""The statistics of a job on Megatron's loop that begins at iteration 50,000.
+
+Its steps are reported late, some only after the recovery that followed them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lines are written whole whatever the disk does, and wait in bounded memory until they are."""
+"""Lines are written completely whatever the disk does, and wait in bounded memory until then."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who holds a run's directory, and what of it stays when a run begins, goes on or is refused."""
+"""The ownership of a run directory, and its files when a run starts, resumes or is refused."""
 
 from __future__ import annotations
 

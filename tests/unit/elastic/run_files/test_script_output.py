@@ -1,4 +1,4 @@
-"""What the ranks of Megatron's loop print, on its way to the job's output."""
+"""Forwarding the output of the ranks of Megatron's loop to the job's output."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from builders import FIGURES, step_done
+from builders import STEP_METRICS, step_done
 from msgspec.structs import replace
 from stage import running
 
@@ -45,7 +45,7 @@ def test_what_a_line_does_not_tell_is_unknown_and_lowers_no_mean():
 def test_a_line_has_its_rates_and_the_memory_of_a_rank_that_reports_late():
     stage = running()
     log, (first, late, _, last) = StepAssembler(stage.controller.plans), stage.placed
-    step_metrics = replace(FIGURES, tokens=4000, gpus=4, flops=2e12, peak_flops=1e12)
+    step_metrics = replace(STEP_METRICS, tokens=4000, gpus=4, flops=2e12, peak_flops=1e12)
 
     def line_of(step):
         fields = {"step_metrics": step_metrics, "awaited": True, "peak_memory_bytes": 10}

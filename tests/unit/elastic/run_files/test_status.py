@@ -1,4 +1,4 @@
-"""What `everstep status` says of a job, from its files at a moment."""
+"""The output of `everstep status`, computed from a job's files."""
 
 from __future__ import annotations
 

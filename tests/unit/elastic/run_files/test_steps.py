@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from builders import FIGURES, committed, devices_of, job_shape, step_done
+from builders import STEP_METRICS, committed, devices_of, job_shape, step_done
 from msgspec.structs import replace
 from stage import Stage, running
 
@@ -42,7 +42,7 @@ def test_a_line_is_due_when_all_ranks_have_reported(stage: Stage) -> None:
     assert take(log, early) == []
     (step,) = log.add_report(last)
     line = step.line
-    assert (line.step, line.generation, line.step_metrics) == (0, 1, FIGURES)
+    assert (line.step, line.generation, line.step_metrics) == (0, 1, STEP_METRICS)
     assert line.degrees == ((2,), (2,))
     assert line.weights_digest is None and step.replicas_equal is None
     assert log.flush() == []
@@ -196,7 +196,7 @@ def test_two_ranks_may_speak_for_all(stage: Stage) -> None:
     )
     assert take(log, [first, *others]) == []
     (step,) = log.add_report(last)
-    assert (step.line.step, step.line.step_metrics) == (0, FIGURES)
+    assert (step.line.step, step.line.step_metrics) == (0, STEP_METRICS)
     assert take(log, others) == [] and log.flush() == []
 
 

@@ -1,4 +1,4 @@
-"""What the launcher shows of a run whose files another process writes."""
+"""The launcher's display of a run whose files another process writes."""
 
 from __future__ import annotations
 

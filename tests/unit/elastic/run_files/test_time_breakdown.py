@@ -1,4 +1,4 @@
-"""Where the time of a run goes: all of it to some state, and each second to the right one."""
+"""The time breakdown assigns every second of a run to the right state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which shares a node keeps, drops and refuses, and where it thinks that it stands."""
+"""The snapshot shards that a node keeps, drops and rejects, and the state that it reports."""
 
 from __future__ import annotations
 

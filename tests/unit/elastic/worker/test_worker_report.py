@@ -1,4 +1,4 @@
-"""What a worker reports of a step: how long it computed, without the wait for others; and when."""
+"""The timing of a worker's step report, and its compute time, which excludes waits for others."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from builders import FIGURES, VOTE
+from builders import STEP_METRICS, VOTE
 from machines import adopt
 from stage import Stage, running
 
@@ -47,7 +47,7 @@ def step(
     worker.handle(Progress.GRADIENTS_REDUCED, 0.0)
     asked = save if isinstance(save, frozenset) else SHARED if save else frozenset()
     worker.handle(events.VoteHeld(VOTE, pause, asked, writing), 0.0)
-    applied = events.StepApplied(StepOutcome(FIGURES, None, None))
+    applied = events.StepApplied(StepOutcome(STEP_METRICS, None, None))
     report, *following = worker.handle(applied, 0.0)
     assert isinstance(report, events.Send | events.SendLater)
     return following

@@ -1,4 +1,4 @@
-"""Which tensors share a bucket, and optimizer shards against numbered elements."""
+"""The assignment of tensors to buckets, and optimizer shards checked with numbered elements."""
 
 from dataclasses import replace
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""Microbatches, their groups and what is kept of them, beside megatron-core's own tables."""
+"""Microbatches, their groups and their kept state, compared with megatron-core's tables."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,4 @@
-"""Parts hold each atom of each tensor once, and are of the same size."""
+"""Optimizer shards have equal sizes, and hold each atom of each tensor once."""
 
 from __future__ import annotations
 

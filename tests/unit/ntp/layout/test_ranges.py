@@ -1,4 +1,4 @@
-"""Ranges against sets of atoms; even parts against sums over their atoms."""
+"""Ranges compared with sets of atoms, and even splits compared with sums over their atoms."""
 
 from itertools import pairwise
 

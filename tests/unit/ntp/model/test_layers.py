@@ -1,4 +1,4 @@
-"""The vocabulary's layers in one piece against torch.
+"""The unsharded vocabulary layers, compared with torch.
 
 Uneven shards of whole models are compared over real processes in tests/integration/gloo.
 """

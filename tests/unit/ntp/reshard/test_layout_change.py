@@ -1,4 +1,4 @@
-"""A slot's next buffers against whole tensors, and the memory that it takes to make them."""
+"""A slot's next buffers compared with unsharded tensors, and the memory needed to build them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is computed of a bucket for any rank, against the buffers that DDP really has."""
+"""The computed layout of a bucket for any rank, compared with DDP's real buffers."""
 
 from math import prod
 

@@ -1,4 +1,4 @@
-"""What a device has to pass before it trains."""
+"""The burn-in checks that a device must pass before it trains."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Digests of pieces of KV groups and of experts."""
+"""Digests of segments of KV groups and of experts."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""What any layout saves, any other reads: the right values, from the regions that it needs."""
+"""Any layout reads the right values from any other layout's checkpoint, from the needed chunks."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Optimizer shards end within rows, KV groups and experts. They are saved, read, digested and
-initialized like the whole state."""
+"""Optimizer shards may end within rows, KV groups and experts.
+
+They are saved, read, digested and initialized like the unsharded state.
+"""
 
 from __future__ import annotations
 

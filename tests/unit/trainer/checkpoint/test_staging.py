@@ -1,4 +1,4 @@
-"""Shares as they lie in the memory between a worker and its writer."""
+"""The layout of checkpoint shards in the memory between a worker and its writer."""
 
 from __future__ import annotations
 

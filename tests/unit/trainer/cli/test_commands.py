@@ -1,4 +1,4 @@
-"""What the commands say of themselves, and what they leave behind when nobody listens."""
+"""The commands' help and version output, and their behavior when nobody reads their output."""
 
 from __future__ import annotations
 

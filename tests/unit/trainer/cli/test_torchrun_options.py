@@ -1,4 +1,4 @@
-"""torchrun's options are read by torchrun's parser, in its place and under it."""
+"""torchrun's parser reads its options, whether everstep replaces torchrun or runs under it."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""A model or tokenizer by hub name, folder or file. The hub is a cache in a temporary folder."""
+"""A model or tokenizer by hub name, directory or file. The hub is a temporary cache directory."""
 
 import json
 import threading

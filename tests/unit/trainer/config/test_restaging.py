@@ -1,4 +1,4 @@
-"""What `everstep update` makes of the stages of a job on everstep's own loop."""
+"""The changes that `everstep update` makes to the training stages of a job on everstep's loop."""
 
 import re
 

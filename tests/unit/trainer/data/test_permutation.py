@@ -1,4 +1,4 @@
-"""Orders that are computed place by place are orders: each number appears once."""
+"""Permutations that are computed position by position contain each number once."""
 
 from __future__ import annotations
 

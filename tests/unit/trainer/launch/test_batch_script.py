@@ -1,4 +1,4 @@
-"""What the batch script does around srun. tests/e2e/slurm runs it under a real Slurm."""
+"""The batch script's handling of srun. tests/e2e/slurm runs the script under a real Slurm."""
 
 import os
 import subprocess

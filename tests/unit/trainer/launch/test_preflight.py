@@ -1,4 +1,4 @@
-"""What a job needs is checked before a process starts, and all that is missing is said at once."""
+"""Preflight checks run before any process starts, and report all problems at once."""
 
 from __future__ import annotations
 

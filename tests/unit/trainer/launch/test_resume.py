@@ -1,4 +1,4 @@
-"""What `everstep run` makes of a directory with a run: it goes on, or says why it cannot."""
+"""Given an existing run directory, `everstep run` resumes the run or says why it cannot."""
 
 from __future__ import annotations
 

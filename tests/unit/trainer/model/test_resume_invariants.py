@@ -1,4 +1,4 @@
-"""What makes two runs one: the settings that change the mathematics."""
+"""The resume invariants: the settings that determine the training result."""
 
 from __future__ import annotations
 

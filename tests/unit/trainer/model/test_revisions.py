@@ -1,4 +1,4 @@
-"""New runs compute what Megatron does, and a run that has begun keeps its mathematics."""
+"""New runs compute what Megatron does, and an existing run keeps its numerics."""
 
 import json
 from itertools import pairwise

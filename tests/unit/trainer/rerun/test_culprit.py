@@ -1,4 +1,4 @@
-"""The device behind a wrong result, by what each rank saw first."""
+"""Finding the device that caused a wrong result, from the first mismatch that each rank saw."""
 
 from __future__ import annotations
 

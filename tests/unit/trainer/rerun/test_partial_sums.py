@@ -1,4 +1,4 @@
-"""What the sums of a rank's contributions show, in the first run of a step and in later ones."""
+"""The evidence in a rank's partial sums, in the first run of a step and in reruns."""
 
 from __future__ import annotations
 

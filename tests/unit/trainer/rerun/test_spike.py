@@ -1,4 +1,4 @@
-"""The spike detector on noise, on jumps, and on curves that bend."""
+"""The spike detector on noise, on jumps, and on losses whose trend changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a worker comes to its GPU, with stand-ins for the driver."""
+"""A worker's selection of its GPU, with stand-ins for the driver."""
 
 import ctypes
 import os

@@ -1,4 +1,4 @@
-"""What a slot asks of a GPU besides its state is bounded, in memory and in launches."""
+"""A slot's GPU memory beyond its state, and its number of kernel launches, are bounded."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""The update against torch.optim.AdamW, and the same elements at other places against themselves.
+"""The update equals that of torch.optim.AdamW, and does not depend on an element's offset.
 
 tests/gpu/cuda/test_optimizer_on_gpus.py repeats both with the fused kernels.
 """

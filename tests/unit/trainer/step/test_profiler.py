@@ -1,4 +1,4 @@
-"""The profiler of a rank, with torch's own, beside profilers of the script and disks that fail."""
+"""A rank's profiler with torch's real profiler, the script's own profilers and failing disks."""
 
 import queue
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""Runs are equal by steps, samples and losses; damaged evidence is refused by file and line."""
+"""Runs are compared by steps, samples and losses. A corrupted file is reported with its line."""
 
 from __future__ import annotations
 

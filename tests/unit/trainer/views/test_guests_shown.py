@@ -1,4 +1,4 @@
-"""What status, the live view and the metrics say of guests, from a real controller's entries."""
+"""Guests in the status, the live view and the metrics, from a real controller's entries."""
 
 import io
 

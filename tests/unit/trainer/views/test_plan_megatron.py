@@ -1,4 +1,4 @@
-"""What `everstep plan` and a dry run say that a loss leads to on Megatron's own loop."""
+"""The effects of a lost GPU on Megatron's loop, as `everstep plan` and a dry run show them."""
 
 import pytest
 import yaml

@@ -1,4 +1,4 @@
-"""What `everstep plan` says of training stages, and the estimate of activations behind it."""
+"""The training stages in `everstep plan`, and the estimate of their activation memory."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""What `everstep plan` shows: the text as a person reads it, a drawing that is sound, and errors.
+"""The text, the SVG drawing and the errors of `everstep plan`.
 
 EVERSTEP_REWRITE=1 rewrites the texts; read the difference before you keep it.
 """
