@@ -82,7 +82,7 @@ class FaultInjector:
         """Those whose time is known are due then."""
         for fault in self._faults:
             if fault.trigger == "time":
-                self._clock.after(fault.at + fault.delay, self._fault, fault, None)
+                self._clock.after(fault.at + fault.delay, self._inject, fault, None)
 
     def happened(self, trigger: str) -> None:
         """A phase began, or a key was written."""
@@ -101,7 +101,7 @@ class FaultInjector:
         for fault in self._faults:
             if fault.trigger == trigger and fault.at == at and not fault.done:
                 fault.done = True
-                self._clock.after(fault.delay, self._fault, fault, worker)
+                self._clock.after(fault.delay, self._inject, fault, worker)
 
     def _inject(self, fault: SimFault, at: SimWorker | None) -> None:
         fault.done = True
