@@ -99,7 +99,7 @@ def test_a_shard_that_comes_from_owner_and_mirror_is_found(monkeypatch: pytest.M
 
 def test_a_lost_shard_that_the_planner_overlooks_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(planner, "lost_shard", lambda source, lost: "")
-    assert "nobody alive holds" in first_violation()[0]
+    assert "No surviving worker holds" in first_violation()[0]
 
 
 def test_a_fresh_worker_that_counts_as_a_survivor_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
