@@ -8,7 +8,7 @@ from typing import get_args
 from docs.reference.text import blocks, prose, table
 from everstep.elastic.controller.controller import TABLE
 from everstep.elastic.controller.events import Event
-from everstep.elastic.controller.phases import NEXT, OVER, Transition, Phase
+from everstep.elastic.controller.phases import NEXT, OVER, Phase, Transition
 from everstep.elastic.controller.takeover import TakeOver
 
 INTRODUCTION = """
@@ -47,7 +47,9 @@ event or move that is not in these tables raises a `ProtocolError`.
 
 def page() -> str:
     """The Markdown of protocol.md."""
-    moves = ([phase, *(after.get(move, "") for move in Transition)] for phase, after in NEXT.items())
+    moves = (
+        [phase, *(after.get(move, "") for move in Transition)] for phase, after in NEXT.items()
+    )
     return blocks(
         INTRODUCTION,
         table(["Phase", "Meaning"], _phases()),

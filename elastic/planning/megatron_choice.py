@@ -233,7 +233,7 @@ def _why_no_guest(shape: JobShape, dropping: _Option) -> str:
         reasons.append(f"TP{sizes[0].degree} is not possible, because {why}")
     if allowed:
         problem = guest_memory_problem(shape, allowed[0]) or whole_memory_problem(shape, whole, 1)
-        reasons.append(problem or "a guest would not shorten the step by cluster.least_gain")
+        reasons.append(problem or "reduced TP would gain too little speed (cluster.least_gain)")
     return ", and ".join(reasons)
 
 

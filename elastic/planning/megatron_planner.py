@@ -66,6 +66,8 @@ class State:
         if self.checkpoint is not None:
             return f"Megatron's checkpoint of iteration {self.step + 1}"
         if self.snapshot is None:
+            if self.step >= 0:
+                return f"the checkpoint of iteration {self.step + 1} that the script loads"
             return "the initial state that the script's flags specify"
         return f"the snapshot of step {self.step} in {self.folder or 'host memory'}"
 
@@ -276,7 +278,7 @@ def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
     if choice.guests:
         yield ", ".join(few(map(words, choice.guests)))
     elif choice.remark:
-        yield f"there is no guest: {choice.remark}"
+        yield f"reduced TP is not used: {choice.remark}"
 
 
 def _batch(shape: JobShape, choice: MegatronChoice) -> str:

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Pretrains a small GPT with Megatron-LM on two GPUs: bash train.sh CHECKOUT [everstep's options]
+# Pretrains a small Llama with Megatron-LM on two GPUs: bash train.sh CHECKOUT [everstep's options]
 set -euo pipefail
 megatron_lm=${1:?Give the path of a Megatron-LM checkout.}
 shift
@@ -8,6 +8,7 @@ export CUDA_DEVICE_MAX_CONNECTIONS=1
 model=(
   --num-layers 2 --hidden-size 64 --num-attention-heads 4
   --seq-length 32 --max-position-embeddings 32
+  --swiglu --normalization RMSNorm --position-embedding-type rope --disable-bias-linear
 )
 training=(
   --micro-batch-size 2 --global-batch-size 8 --train-iters 10 --lr 1e-3

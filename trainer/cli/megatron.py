@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from enum import StrEnum
 from functools import partial
@@ -25,6 +27,8 @@ from everstep.trainer.cli.torchrun_options import GIVEN, TorchrunOptions
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
     from everstep.trainer.launch.script_command import Launch
+
+OWN_OPTIONS = {"--set", "--faults", "--run-dir", "--loop", "--nproc-per-node", "--nnodes"}
 
 
 class Loop(StrEnum):
@@ -156,9 +160,21 @@ def _run_node(launch: Launch, allocation: Allocation) -> int:
 def _run_here(launch: Launch) -> None:
     from everstep.trainer.launch.script_job_file import job_file
 
-    with refusing(ValueError), job_file(launch) as job:
+    with refusing(ValueError), _hinting_at_order(launch.arguments), job_file(launch) as job:
         if launch.is_dry_run:
             typer.echo(job.notes + job.path.read_text(), nl=False)
             return
         typer.echo(job.notes, nl=False)
         run(job.path, faults=launch.faults, run_dir=launch.run_dir or job.run_dir)
+
+
+@contextmanager
+def _hinting_at_order(arguments: Sequence[str]) -> Iterator[None]:
+    """Add a hint to a refusal if one of everstep's options follows the script's name."""
+    try:
+        yield
+    except ValueError as error:
+        for option in OWN_OPTIONS.intersection(word.partition("=")[0] for word in arguments):
+            hint = f"If {option} is meant for everstep, put it before the script's name."
+            raise ValueError(f"{error}\n{hint}") from None
+        raise

@@ -90,6 +90,6 @@ def run(
         f"The run's files are in {target}."
     )
     if ended.outcome != "completed" and loaded.checkpoint.is_on:
-        without = " and without --new" if new else ""
-        typer.echo(f"To resume the run, repeat the command with --run-dir {target}{without}.")
+        changes = [f" with --run-dir {target}"] * (run_dir is None) + [" without --new"] * new
+        typer.echo(f"To resume the run, repeat the command{' and'.join(changes)}.")
     raise typer.Exit(ExitCode.of(ended.outcome))

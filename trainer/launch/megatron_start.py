@@ -1,20 +1,21 @@
 """Finds the iteration and the checkpoint from which a job on Megatron's loop starts.
 
 Once a run has saved a checkpoint in --save, the same command resumes from it. --load, --finetune
-and --ckpt-step apply only to the run's first start. Megatron, not everstep, validates flags that
-have changed since. The same command also keeps the changes of `everstep update`, because Slurm and
-Kubernetes restart a job with the command that it was submitted with.
+and --ckpt-step apply only to the run's first start. Megatron validates the flags that have changed
+since, apart from the learning rate. The same command also keeps the changes of `everstep update`,
+because Slurm and Kubernetes restart a job with the command that it was submitted with.
 """
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -38,6 +39,8 @@ from everstep.trainer.launch.megatron_history import History
 from everstep.trainer.launch.resume import NotResumable, Resumable, Unreadable, earlier_run
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script.command_line import differences
+
+_CHOOSES_SCHEDULE: Final = re.compile(r"--(override|use-checkpoint)-opt.param-scheduler")
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +157,26 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
         found = replace(found, notes=(*found.notes, *_non_persistent(found, load)))
     if earlier is not None and history.update is not None:
         found = _with_update(found, config, earlier.config, history.update)
+    elif earlier is not None and (found.checkpoint or found.snapshot_on_disk):
+        _check_learning_rate(earlier.config.get("script", {}).get("arguments", ()), config)
     return found
+
+
+def _check_learning_rate(before: Sequence[str], config: RunConfig) -> None:
+    """Raise NotResumable if the learning rate has changed, and no flag says which rate applies.
+
+    Megatron would fail to load every checkpoint, with an error that names no flag.
+    """
+    if any(map(_CHOOSES_SCHEDULE.fullmatch, config.script.arguments)):
+        return
+    for name, old, new in differences(before, config.script.arguments):
+        # Megatron uses the last value of a repeated flag.
+        old, new = ((values or "0").rpartition(" ")[2] for values in (old, new))
+        if name in ("--lr", "--min-lr") and float(old) != float(new):
+            raise NotResumable(
+                f"{name} has changed from {old} to {new} since the run's last start. Add "
+                "--override-opt-param-scheduler to the script's flags to resume with the new rate."
+            )
 
 
 def _with_update(

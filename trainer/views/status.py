@@ -101,6 +101,8 @@ def open_run(run_dir: Path) -> RunReader:
     if not journal.exists() or not journal.stat().st_size:
         names = sorted(path.name for path in run_dir.iterdir()) if run_dir.is_dir() else []
         contents = f" The directory contains {', '.join(names[:10])}." if names else ""
+        if runs := [str(run_dir / name) for name in names if (run_dir / name / JOURNAL).exists()]:
+            contents = f" Did you mean {' or '.join(runs[:10])}?"
         raise ValueError(
             f"{run_dir} is not a run directory: {JOURNAL} is missing or empty.{contents}"
         )

@@ -94,7 +94,15 @@ def export(
             write_torch_dist(
                 source, specs, config, precision, folder, advanced, optimizer=optimizer
             )
-    print(f"Wrote {out} {'with its' if tokens and tokens.tokenizer else 'without a'} tokenizer.")
+    if tokens is None:
+        print(f"Wrote {out}.")
+    elif tokens.tokenizer:
+        print(f"Wrote {out} with its tokenizer.")
+    else:
+        print(
+            f"Wrote {out} without a tokenizer, because the job has none that transformers can "
+            "load. To add one, export again with --tokenizer."
+        )
 
 
 def export_adapters(

@@ -33,3 +33,4 @@ def test_the_launch_script_recovers_from_a_snapshot(tmp_path):
     assert (summary["loop"], summary["outcome"]) == ("megatron", "completed")
     assert (len(summary["failures"]), summary["lost_steps"]) == (1, 0)
     assert (tmp_path / "checkpoints/latest_checkpointed_iteration.txt").read_text() == "10"
+    assert json.loads((tmp_path / "hf/config.json").read_text())["model_type"] == "llama"

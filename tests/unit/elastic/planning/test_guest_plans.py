@@ -111,8 +111,8 @@ def test_interleaved_pipelines_run_full_groups_of_microbatches():
         (with_guests(), {"guests_refused": "it raised"}, "it raised", True),
         (with_guests(), {"guests_paused": "a step is in doubt"}, "a step is in doubt", False),
         (with_guests(), {"saves_first": True}, "the ranks only save", False),
-        (with_guests(replicas=12, batch=72), {}, "a guest would not shorten the step", False),
-        (with_rules(with_guests(), least_gain=0.7), {}, "a guest would not shorten", False),
+        (with_guests(replicas=12, batch=72), {}, "reduced TP would gain too little", False),
+        (with_rules(with_guests(), least_gain=0.7), {}, "reduced TP would gain too", False),
         (
             with_guests(guests=GuestRules((4,), "heads cannot be padded")),
             {},
@@ -124,7 +124,7 @@ def test_interleaved_pipelines_run_full_groups_of_microbatches():
 def test_a_plan_says_why_it_drops_a_replica(shape, changes, why, is_lasting):
     plan = Cluster(shape).plan(1, **changes)
     assert (plan.action, plan.guests) == (Action.DROP_REPLICA, ())
-    assert f"there is no guest: {why}" in plan.reason
+    assert f"reduced TP is not used: {why}" in plan.reason
     assert why in alternative(plan, Action.REDUCE_TP).why_not
     assert plan.snapshots.why_no_guests == (why if is_lasting else "")
 

@@ -478,3 +478,26 @@ def test_a_save_that_is_no_writable_folder_is_refused(job, save):
     job.settings["checkpoint"]["location"] = save = save.format(job.folder)
     with pytest.raises(RunRefused, match=f"--save {save}: .* Choose another directory"):
         job.prepare()
+
+
+@pytest.mark.parametrize(
+    ("flags", "refusal"),
+    [
+        ("--lr 0.001", None),
+        ("--lr 1e-4 --override-opt_param-scheduler", None),
+        ("--lr 1e-3 --lr=1e-4", "--lr has changed from 1e-3 to 1e-4 .* --override-opt-param"),
+        ("--lr 1e-3 --min-lr 1e-5", "--min-lr has changed from 0 to 1e-5"),
+    ],
+)
+def test_a_new_learning_rate_needs_megatrons_override_flag(job, flags, refusal):
+    saved(job.save, 20)
+    job.has_run(20, "checkpoint")
+    before = yaml.safe_load((path := job.run_dir / "config.yaml").read_text())
+    before["script"]["arguments"] = ["--lr", "1e-3"]
+    path.write_text(yaml.safe_dump(before))
+    job.script = Script(job.script.path, tuple(flags.split()), 8)
+    if refusal is None:
+        assert job.start() == (20, True)
+    else:
+        with pytest.raises(RunRefused, match=refusal):
+            job.start()

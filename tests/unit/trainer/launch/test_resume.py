@@ -356,7 +356,7 @@ def test_a_job_that_ends_too_early_says_how_it_goes_on(
     monkeypatch.setattr(local, "run_local", lambda _run, _listener: ended)
     result = everstep_run("checkpoint.every_seconds=null", f"checkpoint.every_steps={interval}")
     assert result.exit_code == ExitCode.of(outcome)
-    hint = f"To resume the run, repeat the command with --run-dir {run_dir}"
+    hint = "To resume the run, repeat the command."
     assert (hint in result.output) is is_told
 
 
