@@ -171,7 +171,7 @@ def _check_learning_rate(before: Sequence[str], config: RunConfig) -> None:
         return
     for name, old, new in differences(before, config.script.arguments):
         # Megatron uses the last value of a repeated flag.
-        old, new = ((values or "0").rpartition(" ")[2] for values in (old, new))
+        old, new = ((values or "0").split(", ")[-1].split()[0] for values in (old, new))
         if name in ("--lr", "--min-lr") and float(old) != float(new):
             raise NotResumable(
                 f"{name} has changed from {old} to {new} since the run's last start. Add "

@@ -100,7 +100,7 @@ def loss_outcome(shape: JobShape, outcome: Outcome | NoPlan, saves: bool) -> str
     replicas = f"the job continues with {outcome.whole} of {shape.replicas} replicas"
     speed = f"and the same global batch, at {outcome.throughput:.0%} of its throughput"
     if not outcome.guests:
-        why = outcome.why_no_guest and f". No guest is used: {outcome.why_no_guest}"
+        why = outcome.why_no_guest and f". Reduced TP is not used: {outcome.why_no_guest}"
         return f"{replicas} {speed}{why}"
     guests = ", ".join(_guests(size, count) for size, count in Counter(outcome.guests).items())
     return f"{replicas} at full TP, {guests} {speed} ({outcome.dropping:.0%} without guests)"

@@ -367,7 +367,7 @@ def test_a_new_run_goes_on_without_the_option_that_refuses_it(
     ended = RunResult("saved", "SIGTERM", {})
     monkeypatch.setattr(local, "run_local", lambda _run, _listener: ended)
     output = everstep_run(options=["--new"]).output
-    assert f"the command with --run-dir {run_dir} and without --new.\n" in output
+    assert "repeat the command without --new.\n" in output
 
 
 def test_a_location_out_of_reach_is_one_message(everstep_run: Callable[..., Result]) -> None:

@@ -65,7 +65,7 @@ def test_a_guest_is_shown_beside_the_dropped_replica_with_its_memory(plan):
     ],
 )
 def test_a_job_without_guests_says_why(plan, megatron, why):
-    assert f"at 75% of its throughput. No guest is used: {why}" in plan(**megatron)[1]
+    assert f"at 75% of its throughput. Reduced TP is not used: {why}" in plan(**megatron)[1]
 
 
 def test_a_job_that_cannot_shrink_says_why_and_how_long_it_waits(plan):
