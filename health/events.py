@@ -87,7 +87,7 @@ class FailureEvent:
     device: DeviceId
     """The failed device, or one of the node's devices if the whole node failed."""
     incarnation: int
-    """The worker process that failed, or 0 if the failure is not about a process."""
+    """The number of the device's worker process that failed, or 0 if no process failed."""
     kind: FaultKind
     severity: Severity
     at: float
@@ -102,7 +102,7 @@ class FailureEvent:
     log: tuple[str, ...] = ()
     """The lines of the worker's log that show the failure."""
     crash: str = ""
-    """The exception or segmentation fault that ended the process by itself, if any."""
+    """The exception or segmentation fault with which the process crashed, if any."""
 
     @property
     def subject(self) -> str | None:

@@ -38,9 +38,10 @@ GROUP_TITLES = {
     "world": "world",
     "meeting": "reshard",
 }
-"""The kinds of process group as channel names have them, each with its name in reports."""
+"""The name in hang reports for each kind of process group, by its internal name."""
 INNERMOST_FIRST = tuple(kind.split()[0] for kind in GROUP_TITLES)
-"""The first words of channel names. A wait in one kind of group usually blocks the next kind."""
+"""The kinds of process group, by the first word of their internal names. A wait in one kind of
+group usually blocks the next kind."""
 MOST_NAMED = 8
 
 
@@ -50,7 +51,7 @@ class Wait:
 
     channel: str
     number: int
-    """The operation's sequence number on its channel."""
+    """The operation's sequence number in its process group, or between its two peers."""
     operation: str
     peer: str = ""
     """The other device of a point-to-point message, or empty for a collective."""
@@ -71,10 +72,10 @@ class StackSnapshot:
     stack: tuple[str, ...] = ()
     """The Python frames of the training thread, innermost first."""
     wait: Wait | None = None
-    """The operation that the worker is waiting in. Ranks on Megatron's loop have none."""
+    """The collective or message that the worker waits for. Ranks on Megatron's loop have none."""
     begun: Mapping[str, int] = field(default_factory=dict)
-    """The number of operations started on each channel. On Megatron's loop, a channel is a process
-    group."""
+    """The number of operations started on each channel, which is a process group or a pair of
+    peers. On Megatron's loop, every channel is a process group."""
     strays: bool = False
     """Whether this step's collectives differ from those of the worker's previous step."""
     is_rare: bool = False
@@ -82,18 +83,19 @@ class StackSnapshot:
     recorded: str = ""
     """A remark for the report, such as the finding of NCCL's flight recorder."""
     rank: int | None = None
-    """The rank on Megatron's loop. The ranks of guests are numbered after Megatron's world."""
+    """The worker's rank on Megatron's loop. Ranks of reduced-TP guest replicas are numbered after
+    those of Megatron's world."""
     is_waiting: bool = False
     """Whether a rank's GPU has unfinished work, or the rank is in a call that needs other ranks."""
     step: int | None = None
     """The rank's current step, which is ahead of the steps that the controller knows as committed.
     """
     guest: int | None = None
-    """The guest that the rank belongs to, identified by its first replica."""
+    """The reduced-TP guest that the rank belongs to, by the number of its first replica."""
     next_step: int = 0
     """The first step that the rank has not started."""
     awaits_step: bool = False
-    """Whether a guest's rank is waiting for rank 0 to start `next_step`."""
+    """Whether this rank of a reduced-TP guest replica waits for rank 0 to start `next_step`."""
 
     @property
     def name(self) -> str:

@@ -39,14 +39,15 @@ ONE_FAILURE_SECONDS = 5.0
 LASTING_SECONDS = 300.0
 """The time within which a repeated report about a node counts as the same ongoing problem."""
 TOGETHER_SECONDS = {Severity.TRANSIENT: 1.0, Severity.DEGRADED: 30.0, Severity.FATAL: 1.0}
-"""For each severity, the time within which signals for several devices have a common cause."""
+"""For each severity, the time within which hardware signals from several devices are assumed to
+have a common cause."""
 SETTLED_SECONDS = 1.0
 """The time within which a follow-up XID shows how severe a memory error is."""
 QUIET_SECONDS = 3600.0
 RETURN_SECONDS = 60.0
 HOUR_SECONDS = 3600.0
 DEVICE_EVENTS, NODE_EVENTS = 10, 40
-"""The maximum number of events per hour for a device and for a node, apart from fatal ones."""
+"""The most non-fatal failure events that are reported per hour for a device and for a node."""
 LONGEST_TEXT = 200
 MOST_REPEATS = 100
 
@@ -111,9 +112,9 @@ class _Device:
     times: defaultdict[str, deque[float]] = field(
         default_factory=lambda: defaultdict(lambda: deque(maxlen=MOST_REPEATS))
     )
-    """The times of each signal within the last day, by label."""
+    """The times at which each hardware signal occurred within the last day, by its label."""
     events: deque[float] = field(default_factory=deque)
-    """The times of the events reported within the last hour."""
+    """The times of the failure events reported within the last hour."""
     exited: tuple[float, str] | None = None
     """The time and the failure identifier of the latest process exit."""
 

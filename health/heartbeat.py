@@ -31,7 +31,7 @@ from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot
 
 RECENT_SPANS = 64
-"""The number of an activity's latest spans from which its deadline is learned."""
+"""The number of an activity's latest durations from which its hang timeout is learned."""
 
 
 class Activity(StrEnum):
@@ -49,7 +49,7 @@ class Activity(StrEnum):
     CALLBACK = "running_callback"
     SAVING = "saving"
     AWAITING_STEP = "awaiting_step"
-    """A guest waits for the full replicas, which may be evaluating or saving."""
+    """A reduced-TP guest replica waits for the full-TP replicas, which may evaluate or save."""
 
 
 USER_CODE = (Activity.DATA, Activity.CALLBACK)
@@ -64,10 +64,10 @@ class Span:
     step: int
     generation: int
     cold: bool
-    """Whether the span is part of a recovery or of the first step after one. Caches are cold and
-    buffers are new then, so the span's duration does not predict later ones."""
+    """Whether this period is part of a recovery or of the first step after one. Caches are cold and
+    buffers are new then, so its duration does not predict later ones."""
     own_seconds: float
-    """The time spent outside of waits."""
+    """The time in this period during which the training thread was not waiting."""
     longest_wait_seconds: float
     """The longest single wait that has ended, or 0 if there was none."""
 
@@ -81,9 +81,9 @@ class Heartbeat(msgspec.Struct, frozen=True):
     waiting_seconds: float | None
     """The duration of the training thread's current wait, or None if it is not waiting."""
     finished: tuple[Span, ...]
-    """The spans that ended since the previous heartbeat, oldest first."""
+    """The periods of activity that ended since the previous heartbeat, oldest first."""
     stack_snapshot: StackSnapshot | None = msgspec.field(default=None, name="whereabouts")
-    """The worker's position in its code, which is sent if no span has finished."""
+    """The worker's stack, which is sent if no period of activity has ended."""
 
 
 class _Running(NamedTuple):
@@ -97,8 +97,8 @@ class _Running(NamedTuple):
 
 
 _Account = tuple[_Running, list[float]]
-"""The span in progress, with the alternating start and end times of its waits. An odd number of
-times means that a wait is in progress."""
+"""The current period of activity (span), with the alternating start and end times of its waits. An
+odd number of times means that a wait is in progress."""
 
 
 def _span(running: _Running, readings: Sequence[float], until: float) -> Span:

@@ -91,7 +91,7 @@ class _Worker:
     excused_until: float = 0.0
     is_signaled: bool = False
     spans: dict[Activity, deque[Span]] = field(default_factory=dict)
-    """The recent spans of each activity, without cold ones."""
+    """The recent periods of each activity, except in a recovery and the first step after one."""
 
     def learn(self, span: Span) -> None:
         if span.cold:

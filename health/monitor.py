@@ -28,9 +28,9 @@ from everstep.health.probes.base import HardwareProbe, ProbeAbsent
 from everstep.health.signals import HardwareSignal, ProbeChange, ProbeState
 
 PATIENCE_SECONDS = 1.0
-"""The time for which a slow probe may delay the other probes."""
+"""The time for which a slow hardware probe may delay the other probes."""
 RETRY_SECONDS = 30.0
-"""The minimum time before a failing or absent probe is read again."""
+"""The minimum time before a failing or absent hardware probe is read again."""
 MOST_WAIT_SECONDS = 60.0
 
 

@@ -26,7 +26,8 @@ class _Record:
     relapses: int = 0
     """The number of repeated failures that caused a quarantine."""
     pardoned: bool = False
-    """Whether the device also had a transient relapse that caused no quarantine."""
+    """Whether the device was spared a quarantine once, for a repeated failure that was transient.
+    """
     returned_at: float | None = None
     """The time at which the device returned from its latest failure, or None if it has not."""
     release_at: float | None = None

@@ -15,7 +15,7 @@ from everstep.health.events import FaultKind, Scope, Severity
 
 REPEATS = 3
 DAY_SECONDS = 86_400.0
-"""The age after which a signal does not count as a repetition anymore."""
+"""The age after which a hardware signal is ignored when its repetitions are counted."""
 
 
 class Section(StrEnum):
@@ -81,7 +81,8 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 NO_RULES = Rules()
-"""An empty set of rules, under which every message degrades its device and readings are ignored."""
+"""An empty set of rules, under which every error message marks its device as degraded, and measured
+values are ignored."""
 
 KINDS: Mapping[Section, FaultKind] = {
     Section.XID: FaultKind.XID,
@@ -90,4 +91,4 @@ KINDS: Mapping[Section, FaultKind] = {
     Section.CONDITION: FaultKind.HOST,
     Section.READING: FaultKind.HOST,
 }
-"""The default kind of failure in each section, for rules that name no kind."""
+"""The default kind of failure in each section of rules.yaml, for rules that name no kind."""

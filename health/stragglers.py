@@ -29,12 +29,14 @@ from statistics import median
 from everstep.health.events import DeviceId
 
 SLOW, HEALTHY, FAR = log(1.1), log(1.05), log(1.8)
-"""The levels of a slow device, of a recovered device, and of a very large change."""
+"""The logarithms of the slowdown factors at which a device counts as slow, as healthy again, and as
+changed so much that a few steps prove it."""
 QUICK, LEARNED, WINDOW, LONG = 3, 8, 16, 64
-"""Numbers of steps: LEARNED to learn an offset, and the others as lengths of windows."""
+"""Numbers of steps. A device's baseline is learned from LEARNED steps, and the other three are the
+lengths of the windows in which a slowdown is looked for."""
 ERRORS, MOST_SPREAD = 4.0, log(1.5)
 DRIFT = 0.001
-"""The amount by which an offset moves toward the observed level in each step."""
+"""The amount per step by which a device's baseline moves toward its observed log slowdown."""
 
 
 @dataclass(slots=True)

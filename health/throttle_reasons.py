@@ -26,7 +26,7 @@ BEYOND = {
     "pcie_lanes_lost": (0.0, 0.0, "{:.0f} PCIe lanes are missing"),
     "nvlink_down": (0.0, 0.0, "an NVLink is down"),
 }
-"""For each reading, its usual minimum and maximum, and the text for a value outside of them."""
+"""For each GPU metric, its usual minimum and maximum, and the text for a value outside them."""
 
 
 class ThrottleReasons:

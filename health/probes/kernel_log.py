@@ -25,7 +25,7 @@ from everstep.health.signals import HardwareSignal
 SECONDS = 1.0
 """The polling interval for a log file that does not signal new data."""
 MOST_BYTES = 1 << 20
-"""The maximum size of one reading, during which the other probes have to wait."""
+"""The most bytes to read from the log at a time, because the other probes wait meanwhile."""
 MOST_LINES = 10_000
 _RECORD = re.compile(r"^\d+,\d+,\d+,[^;]*;")
 """The numbers before the text of a record of /dev/kmsg."""

@@ -39,7 +39,7 @@ WATCH_SECONDS = 120
 """The time after which the API server ends a watch, and the next one starts. A connection that is
 silent for ANSWER_SECONDS longer is dead, whether or not bookmarks arrive every minute."""
 ANSWER_SECONDS = 30.0
-"""The timeout for a response to start or to continue."""
+"""The timeout for a response of the Kubernetes API server to start or to continue."""
 FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS = 1.0, 60.0
 """The range of the delay between two attempts to reach the API server."""
 

@@ -41,7 +41,7 @@ FIELDS = {
     "power_brake": ("NVML_FI_DEV_CLOCKS_EVENT_REASON_HW_POWER_BRAKE_SLOWDOWN", NANOSECONDS),
     "power_cap": ("NVML_FI_DEV_PERF_POLICY_POWER", NANOSECONDS),
 }
-"""For each reading, its NVML field and the factor that converts the field's unit."""
+"""For each GPU health metric, its NVML field and the factor that converts the field's unit."""
 SM_CLOCK = 1
 THERMAL = (
     "NVML_FI_DEV_CLOCKS_EVENT_REASON_SW_THERM_SLOWDOWN",
@@ -57,14 +57,14 @@ LINK_ERRORS = (
     "NVML_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_EVENTS",
 )
 SLOW_EVERY = 6
-"""The number of a GPU's readings after which its slowly changing values are read again."""
+"""A GPU's slowly changing values are read only once in this many polls."""
 MOST_LINKS = 36
 LINK_DOWN = 0
-"""NVML_NVLINK_STATE_INACTIVE."""
+"""NVML's code for an NVLink that is down (NVML_NVLINK_STATE_INACTIVE)."""
 RESET = 1
-"""NVML_GPU_RECOVERY_ACTION_GPU_RESET."""
+"""NVML's code for a GPU that needs a reset (NVML_GPU_RECOVERY_ACTION_GPU_RESET)."""
 UNHEALTHY = 2
-"""NVML_GPU_FABRIC_HEALTH_SUMMARY_UNHEALTHY."""
+"""NVML's code for an unhealthy NVLink fabric (NVML_GPU_FABRIC_HEALTH_SUMMARY_UNHEALTHY)."""
 
 
 class Nvml:

@@ -31,7 +31,8 @@ from everstep.ntp.comm.exchange import Message, post
 from everstep.ntp.comm.stable_group import StableGroup
 
 SENTINEL_TAG = 1 << 18
-"""Offset from a message's tag to the tag of its sentinel. Message tags must be smaller."""
+"""The offset from a message's tag to the tag of its sentinel, the small extra message that reveals
+a lost peer. Message tags must be smaller."""
 
 ACK_TAG = 1 << 19
 
@@ -41,11 +42,11 @@ class _Batch:
     """The Work objects of messages that were posted together."""
 
     arrivals: list[tuple[int, Any, Any]] = field(default_factory=list)
-    """For each incoming message: the peer, the receive of the sentinel, and that of the message."""
+    """For each incoming message, the peer and the pending receives of its sentinel and its data."""
     departures: list[Any] = field(default_factory=list)
     """The operations of the outgoing messages, in the order in which to wait for them."""
     grouped: list[Any] = field(default_factory=list)
-    """The single group call that replaces both lists on NCCL."""
+    """On NCCL, the Work of the one batched call that replaces `arrivals` and `departures`."""
 
 
 class AckedExchange:

@@ -31,8 +31,9 @@ from everstep.ntp.comm.communicator import Communicator, GroupSettings
 from everstep.ntp.comm.star import star_all_reduce
 
 STAR_LIMIT_BYTES = 4 * 1024 * 1024
-"""The most bytes that the first rank may receive in a star all-reduce. Larger all-reduces use the
-ring. `benchmarks/all_reduce.py` measures the size at which the ring becomes faster."""
+"""The most bytes that the first rank may receive in an all-reduce that it sums alone (a star).
+Larger all-reduces use the ring. `benchmarks/all_reduce.py` measures the size at which the ring
+becomes faster."""
 
 
 class GlooCommunicator(Communicator):

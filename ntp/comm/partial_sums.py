@@ -28,11 +28,11 @@ import torch
 from torch import Tensor
 
 SAMPLED = 8
-"""The sampling interval: a sample contains about one in this many elements."""
+"""The checksum of a large tensor covers about one in this many of its elements."""
 
 LARGE = 1 << 18
-"""The number of elements from which a contribution is sampled. Summing a smaller tensor is faster
-than sampling it."""
+"""The number of elements from which only a sample of a tensor is summed for its checksum. Summing a
+smaller tensor is faster than sampling it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +40,11 @@ class Trace:
     """The checksums that one rank recorded during one run of a step, in order."""
 
     samples: tuple[float, ...] = ()
-    """The sum of each tensor's sample."""
+    """For each tensor, the sum of a sample of its elements."""
     is_foreign: tuple[bool, ...] = ()
     """For each tensor, whether this rank received it, as from another pipeline stage."""
     sums: tuple[float, ...] = ()
-    """The sum of each whole tensor. This is usually empty for the first run of a step."""
+    """For each tensor, the sum of all its elements. This is usually empty except in a rerun."""
 
     def first_not_finite(self) -> int | None:
         """Return the index of the first checksum that is NaN or infinite, or None."""
@@ -128,7 +128,7 @@ def _norm(values: Tensor, *, dtype: torch.dtype) -> Tensor:
 
 
 _Band = tuple[tuple[int, ...], tuple[int, ...]]
-"""The size and strides of a tensor's sample."""
+"""The size and strides of the view of a tensor that is summed for its checksum."""
 
 
 def _band(shape: torch.Size) -> _Band:

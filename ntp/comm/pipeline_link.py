@@ -33,7 +33,7 @@ from everstep.ntp.comm.stable_group import StableGroup
 FORWARD_TAG = 8
 BACKWARD_TAG = 9
 TAGS = 16
-"""The number of tags reserved for each microbatch order in a pipeline group."""
+"""The number of message tags that a pipeline group reserves for each ordering of microbatches."""
 
 Pair = tuple[Tensor | None, Tensor | None]
 

@@ -28,12 +28,13 @@ from everstep.ntp.comm.exchange import Message, post
 from everstep.ntp.comm.stable_group import StableGroup
 
 SENTINEL_TAG = 1 << 17
-"""Offset from an exchange's tag to the tag of its sentinels. Exchange tags must be smaller."""
+"""The offset from an exchange's tag to the tag of its sentinels, the small extra messages that
+reveal a lost peer. Exchange tags must be smaller."""
 
 WHOLE_BYTES = 16 * 1024
-"""The size up to which a message is assumed to arrive completely or not at all. Sentinels for such
-messages would make a sync of small messages a third more expensive (36 instead of 28 ms of CPU
-time, measured with 12 ranks on 2 cores)."""
+"""The size up to which a message is assumed to arrive completely or not at all. Guarding such
+messages with extra sentinel messages would make their gradient sync a third more expensive (36
+instead of 28 ms of CPU time, measured with 12 ranks on 2 cores)."""
 
 
 class SentinelExchange:

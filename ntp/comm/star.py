@@ -25,9 +25,10 @@ import torch.distributed as dist
 from everstep.ntp.comm.sentinel_exchange import WHOLE_BYTES
 
 STAR_TAG = 1 << 20
-"""The tag of the contributions. The sums use the next tag, and all exchanges use smaller tags."""
+"""The message tag of the tensors that are sent to the first rank. The sums that it returns use the
+next tag, and all point-to-point exchanges use smaller tags."""
 SENTINEL_OFFSET = 2
-"""Offset from a message's tag to the tag of its sentinel."""
+"""The offset from a message's tag to that of the sentinel message that reveals a lost peer."""
 
 
 def star_all_reduce(

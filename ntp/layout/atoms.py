@@ -39,7 +39,7 @@ from math import prod
 from everstep.ntp.layout.ranges import Range
 
 Axis = str
-"""A dimension along which tensor parallelism shards a model, named after its atoms."""
+"""A dimension that tensor parallelism shards, named after its unit, such as the KV group."""
 
 USUAL_AXES = KV_GROUP, MLP_COLUMN, VOCAB_ROW, EXPERT = (
     "kv_group",
@@ -49,7 +49,7 @@ USUAL_AXES = KV_GROUP, MLP_COLUMN, VOCAB_ROW, EXPERT = (
 )
 QUERY_HEAD, EXPERT_BLOCK = "query_head", "expert_block"
 WHOLE = {QUERY_HEAD: KV_GROUP, EXPERT_BLOCK: EXPERT}
-"""For each axis of split KV groups or experts, the axis of the unsplit ones."""
+"""The axis of whole KV groups or experts, for each axis that shards them in smaller units."""
 
 Box = tuple[tuple[Range, ...], ...]
 """A part of a tensor, given by its index ranges in each dimension."""
@@ -81,15 +81,16 @@ class TensorSpec:
     axis: Axis | None
     shape: tuple[int, ...]
     atom_dim: int
-    """The dimension of `shape` that counts the atoms. A replicated tensor has -1, and axis None."""
+    """The dimension of `shape` that counts the sharding units (atoms). A replicated tensor has -1,
+    and axis None."""
     partial_gradient: bool = False
-    """Whether the gradient of this replicated tensor must be summed over the TP group, because a
-    slot's gradient covers only its own atoms. For example, QK norms see only the slot's heads."""
+    """Whether the gradient of this replicated tensor must be summed over the TP group, because a TP
+    rank's gradient covers only its own shard. For example, QK norms see only the rank's heads."""
     update: Update = Update.GRADIENT
     own_values: bool = False
-    """Whether the tensor starts with the values that its module initializes it with."""
+    """Whether the tensor's initial values come from its own module instead of from everstep."""
     pieces: int = 1
-    """The split factor: the number of atoms in one KV group or expert of the `saved` tensor."""
+    """The number of sharding units (atoms) in one KV group or expert of the `saved` tensor."""
 
     def __post_init__(self) -> None:
         split = 0 <= self.atom_dim < len(self.shape)

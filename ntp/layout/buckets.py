@@ -29,12 +29,12 @@ PARAMETER_ALIGNMENT: Final = 64
 BUCKET_ALIGNMENT: Final = 128
 
 Bucket = tuple[TensorSpec, ...]
-"""The tensors of one bucket, in model order. All or none are replicated, and all have one `update`.
-"""
+"""The tensors of one gradient bucket, in model order. They are either all replicated or all
+sharded, and all are updated in the same way (`update`)."""
 
 
 Boxes = Mapping[str, Sequence[Box]]
-"""Boxes of global tensors, by tensor name. The boxes of one tensor do not overlap."""
+"""Rectangular slices of global tensors, by tensor name. The slices of one tensor are disjoint."""
 
 
 def plan_buckets(specs: Sequence[TensorSpec], tp_base: int, elements: int) -> list[Bucket]:

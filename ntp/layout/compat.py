@@ -47,10 +47,10 @@ from everstep.ntp.layout.atoms import AtomCounts
 from everstep.ntp.layout.geometry import ParallelLayout, full_layout, with_active
 
 Stage = tuple[int, int, int]
-"""The (dp, cp, pp) ranks of one stage of a replica."""
+"""The (dp, cp, pp) ranks of one pipeline stage of a replica."""
 
 RankKey = int | Stage
-"""A DP rank, which stands for all stages of that replica, or one stage of a replica."""
+"""A DP rank, which stands for all pipeline stages of that replica, or one such stage."""
 
 # A mapping is invariant in its keys, so each kind of dict that a caller may hold is spelled out.
 SlotsByRank = (
@@ -58,7 +58,7 @@ SlotsByRank = (
     | Mapping[Stage, Collection[int]]
     | Mapping[RankKey, Collection[int]]
 )
-"""TP slots by replica or stage."""
+"""Lists of TP ranks (slots), by replica or by pipeline stage of a replica."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,16 +70,16 @@ class NonuniformTPConfig:
     """
 
     tp_base: int = 8
-    """The TP degree of a full replica."""
+    """The TP degree of a replica that has all of its GPUs."""
     tp_spares: int = 0
-    """The number of inactive slots in a reduced-TP replica."""
+    """The number of inactive TP ranks in a reduced-TP replica."""
     num_reduced_tp_dp_ranks: int = 1
-    """The number of lowest replicas whose last slots are inactive, if `non_active_ranks_per_dp` is
-    None or empty. Otherwise it is ignored: Megatron expects it to agree with the map, but its
-    default of 1 seldom does."""
+    """The number of replicas, from DP rank 0 up, whose last TP ranks are inactive. It is ignored
+    unless `non_active_ranks_per_dp` is None or empty. Megatron expects it to agree with that map,
+    but its default of 1 seldom does."""
     non_active_ranks_per_dp: SlotsByRank | None = None
-    """The inactive slots, by DP rank or by (dp, cp, pp). If both keys match a stage, the tuple
-    takes precedence. The map is stored as a copy with sorted tuples."""
+    """The inactive TP ranks, by DP rank or by (dp, cp, pp). If both keys match a pipeline stage,
+    the tuple takes precedence. The map is stored as a copy with sorted tuples."""
 
     def __post_init__(self) -> None:
         _check_degrees(self.tp_base, self.tp_spares)

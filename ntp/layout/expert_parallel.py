@@ -46,8 +46,8 @@ class EpGroups:
     """The number of replicas in a CP group."""
     axis: Axis = EXPERT
     atoms: int = 0
-    """The number of atoms of `axis` that an EP group owns. With 0, any experts stay in their
-    replica."""
+    """The number of expert sharding units (atoms of `axis`) that an EP group owns. With 0, experts
+    are not spread across replicas."""
     mirrors: int = 0
     """The number of mirrors (backup copies) of each expert."""
     speeds: tuple[int, ...] = ()
@@ -55,7 +55,7 @@ class EpGroups:
     dense_stages: tuple[int, ...] = ()
     """The pipeline stages without experts."""
     stride: int = 2
-    """The distance, in replicas, between neighbors in the mirror `ring`."""
+    """The distance, in replicas, between an expert's owner and its backup copy (see `ring`)."""
 
     def ring(self, slots: Iterable[SlotRef]) -> list[SlotRef]:
         """Sort an EP group's TP slots so that each follows the slot whose experts it backs up."""

@@ -38,7 +38,7 @@ class SlotRef(NamedTuple):
 
 
 AxisHomes = tuple[Axis, tuple[Range, ...]]
-"""An axis, and the base shard of each slot on it."""
+"""A sharded axis, and the range of it that each TP slot owns at full TP (its base shard)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,9 +50,11 @@ class AxisShards:
 
     axis: Axis
     home: tuple[Range, ...]
-    """The base shard of each slot. These ranges are contiguous from atom 0."""
+    """The range that each TP slot owns at full TP (its base shard). These ranges are contiguous
+    from 0."""
     owned: tuple[tuple[Range, ...], ...]
-    """The ranges of each slot in storage order, base shard first, or () for a vacant slot."""
+    """The ranges that each TP slot owns, in storage order, starting with its range in `home`. A
+    slot without a GPU has ()."""
 
     def __post_init__(self) -> None:
         if not self.home or len(self.owned) != len(self.home):

@@ -56,7 +56,8 @@ class Block(NamedTuple):
     whole: Shape
     is_further: bool = False
     """Whether another block has the same elements, so that the values of both must be added. This
-    applies to the gradients of keys and values that a guest has several copies of."""
+    applies to the gradients of keys and values that a reduced-TP guest replica has several copies
+    of."""
 
 
 class Piece(NamedTuple):

@@ -47,23 +47,24 @@ class ModelMetadata:
     layers: int
     tensors: tuple[TensorSpec, ...]
     fields: dict[Axis, tuple[str, ...]]
-    """For each axis, the configuration fields that are proportional to its number of atoms."""
+    """For each sharded axis, the configuration fields that are proportional to its size."""
     shares_embedding: bool
-    """Whether the last stage also uses the embedding weight."""
+    """Whether the last pipeline stage also uses the embedding weight."""
     multiplied: int
     """The number of parameters that each token is multiplied with."""
     attention_channels: int
     """The number of attention channels, summed over all layers."""
     sums_shared_keys: bool = False
-    """Whether everstep must sum the gradient of the shared positional key (`ntp.model.latent`)."""
+    """Whether everstep must sum the gradient of the positional key that all heads share in
+    multi-latent attention (`ntp.model.latent`)."""
     not_run: str | None = None
     """The error that kept the model from running on a CPU, if any. In that case, it is unknown
-    which gradients are partial without sequence parallelism."""
+    which gradients must be summed over the TP group without sequence parallelism."""
     settings: dict[str, str] = field(default_factory=dict)
-    """The configuration fields that a provider has set."""
+    """The configuration fields that the model's provider function has set."""
     format: int = FORMAT
     pieces: int = 1
-    """The number of atoms into which a KV group can be split."""
+    """The number of sharding units (atoms) into which a KV group can be split."""
     active_experts: int = 0
     """The number of experts that each token is routed to."""
     other_mixers: tuple[str, ...] = ()

@@ -32,7 +32,7 @@ class Range:
 
 
 by_start = attrgetter("start")
-"""Sort key of disjoint ranges."""
+"""The key that sorts disjoint ranges by their start."""
 
 
 def intersect(first: Range, second: Range) -> Range | None:

@@ -26,8 +26,9 @@ from everstep.ntp.layout.geometry import ParallelLayout, ShardMap
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
 
 Holders = tuple[tuple[int, ...], ...]
-"""For each optimizer shard, the replicas that hold it: the owner, then its mirrors. Without any
-entry the optimizer is not sharded, and every replica holds all of its state."""
+"""For each optimizer shard, the replicas that hold it: the owner, then those with a backup copy
+(mirrors). If this is empty, the optimizer is not sharded, and every replica holds all of its state.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,7 @@ from everstep.ntp.model.dropout import dropped, hashes, query_hashes
 from everstep.ntp.model.slot import Slot
 
 QUERIES = 512
-"""The number of queries whose scores are in memory at one time."""
+"""The number of queries whose attention scores are in memory at one time."""
 
 
 class CausalAttention(nn.Module):

@@ -74,7 +74,7 @@ OWN_OPTIONS: Final[Mapping[str, Any]] = {
     "window_rotary_base": None,
 }
 """Additional configuration attributes that some or all versions of megatron-core lack. The
-docstring of the setting model.megatron describes everstep's own ones."""
+docstring of the setting model.megatron describes those that everstep adds."""
 
 UNDIVIDED: Final[Mapping[str, Any]] = {
     "pipeline_model_parallel_size": 1,
@@ -119,8 +119,9 @@ class Definition:
     """The layer spec, or a function from a configuration to one. None selects megatron-core's
     default for the configuration."""
     own_axes: Mapping[Axis, tuple[str, ...]] = field(default_factory=dict)
-    """The fields of custom axes, which add to or replace the usual axes. A field may be nested, as
-    in ``per_block_parameters.0.mlp.ffn_hidden_size``."""
+    """The configuration fields that give the size of each custom sharding axis. These axes add to
+    or replace the usual ones. A field may be nested, as in
+    ``per_block_parameters.0.mlp.ffn_hidden_size``."""
 
     @property
     def axes(self) -> dict[Axis, tuple[str, ...]]:
@@ -206,7 +207,8 @@ class ModelNumerics:
     """The layers to use: "local" (megatron-core's), "transformer_engine", or None to let
     `_suits_engine` choose."""
     sums_shared_keys: bool = False
-    """Whether to sum the gradient of the shared positional key (`ntp.model.latent`)."""
+    """Whether to sum the gradient of the positional key that all heads share in multi-latent
+    attention (`ntp.model.latent`)."""
     fills: bool = False
     """Whether modules initialize their parameters."""
     shares_sequences: bool = False

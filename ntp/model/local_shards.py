@@ -66,7 +66,7 @@ class StateBlock(NamedTuple):
 
 
 BlockPlace = tuple[TensorSpec, Box, list[int], int]
-"""A box of a global tensor, with its strides and its offset in a flat buffer."""
+"""A rectangular slice of a global tensor, with its strides and its offset in a flat buffer."""
 
 
 def block_places(placement: BufferPlacement, owned: Sequence[Range]) -> Iterator[BlockPlace]:

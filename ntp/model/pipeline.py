@@ -44,8 +44,8 @@ class MicroBatch:
     inputs may be anything."""
     labels: Any
     factor: float = 1.0
-    """The weight of the losses. With 0, this is a dummy microbatch, which a replica runs because
-    others in its EP group have more microbatches, and which contributes nothing."""
+    """The weight of the microbatch's losses. With 0, this is a dummy microbatch, which a replica
+    runs because others in its EP group have more microbatches, and which contributes nothing."""
     packing: Packing | None = None
     """The document boundaries. With None, each sequence is one document, and every label has a
     loss."""

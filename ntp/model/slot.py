@@ -22,20 +22,20 @@ class Slot:
     """The shard ranges, process group and current microbatch of one TP rank, for its modules."""
 
     owned: Mapping[Axis, Sequence[Range]]
-    """The atoms that the slot owns on each axis, in storage order."""
+    """The sharding units (atoms) that this TP rank owns on each axis, in storage order."""
     group: Any
-    """The TP group, with one rank per active slot of the stage, in slot order. It must be a
-    StableGroup if the model has experts."""
+    """The TP group, with one rank per active TP slot of the pipeline stage, in slot order. It must
+    be a StableGroup if the model has experts."""
     length: int | None = None
-    """The position at which padding starts in the current passes."""
+    """The sequence position at which padding starts in the running microbatches."""
     loss_scale: float = 1.0
-    """The factor on the loss in the current passes. It is 0 for a dummy microbatch."""
+    """The factor on the loss of the running microbatch. It is 0 for a dummy microbatch."""
     all_heads: Sequence[Range] = ()
-    """The query heads of all slots, if query heads are the atoms."""
+    """The query heads of all TP ranks, if attention is sharded by query head."""
     blocks: int = 1
-    """The number of atoms per expert."""
+    """The number of sharding units (atoms) per expert."""
     context: ContextParallel | None = None
-    """The context-parallel exchange, if the plan has one."""
+    """The communication within the context-parallel group, if the job has such groups."""
     dispatch: Dispatch | None = None
     """The token dispatcher, if an expert-parallel group owns the experts."""
     sequences: Sequences = field(default_factory=Sequences)

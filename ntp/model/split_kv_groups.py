@@ -29,7 +29,7 @@ from everstep.ntp.layout.ranges import Range, runs_of
 from everstep.ntp.model.slot import Slot
 
 Run = tuple[int, Range]
-"""A KV group, and a range of its atoms, counted within the group."""
+"""A KV group, and a range of its sharding units (atoms), counted within the group."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,13 +37,13 @@ class SplitKvGroups:
     """One TP rank's part of the KV groups, when attention is sharded by query head."""
 
     runs: tuple[Run, ...]
-    """The slot's atoms by KV group, in storage order."""
+    """This TP rank's sharding units (atoms) by KV group, in storage order."""
     cut: tuple[int, ...]
-    """The KV groups that are split, because no slot of the TP `group` has them whole."""
+    """The KV groups that are split across ranks of the TP `group`, so no rank has them whole."""
     pieces: int
-    """The number of atoms per KV group."""
+    """The number of sharding units (atoms) per KV group."""
     heads: int
-    """The number of query heads per atom."""
+    """The number of query heads per sharding unit (atom)."""
     group: Any
 
     @classmethod

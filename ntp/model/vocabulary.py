@@ -22,7 +22,7 @@ from everstep.ntp.layout.ranges import Range
 
 NO_PROBABILITY: Final = -(2.0**15)
 """A logit whose exponential is 0, even in float16. With -inf, fused kernels return NaN for a block
-of padding, and a slot that has only padding would be blamed for a numerical fault."""
+of padding, and a TP rank that has only padding would be blamed for a numerical fault."""
 
 
 class VocabularyShard(nn.Module):

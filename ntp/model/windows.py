@@ -14,7 +14,8 @@ from torch import Tensor
 
 CACHED = 1 << 16
 LAUNCHED = 1 << 24
-"""The window size on GPUs: 128 MiB of 64-bit numbers, needed only while no activations are kept."""
+"""The number of elements that a GPU processes at a time when it scans its training state. As 64-bit
+numbers they take 128 MiB, which is needed only while no activations are kept."""
 
 
 def window_on(device: torch.device) -> int:

@@ -49,7 +49,8 @@ class TransferLimits:
     in_flight: int = 4
     """The maximum number of unfinished sends and receives of one rank."""
     direct_bytes: int = MIB
-    """The size from which a piece gets its own messages, which need no copy if contiguous."""
+    """The size from which a tensor slice is sent in messages of its own. A contiguous slice then
+    needs no copy."""
     timeout_seconds: float = 60.0
     """The time that a message may take once its turn has come."""
 
@@ -83,7 +84,7 @@ class Segment(Generic[T]):
 
 
 StateChunk = tuple[Segment[T], ...]
-"""The segments that one message carries, back to back."""
+"""The segments of tensors that one resharding message carries, back to back."""
 
 
 def cut(pieces: Iterable[Piece[T]], limits: TransferLimits) -> Iterator[StateChunk[T]]:

@@ -30,7 +30,8 @@ from everstep.ntp.layout.buckets import Boxes
 from everstep.ntp.model.local_shards import LocalShards, StateBlock, common_views
 
 FlatState = tuple[LocalShards, list[torch.Tensor]]
-"""A map of local shards, with the flat buffer that it describes for each kind of state."""
+"""The layout of a rank's shards, and the flat buffers with that layout, one for each kind of state,
+such as weights or Adam moments."""
 
 
 class LayoutChange:

@@ -42,7 +42,8 @@ from everstep.ntp.reshard.chunks import (
 RESHARD_TAG = 1
 
 States = Mapping[int, Sequence[Sequence[StateBlock]]]
-"""A rank's states by number, each with its blocks for every kind of state."""
+"""A rank's numbered sets of shards. Each set has a list of tensor blocks for every kind of state,
+such as weights or Adam moments."""
 
 
 class BoxMove(NamedTuple):

@@ -31,10 +31,11 @@ from everstep.ntp.layout.geometry import ParallelLayout, ReplicaLayout, SlotRef
 from everstep.ntp.layout.ranges import Range
 
 FEW_SENDERS = 8
-"""The minimum number of senders for the needs of one base shard, if it has that many holders."""
+"""The fewest ranks that share the sending of what is missing from one full-TP shard (base shard),
+if that many ranks hold it."""
 
 Living = Mapping[int, frozenset[int]]
-"""For each replica in ascending order, the slots whose process is alive and has its state."""
+"""For each replica in ascending order, the TP slots whose worker is alive and has its shards."""
 
 
 def atom_name(axis: Axis) -> str:
@@ -77,7 +78,8 @@ class Need(NamedTuple):
 
 
 Send = tuple[Need, Range, SlotRef]
-"""A need, a range of its atoms, and the slot that sends that range."""
+"""A receiver's request for missing shard data, one range of that data, and the TP slot that sends
+the range."""
 
 
 def balanced_counts(amount: int, unit: int, loads: Sequence[int]) -> tuple[int, ...]:

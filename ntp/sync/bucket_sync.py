@@ -40,19 +40,21 @@ class BucketSync:
     bucket: DdpBucket
     stage: StableGroup
     instance: StableGroup | None = None
-    """The group of the reduce-scatter."""
+    """The group of this rank's distributed optimizer instance, which reduce-scatters the bucket."""
     copies: StableGroup | None = None
-    """The group of the all-reduce."""
+    """The group of the ranks that hold the same optimizer shard, which all-reduces that shard."""
     has_guests: bool = False
-    """Whether any replica is a guest. The value is the same on all ranks."""
+    """Whether any replica is a guest, which sends its gradients to other replicas instead of
+    joining their collectives. The value is the same on all ranks."""
     hosts: Sequence[Bundle] = ()
     guests: Sequence[Bundle] = ()
     mirrors: Sequence[Message] = ()
-    """This rank's gradients, for each rank that mirrors its experts."""
+    """This rank's gradients, for each rank that keeps a backup copy (mirror) of its experts."""
     mirrored: Sequence[Message] = ()
-    """The gradient buffers of the experts that this rank mirrors, each with its owner's rank."""
+    """The gradient buffers of the experts that this rank backs up, each with its owner's rank."""
     zeroed: Sequence[Tensor] = ()
-    """Gradients of replicated tensors that another slot of the replica contributes."""
+    """The gradients of replicated tensors that this rank zeroes, because another TP rank of the
+    replica contributes them."""
 
     def steps(self, sent: list[SentinelExchange]) -> Iterator[None]:
         """Run the five steps of the gradient sync, raising RuntimeError if a connection breaks.

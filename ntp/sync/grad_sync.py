@@ -60,13 +60,13 @@ class _Step:
     complete: set[int] = field(default_factory=set)
     """The indices of the buckets whose local gradients are complete."""
     launched: int = 0
-    """The number of launched buckets."""
+    """The number of buckets whose gradient sync has been launched."""
     running: list[Iterator[None]] = field(default_factory=list)
-    """The generators of the buckets that have steps left."""
+    """The generators that drive the unfinished gradient syncs, one per bucket."""
     mixed: bool = False
-    """Whether gradients of other replicas may have been added."""
+    """Whether gradients of other replicas may have been added to this rank's gradients."""
     error: Exception | None = None
-    """The first connection error in a hook."""
+    """The first connection error in a backward hook."""
 
 
 class GradientSync:

@@ -31,7 +31,7 @@ from everstep.ntp.model.windows import window_on
 Numbers = NDArray[np.uint64]
 
 LEAST_COLUMNS = 256
-"""The shortest efficient row. In shorter rows, the overhead per row dominates."""
+"""The shortest row that is efficient to hash. In shorter rows, the overhead per row dominates."""
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 _FIRST = np.uint64(0xBF58476D1CE4E5B9)
@@ -39,8 +39,8 @@ _SECOND = np.uint64(0x94D049BB133111EB)
 
 
 Table = tuple[torch.Tensor, torch.Tensor]
-"""The row keys and column keys of consecutive 32-bit words. Each word is multiplied by the key of
-its row and the key of its column."""
+"""The hash keys for the rows and columns of a matrix of 32-bit words. Each word is multiplied by
+the key of its row and the key of its column."""
 
 
 def chunk_keys(

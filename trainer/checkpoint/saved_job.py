@@ -34,7 +34,7 @@ from everstep.trainer.model.metadata import model_metadata, sharded
 from everstep.trainer.model.resume_invariants import settings_digest, stored_settings
 
 PLAIN_SCALE_FIELDS = 3
-"""The number of fields in a saved loss scale before format 4."""
+"""The number of fields in a saved loss scale before checkpoint format 4."""
 
 
 class SlotState(NamedTuple):

@@ -43,7 +43,8 @@ from everstep.trainer.checkpoint.staging import COPY_BYTES, CheckpointShard, is_
 from everstep.trainer.checkpoint.torch_metadata import finalize
 
 NICENESS = 10
-"""The writer's niceness relative to the worker. The kernel derives the I/O priority from it."""
+"""The checkpoint writer's niceness relative to the worker. The kernel derives the I/O priority from
+it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,7 +49,7 @@ app = typer.Typer(
 CONFIGS = Path(everstep.__file__).with_name("configs")
 """The directory of the job files that come with everstep."""
 MUCH_BYTES = 100_000_000
-"""The size from which reading a run's files takes seconds, and so is announced."""
+"""The size of a run's files from which reading takes seconds, so the command prints a notice."""
 
 
 def _print_version(asked: bool) -> None:

@@ -12,7 +12,8 @@ from everstep.trainer.cli.options import refusing
 from everstep.trainer.launch.exit_codes import ExitCode
 
 MOST_STEPS = 50
-"""The most steps of one trace, which grows in memory by up to hundreds of megabytes per step."""
+"""The most steps of one profiler trace, which grows in memory by up to hundreds of megabytes per
+step."""
 
 
 def profile(

@@ -11,7 +11,8 @@ from everstep.trainer.config.hf import is_known, text_model
 from everstep.trainer.config.model import ALLOWED_WITH_PROVIDER, ModelConfig
 
 BRIDGE_MODEL: Final = "everstep.trainer.megatron_loop.adapter.bridge_models:provider"
-"""The model.provider of a model that Bridge builds. Only this provider receives model.hf_config."""
+"""The model.provider of a model that Megatron Bridge builds. Only this provider receives
+model.hf_config."""
 
 
 def has_bridge() -> bool:

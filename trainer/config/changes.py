@@ -47,7 +47,7 @@ STAGED: Final = (
 )
 """The settings that determine each step's data, batch, rotary base and learning rate."""
 PROBES: Final = 8
-"""The number of intervals at whose ends two smooth learning-rate curves are compared."""
+"""To compare two smooth learning-rate curves, everstep samples them at this many intervals."""
 DEFERRED: Final = (
     "the run has deferred samples to later steps (train.batch_tolerance), so its batch size and "
     "sequence length cannot change"

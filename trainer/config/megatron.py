@@ -99,16 +99,19 @@ class GuestsConfig(Settings):
     """
 
     why_not: Text | None = None
-    """Reason why a replica that lost a GPU cannot keep running as a guest (docs/reduced-tp.md), or
-    null if it can. `everstep megatron` derives it from the script's flags."""
+    """Reason why a replica that lost a GPU cannot keep running on its other GPUs as a guest replica
+    (docs/reduced-tp.md), or null if it can. `everstep megatron` derives it from the script's flags.
+    """
     degrees: tuple[Annotated[int, Field(ge=1, le=1000)], ...] = Field(default=(), max_length=1000)
-    """TP degrees at which a replica that lost a GPU may run as a guest. If the list is empty, the
-    job has no guests."""
+    """TP degrees at which a replica that lost a GPU may keep running, as a guest replica. If the
+    list is empty, no replica keeps running after it loses a GPU."""
     why_no_other_degrees: Text | None = None
-    """Reason why a guest cannot run at TP degrees other than megatron.guests.degrees."""
+    """Reason why a replica that lost a GPU cannot keep running at TP degrees other than
+    megatron.guests.degrees."""
     model: ModelSizesConfig | None = None
-    """Sizes of the script's model, from which everstep estimates a guest's speed and memory. If
-    null, the speed follows from the TP degree alone, and memory is not checked."""
+    """Sizes of the script's model, from which everstep estimates the speed and memory of a replica
+    that lost a GPU. If null, the speed follows from the TP degree alone, and memory is not checked.
+    """
 
 
 class ModuleConfig(Settings):
@@ -127,8 +130,8 @@ class ModuleConfig(Settings):
     stages: int = Field(ge=1, le=MOST_DEVICES)
     """Pipeline-parallel size of the module."""
     together: int = Field(ge=1, le=MOST_DEVICES)
-    """Number of replicas that the module drops at a time, to keep its expert-parallel groups
-    complete."""
+    """Number of the module's replicas that are dropped together after a failure, so that its
+    expert-parallel groups stay complete."""
 
 
 class MegatronConfig(Settings):
@@ -146,12 +149,13 @@ class MegatronConfig(Settings):
     health.collective_timeout_seconds if a save takes longer."""
     damaged_replicas: Literal["auto", "guest", "drop"] = "auto"
     """What happens to a replica that lost a GPU when there is no spare. With `guest`, it keeps
-    running on its remaining GPUs, as a guest, whenever it can (docs/reduced-tp.md). With `drop`,
-    the whole replica is dropped. `auto` picks the choice that is estimated to be faster.
+    running on its remaining GPUs, as a guest replica without optimizer state, whenever it can
+    (docs/reduced-tp.md). With `drop`, the whole replica is dropped. `auto` picks the choice that is
+    estimated to be faster.
 
-    When GPUs return, `auto` restarts the ranks if the job then needs no guest and is no slower, or
-    if it gains cluster.least_gain of a replica. `guest` restarts them whenever more GPUs can work.
-    """
+    When GPUs return, `auto` restarts the ranks to use them in two cases: the job then needs no
+    guest replica and is no slower, or it gains more than cluster.least_gain times one replica's
+    throughput. `guest` restarts the ranks whenever more GPUs can work."""
     network_gbps: float = Field(default=400.0, ge=0.001, le=1e12)
     """Bandwidth between two GPUs of different nodes, in Gbit/s. everstep uses it to estimate how
     long a guest (a replica that runs on fewer GPUs) takes to receive weights and send gradients."""
@@ -160,12 +164,13 @@ class MegatronConfig(Settings):
     context: int = Field(default=1, ge=1, le=MOST_DEVICES)
     """The script's `--context-parallel-size`."""
     replicas_together: int = Field(default=1, ge=1, le=MOST_DEVICES)
-    """Number of replicas that the job drops at a time, to keep its context-parallel groups,
-    expert-parallel groups and optimizer instances complete. `everstep megatron` derives it from the
-    script's flags."""
+    """Number of replicas that are dropped together after a failure, to keep the job's
+    context-parallel groups, expert-parallel groups and optimizer instances complete. `everstep
+    megatron` derives it from the script's flags."""
     adjacent_replicas: int = Field(default=0, ge=0, le=MOST_DEVICES)
-    """With `--use-tp-pp-dp-mapping`, the number of replicas whose ranks are numbered before those
-    of their next pipeline stage. 0 means all replicas."""
+    """With `--use-tp-pp-dp-mapping`, the number of replicas in each block of consecutive ranks.
+    Within a block, the ranks are ordered by pipeline stage. 0 means that all replicas form one
+    block."""
     virtual_stages: int = Field(default=1, ge=1, le=LARGEST)
     """Number of virtual pipeline stages on each rank, from the script's flags."""
     microbatch_group: int = Field(default=0, ge=0, le=LARGEST)
@@ -181,13 +186,14 @@ class MegatronConfig(Settings):
     """Reason why an in-memory snapshot cannot hold the job's state, or null if the script's flags
     show no obstacle."""
     state_bytes: int = Field(default=0, ge=0, le=10**16, json_schema_extra={"unit": "bytes"})
-    """Low estimate of the size of a snapshot, summed over all ranks, with which host memory is
-    checked before the job starts. With 0, only the ranks check it, exactly, before the first step.
-    """
+    """Low estimate of the size of an in-memory snapshot in bytes, summed over all ranks. everstep
+    uses it to check host memory before the job starts. 0 skips that check, but the ranks still
+    check the exact size before the first step."""
     guests: GuestsConfig = Field(default_factory=GuestsConfig)
-    """Whether replicas that lost a GPU can run as guests, and the sizes of the model."""
+    """Whether a replica that lost a GPU can keep running on its other GPUs, as a guest replica, and
+    the model sizes from which its speed and memory are estimated."""
     load: LoadConfig = Field(default_factory=LoadConfig)
-    """The flags that decide where a new run starts."""
+    """The script's flags that decide from which checkpoint and iteration a new run starts."""
 
     @property
     def without_snapshots(self) -> str:

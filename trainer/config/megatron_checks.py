@@ -69,8 +69,8 @@ _INSTEAD: Final = {
     "health.callback_timeout_seconds": "Only everstep.train has a callback.",
     "cluster.placement": "Ranks are placed in Megatron's order.",
 }
-"""Advice for the settings that only everstep's loop has, except `_USED`. The first match applies.
-"""
+"""The advice for a job on Megatron's loop that has a setting of everstep's loop, by name pattern.
+The first match applies, and the settings in `_USED` are exempt."""
 _FORMER_DEFAULTS: Final = {
     "model.transformer_impl": "local",
     "rerun.tolerance": 0,

@@ -13,13 +13,13 @@ from everstep.elastic.config.limits import MOST_LAYERS
 BYTE_VALUES: Final = 256
 """The smallest vocabulary size for data whose tokens are bytes."""
 SIZES: Final = ("num_layers", "hidden_size", "num_attention_heads")
-"""The settings that are required for a model without a provider."""
+"""The model sizes that are required unless a provider function defines the model."""
 ALLOWED_WITH_PROVIDER: Final = frozenset(
     {"provider", "megatron", "check", "vocab_size", "padded_vocab_size"}
     | {"hf", "hf_config"}  # see `trainer.config.bridged`
     | {"make_vocab_size_divisible_by", "recompute_granularity", "transformer_impl", "peak_flops"}
 )
-"""The model settings that a job may set together with a provider."""
+"""The model settings that a job may set together with model.provider."""
 
 
 def is_for_speed(name: str) -> bool:
@@ -55,8 +55,8 @@ class ModelConfig(Settings):
     Hugging Face's cache are used without checking for newer ones."""
     hf_config: str | None = None
     """Text of the config.json of model.hf. If null, everstep reads the file and fills in this
-    setting, so that the run can resume without the hub. If Megatron Bridge builds the architecture,
-    it does so from this text, and every node needs Bridge."""
+    setting, so that the run can resume without the hub. If the architecture needs Megatron Bridge,
+    Bridge builds the model from this text, and must be installed on every node."""
     megatron: dict[str, Any] = {}  # noqa: RUF012
     """Other fields of megatron-core's TransformerConfig, and arguments of its GPTModel.
 
@@ -68,19 +68,20 @@ class ModelConfig(Settings):
     the backward pass. `qk_l2_norm` gives the queries and keys of RoPE layers a norm without weights
     (Llama 4).
 
-    `window_rotary_base` gives sliding-window layers unscaled RoPE with this base in every training
-    stage (Gemma 3), and the value `same` follows `rotary_base` (OLMo 3). `rope_scaling_band` is
-    `[low factor, high factor, original positions]` and replaces `rope_scaling`.
-    `moe_router_group_scores` is the number of top scores that count for a group of experts.
-    `scaled_down` holds the fields for the small copy that `everstep model check` trains, if a
-    module cannot work with a hidden size of 32."""
+    `window_rotary_base` is the base of an unscaled RoPE for the sliding-window layers, in every
+    training stage (Gemma 3). With the value `same`, that base follows `rotary_base` (OLMo 3).
+    `rope_scaling_band` sets Llama 3's RoPE scaling to `[low factor, high factor, original
+    positions]`, and replaces `rope_scaling`. `moe_router_group_scores` is the number of top expert
+    scores that are summed to rank a group of experts. `scaled_down` overrides fields in the small
+    copy of the model that `everstep model check` trains. Set it if a module cannot work with a
+    hidden size of 32."""
     check: bool = True
-    """Before a model's first job, check that it computes the same at an uneven TP degree as without
-    sharding, as `everstep model check` does. A plain GPT needs no check.
+    """Before a model's first job, check that the model computes the same results with uneven TP
+    shards as without sharding, as `everstep model check` does. A plain GPT needs no check.
 
-    A provider's result is cached in `~/.cache/everstep/models` until the settings, megatron-core or
-    a file that the provider imports changes. If the provider reads other files, run `everstep model
-    check` after you change them."""
+    For a model from model.provider, the result of the check is cached in `~/.cache/everstep/models`
+    until the settings, megatron-core or a file that the provider imports changes. If the provider
+    reads other files, run `everstep model check` after you change them."""
     num_layers: int | None = Field(default=None, ge=1, le=MOST_LAYERS)
     """Number of transformer layers. It is required unless model.hf or model.provider is set."""
     hidden_size: int | None = Field(default=None, ge=1, le=1_000_000)
@@ -127,13 +128,13 @@ class ModelConfig(Settings):
     """Dropout rate of the attention weights. Above 0, attention runs without a fused kernel, which
     is several times slower (docs/models.md).
 
-    The scores of 512 queries are in memory at a time, which takes about 16 bytes x 512 x sequence
-    length x local heads x microbatch size (0.5 GB for 8,192 positions and 8 heads)."""
+    The attention scores of 512 queries are in memory at a time, which takes about 16 bytes x 512 x
+    sequence length x local heads x microbatch size (0.5 GB for 8,192 positions and 8 heads)."""
     untie_embeddings_and_output_weights: bool = True
     """Give the output layer its own weights instead of sharing the embedding's."""
     make_vocab_size_divisible_by: int | None = Field(default=None, ge=1, le=1_000_000)
     """Pad the vocabulary to a multiple of this value times parallel.tensor, as Megatron does. If
-    null, there is no padding, which everstep's uneven shards do not need. Padding rows get no
+    null, the vocabulary is not padded, since everstep can shard it unevenly. Padding rows get no
     probability. A run that resumes at another TP degree keeps its padded vocabulary size."""
     padded_vocab_size: int | None = Field(default=None, ge=1, le=10**9)
     """Pad the vocabulary to at least this many rows. When a run resumes with another
@@ -144,8 +145,8 @@ class ModelConfig(Settings):
     transformer_impl: Literal["local", "transformer_engine"] | None = None
     """Implementation of the layers: megatron-core's own (`local`), or Transformer Engine's, which
     needs GPUs. If null, Transformer Engine is used if it is installed and has fused attention for
-    the model (docs/gpus.md). With a provider, and for a run that began when `local` was the
-    default, null means `local`."""
+    the model (docs/gpus.md). Null means `local` if model.provider is set, or if the run began under
+    a version whose default was `local`."""
     init_method_std: float = Field(default=0.02, gt=0, le=100)
     """Standard deviation of the initial weights."""
     peak_flops: float | None = Field(default=None, ge=1e6, le=1e18)
@@ -153,8 +154,8 @@ class ModelConfig(Settings):
     value is looked up by the GPU's name (docs/throughput.md), and unknown GPUs and CPUs report no
     MFU.
 
-    To plan guests on Megatron's loop, everstep assumes that a GPU sustains 40 % of this value, or
-    of an H100's 989e12 if it is not set."""
+    To estimate the speed of a replica that lost a GPU on Megatron's loop, everstep assumes that a
+    GPU sustains 40 % of this value, or of an H100's 989e12 if it is not set."""
 
     @property
     def query_groups(self) -> int:

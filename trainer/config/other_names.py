@@ -52,4 +52,4 @@ DERIVED: dict[str, str] = dict.fromkeys(
     "The number of gradient accumulation steps follows from train.global_batch_size, "
     "train.micro_batch_size and parallel.replicas. Set those instead.",
 )
-"""Advice for names whose values everstep derives from other settings."""
+"""The advice for a user who sets a name whose value everstep derives from other settings."""

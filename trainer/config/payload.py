@@ -16,13 +16,14 @@ class Payload(Settings):
     """The fingerprint of the data that the launcher read. A worker that reads other data, because
     the files changed meanwhile, must not join the job."""
     copies: dict[str, str] = Field(default_factory=dict)
-    """A more thorough digest of each token file and of the validation text. No run stores it."""
+    """A digest of each token file and of the validation text, which covers more of the data than
+    `corpus` does. It is not stored with the run."""
     model: str | None = None
     """The digest of the model."""
     metrics: tuple[str, ...] = ()
     """The names of the metrics that a script's loss function returns."""
     reads_ahead: bool = True
-    """False if the loss function uses the global random generators, which reading a sample seeds.
-    """
+    """Whether samples may be prefetched. It is false if the loss function uses the global random
+    generators, because reading a sample seeds them."""
     sources: dict[str, str] = Field(default_factory=dict)
     """The fingerprints of the data of all training stages, by path."""

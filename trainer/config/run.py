@@ -60,7 +60,7 @@ SCHEDULE_SETTINGS: Final = (
     *("learning_rate", "min_learning_rate", "warmup_steps", "decay_steps"),
     *("lr_decay_style", "lr_wsd_decay_steps", "lr_wsd_decay_style"),
 )
-"""The settings of the learning-rate schedule, which both `train` and a stage have."""
+"""The settings of the learning-rate schedule, which both `train` and a training stage have."""
 
 
 class BlendPart(Settings):
@@ -91,9 +91,9 @@ class DataConfig(Settings):
     """With `data.kind: text`, train on the raw bytes of the files, even if they are JSON, tables or
     compressed, or have a byte-order mark."""
     blend: tuple[BlendPart, ...] = ()
-    """Several weighted data sets of kind `megatron`, instead of data.path. No data set deviates
-    from its weight by more than one sample. Weights count samples, and are rounded to multiples of
-    1/65,536 unless they are simpler fractions."""
+    """Several weighted data sets of kind `megatron`, instead of data.path. The number of samples
+    taken from each data set stays within one sample of its weighted share. Weights count samples,
+    and are rounded to multiples of 1/65,536 unless they are simpler fractions."""
     split: Annotated[
         str,
         Field(
@@ -107,14 +107,14 @@ class DataConfig(Settings):
     """Path of the validation data, of the same kind and form as data.path. If null, validation uses
     the second part of data.split. With `data.kind: text`, validation requires this setting."""
     cache: Text | None = None
-    """Directory for the shuffled document order of data of kind `megatron`, which all processes of
-    a node then share. The order takes 16 bytes per document and epoch. If null, each process keeps
-    it in its own memory. Chat data does not use the cache, and takes 12 bytes per conversation in
-    each worker."""
+    """Directory in which the shuffled document order is cached for `data.kind: megatron`, so that
+    all processes of a node share one copy. The order takes 16 bytes per document and epoch. If
+    null, each process keeps the order in its own memory. Chat data does not use the cache, and
+    takes 12 bytes per conversation in each worker."""
     leave_out: tuple[Annotated[int, Field(ge=0, le=MOST_STEPS)], ...] = ()
     """Global batches to skip, such as those that caused a loss spike. They are numbered from 0 in
-    the order of the data, and each step takes the next batch that is not skipped. A rollback skips
-    further batches."""
+    the order of the data, and each step takes the next batch that is not skipped. A rollback can
+    skip more batches, in addition to these."""
 
     @model_validator(mode="after")
     def _path_means_text(self) -> Self:
@@ -138,9 +138,9 @@ class RampPart(Settings):
     """One part of a batch size ramp: some steps with a smaller batch."""
 
     samples: int = Field(ge=1, le=MOST_SAMPLES)
-    """Global batch size during this part of the ramp."""
+    """Global batch size during this part of the batch size ramp-up."""
     steps: int = Field(ge=1, le=MOST_STEPS)
-    """Number of steps in this part of the ramp."""
+    """Number of steps in this part of the batch size ramp-up."""
 
 
 class ParameterGroup(Settings):
@@ -158,21 +158,21 @@ class StageConfig(Settings):
     """A later training stage. Omitted settings keep their values from the previous stage."""
 
     from_step: int | None = Field(default=None, ge=1, le=MOST_STEPS)
-    """First step of the stage, counted from 0."""
+    """First step of the training stage, counted from 0."""
     from_tokens: int | None = Field(default=None, ge=1, le=10**18)
     """Begin the stage with the first step after this many tokens, instead of at `from_step`. Tokens
     are counted as samples times sequence length, including tokens without a loss."""
     path: Text | None = None
-    """Path of the stage's data, in the form of data.path. The data must be of the same data.kind.
-    The same data under a second path is rejected."""
+    """Path of the stage's data, in the form of data.path. The data must be of the same data.kind. A
+    job that names the same data under two different paths is rejected."""
     blend: tuple[BlendPart, ...] = ()
-    """Weighted data sets of the stage. A data set that an earlier stage used continues where that
-    stage stopped. With train.batch_tolerance, a new blend begins after the samples that earlier
-    steps deferred."""
+    """Weighted data sets of the training stage. A data set that an earlier stage used continues
+    where that stage stopped. With train.batch_tolerance, a new blend begins only after the samples
+    that earlier steps deferred have been used."""
     seq_length: int | None = Field(default=None, ge=1, le=100_000_000)
-    """Sequence length of the stage, in tokens."""
+    """Sequence length of the training stage, in tokens."""
     global_batch_size: int | None = Field(default=None, ge=1, le=MOST_SAMPLES)
-    """Global batch size of the stage. Setting it ends train.batch_ramp."""
+    """Global batch size of the training stage. Setting it ends train.batch_ramp."""
     rotary_base: int | None = Field(default=None, ge=1, le=10**12)
     """RoPE base (`rope_theta`) of the stage. It is required if the stage's sequence length exceeds
     the `max_position_embeddings` of model.hf."""
@@ -185,8 +185,8 @@ class StageConfig(Settings):
     """Number of steps of linear warm-up from 0 at the start of the stage. If null, there is none.
     """
     decay_steps: Steps | None = None
-    """Length of the stage's schedule, in steps. If null, the schedule lasts until the next stage
-    that has one, or until train.steps."""
+    """Length of the stage's learning-rate schedule, in steps. If null, the schedule lasts until the
+    next stage with a schedule of its own, or until train.steps."""
     lr_decay_style: DecayStyle | None = None
     """Shape of the stage's learning-rate decay, as in train.lr_decay_style."""
     lr_wsd_decay_steps: Steps | None = None
@@ -195,9 +195,10 @@ class StageConfig(Settings):
     lr_wsd_decay_style: EndStyle | None = None
     """Shape of the final decay of a WSD schedule."""
     schedule_from_step: int | None = Field(default=None, ge=0, le=MOST_STEPS)
-    """Continue the previous schedule, counted from this step, and change only the settings that the
-    stage names. With 0 and a lower `learning_rate`, the run's original curve is scaled down. If
-    null, a new schedule begins."""
+    """Continue the previous stage's learning-rate schedule instead of beginning a new one, and
+    count the schedule's steps from this step of the run. Only the schedule settings that this stage
+    gives are changed. For example, 0 with a lower `learning_rate` scales down the run's original
+    curve. If null, a stage with any schedule setting begins a new schedule."""
 
     @property
     def schedule_settings(self) -> dict[str, Any]:
@@ -225,11 +226,13 @@ class TrainConfig(Settings):
     any restart.
 
     Samples keep their order, none is skipped or repeated, and the learning-rate schedule counts
-    samples. The job still ends after train.steps, so it trains on up to this fraction fewer samples
-    and ends that much earlier on its schedule. Batches that are planned during train.batch_ramp
-    stay exact until the job is calibrated after the ramp. A rollback that skips data skips whole
-    steps, and so up to one more batch. Plans and steps.jsonl get the field `first_sample`, and
-    checkpoints get `next_sample`."""
+    samples. The job still ends after train.steps, so its total number of samples can fall short by
+    up to this fraction, and it then stops that much before the end of the schedule. No samples are
+    deferred during train.batch_ramp. If the job lost GPUs during the ramp, deferring begins after
+    the ramp, once everstep has rebalanced the batch from measured step times. A rollback that skips
+    data skips whole steps, so it may skip up to one extra batch. With a value above 0, the
+    controller's plans and steps.jsonl get the field `first_sample`, and checkpoints get
+    `next_sample`."""
     micro_batch_size: int = Field(ge=1, le=MOST_SAMPLES)
     """Number of samples in one forward pass of a replica. A replica's last microbatch may be
     smaller."""
@@ -237,7 +240,8 @@ class TrainConfig(Settings):
     """Keep the samples of each microbatch together after any failure, and compute `aux_loss` and
     the multi-token prediction loss per microbatch, as Megatron does. With false, a batch is split
     across replicas sample by sample, and `aux_loss` uses the expert load of the previous step. If
-    null, it is true with `aux_loss` or with a script's multi-token prediction loss."""
+    null, the setting is true for a model that uses `aux_loss`, and for a script with a multi-token
+    prediction loss."""
     split_batch_by: Literal["degree", "speed", "equal"] = "degree"
     """How the global batch is split across replicas. `degree` gives fewer samples to a reduced-TP
     replica, according to the share of the model on its busiest GPU. `speed` uses each replica's
@@ -250,14 +254,14 @@ class TrainConfig(Settings):
     document. The first token of a document then has no loss.
 
     A packed sequence then has the same losses and gradients as its documents taken one by one. The
-    loss is the mean over the remaining labels of the global batch, which `tokens` in steps.jsonl
-    counts. A document that is cut by the end of a sample counts as two. Multi-token prediction
-    stops at the end of a document. A router's auxiliary losses and expert bias count only positions
-    that have a loss, and `seq_aux_loss` balances each packed sequence.
+    loss is the mean over the remaining labels of the global batch, and `tokens` in steps.jsonl
+    counts those labels. A document that is cut by the end of a sample counts as two. Multi-token
+    prediction stops at the end of a document. A router's auxiliary losses and expert bias count
+    only positions that have a loss, and `seq_aux_loss` balances each packed sequence.
 
-    Local layers and context parallelism call attention once per document, so very short documents
-    are slow, and CP ranks can get unequal work. `apply_rope_fusion` is skipped with latent
-    attention and for microbatches of several samples."""
+    megatron-core's own (`local`) layers and context parallelism call attention once per document,
+    so very short documents are slow, and CP ranks can get unequal work. `apply_rope_fusion` is
+    skipped with latent attention and for microbatches of several samples."""
     stages: tuple[StageConfig, ...] = Field(default=(), max_length=1000)
     """Later training stages, in order, each with its own data, sequence length, batch size, rotary
     base or learning-rate schedule (docs/stages.md). The step count and the optimizer state carry
@@ -288,12 +292,13 @@ class TrainConfig(Settings):
     lr_wsd_decay_style: EndStyle = "exponential"
     """Shape of the final decay of a WSD schedule."""
     schedule_by_samples: bool = False
-    """Advance the learning-rate schedule as Megatron-LM does: by the samples before a step, divided
-    by train.global_batch_size. A warm-up then begins with a learning rate of 0."""
+    """Advance the learning-rate schedule as Megatron-LM does. The position in the schedule is the
+    number of samples consumed before a step, divided by train.global_batch_size. A warm-up then
+    begins with a learning rate of 0."""
     schedule_follows_ramp: bool = False
-    """With train.schedule_by_samples, count each smaller batch of train.batch_ramp as one step in
-    the lengths of the schedule, as Megatron-LM does with `--train-iters`. With false, the lengths
-    count full batches."""
+    """With train.schedule_by_samples, whether schedule lengths such as train.warmup_steps count
+    each smaller batch of train.batch_ramp as one step, as Megatron-LM does with `--train-iters`.
+    With false, these lengths count batches of train.global_batch_size."""
     revision: int = Field(default=2, ge=1, le=2)
     """Revision of everstep's training numerics. A resumed run keeps the revision that it began
     with. docs/loops.md lists the differences."""
@@ -312,10 +317,10 @@ class TrainConfig(Settings):
     freezing everything. `embedding.*` also freezes a tied output layer, and a frozen router keeps
     its expert bias.
 
-    A frozen parameter has no gradient and no Adam moments, so in bfloat16 it takes 6 bytes instead
-    of 18, and it is in no gradient all-reduce. Checkpoints have no moments for it (format 5), and
-    an export with `--optimizer` has zeros for them. MFU and the recovery traffic in `everstep plan`
-    count frozen parameters like trained ones."""
+    A frozen parameter has no gradient and no Adam moments, so in bfloat16 it takes 6 bytes per
+    element instead of 18, and the gradient all-reduce skips it. Checkpoints have no moments for it
+    (checkpoint format 5), and an export with `--optimizer` has zeros for them. MFU and the recovery
+    traffic in `everstep plan` count frozen parameters like trained ones."""
     adam_beta1: float = Field(default=0.9, ge=0, lt=1)
     """Decay rate of Adam's first moment."""
     adam_beta2: float = Field(default=0.95, ge=0, lt=1)
@@ -325,8 +330,8 @@ class TrainConfig(Settings):
     clip_grad: float = Field(default=1.0, ge=0, le=1e9)
     """Clip gradients to this global L2 norm. 0 turns clipping off."""
     max_skipped_updates: int = Field(default=20, ge=1, le=MOST_STEPS)
-    """Number of consecutive updates that may be skipped, because the loss or gradients are not
-    finite, before the job halts."""
+    """Number of consecutive optimizer updates that may be skipped, because the loss or gradients
+    are not finite, before the job halts."""
     seed: int = Field(default=1234, ge=0, lt=2**63)
     """Random seed of the initial weights and the sample order."""
     dtype: Literal["float64", "float32", "bfloat16", "float16"] = "float32"
@@ -339,31 +344,33 @@ class TrainConfig(Settings):
     loss_scale_window: int = Field(default=1000, ge=1, le=MOST_STEPS)
     """Number of consecutive steps without an overflow after which the loss scale doubles."""
     hysteresis: int = Field(default=2, ge=1, le=MOST_STEPS)
-    """Number of overflows after which the loss scale is halved."""
+    """Number of float16 gradient overflows after which the loss scale is halved."""
     shard_optimizer: bool = False
     """Use the distributed optimizer (ZeRO-1), which shards the optimizer state across the replicas.
     This setting and train.optimizer_mirrors may change when a run resumes.
 
-    Only replicas with one and the same layout own shards, one each. Any other replica, such as a
-    reduced-TP replica or the seventh of seven, sends its gradients to the owners and needs 6 bytes
-    per parameter. If there are too few replicas for two shards, every replica holds all of the
+    The replicas that own optimizer shards all have the same TP layout, and each owns one shard. Any
+    other replica sends its gradients to the owners, and needs 6 bytes per parameter. Examples are a
+    reduced-TP replica, and a replica that is left over when the shards and their backup copies are
+    dealt out evenly. If there are too few replicas for two shards, every replica holds all of the
     state."""
     optimizer_mirrors: int = Field(default=1, ge=0, le=2)
     """Number of backup copies (mirrors) of each optimizer shard, which other replicas keep up to
-    date by applying the same updates. This many holders of a shard can fail at once without a
-    rollback to a checkpoint. In a job with a single expert-parallel group, each expert has this
-    many mirrors too.
+    date by applying the same updates. This many of the replicas that hold a shard can fail at once
+    without a rollback to a checkpoint. In a job with a single expert-parallel group, each expert
+    has this many mirrors too.
 
     If an owner and its only mirror differ, nothing shows which is wrong, so use 2 where silent data
-    corruption matters. Mirrors are on other nodes than their owners if the layout allows it, and
-    `everstep plan` counts the expert mirrors that are not. Two nodes of full replicas suffice for
-    that, and three keep it so after a failure."""
+    corruption matters. A mirror is placed on a different node from its owner if the parallel layout
+    allows it. Two nodes of replicas at full TP are enough for that, and three nodes keep mirrors
+    and owners apart even after a failure. `everstep plan` counts the expert mirrors that share a
+    node with their owner."""
     gradient_bucket_bytes: Bytes = 4 * 1024 * 1024
     """Size of a gradient bucket, in bytes. Each bucket's all-reduce overlaps with the backward
     pass."""
     reshard_chunk_bytes: Bytes = 16 * 1024 * 1024
-    """Size of one message when state is resharded after a change of layout, in bytes. Resharding
-    needs memory for a few such messages."""
+    """Size of one message when weights and optimizer state are resharded for a new parallel layout,
+    in bytes. Resharding needs memory for a few such messages."""
     tensorboard: bool = False
     """Write TensorBoard logs to `tensorboard/` in the run directory: losses, learning rate,
     gradient norm, throughput, MFU, peak memory and save times. After an error, logging is retried
@@ -373,9 +380,9 @@ class TrainConfig(Settings):
     environment variables.
 
     `WANDB_PROJECT` names the project and `WANDB_RUN_GROUP` the group. The default group is the name
-    of the run directory, or JOB-PARENT-HASH if that name is `run`. Each new leading controller, and
-    each retry after a logging error, starts a new W&B run in that group. With `WANDB_MODE=offline`,
-    upload with `wandb sync RUN_DIR/wandb/offline-run-*`."""
+    of the run directory, or JOB-PARENT-HASH if that name is `run`. A new W&B run starts in that
+    group whenever another controller becomes the leader, and whenever logging is retried after an
+    error. With `WANDB_MODE=offline`, upload with `wandb sync RUN_DIR/wandb/offline-run-*`."""
     weights_digest_every: int = Field(default=100, ge=0, le=MOST_STEPS)
     """Number of steps between hashes of the full, unsharded weights. The last step is hashed too. 0
     turns hashing off."""
@@ -412,7 +419,7 @@ class RunConfig(Settings):
             "patternErrorMessage": "up to 63 lower-case letters, digits and dashes between them"
         },
     )
-    """Name of the job, which is also part of its keys in the store."""
+    """Name of the job, which is also part of its keys in the key-value store (memory or etcd)."""
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
     """The nodes, GPUs and spares."""
     parallel: ParallelConfig = Field(default_factory=ParallelConfig)
@@ -438,7 +445,7 @@ class RunConfig(Settings):
     health: HealthConfig = Field(default_factory=HealthConfig)
     """The detection of GPU failures, hangs and stragglers."""
     store: StoreConfig = Field(default_factory=StoreConfig)
-    """The store that holds the coordination state."""
+    """The key-value store (memory or etcd) through which the job's processes coordinate."""
     metrics: MetricsConfig = Field(default_factory=MetricsConfig)
     """The HTTP endpoints for Prometheus."""
     kubernetes: KubernetesConfig = Field(default_factory=KubernetesConfig)

@@ -19,7 +19,7 @@ from everstep.trainer.config.run import RunConfig
 
 Schema = Mapping[str, Any]
 SEPARATED: Final = 10**15
-"""The smallest bound that is written as a power instead of with commas."""
+"""The size from which a setting's limit is printed as a power instead of in digits with commas."""
 INDENT: Final = "    "
 
 

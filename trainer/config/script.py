@@ -39,8 +39,8 @@ class ScriptConfig(Settings):
     a snapshot of every step in host memory. `everstep` runs everstep's loop with the script's
     model, data and loss."""
     fallback: bool = False
-    """Let a job for Megatron's loop fall back to everstep's loop where only that loop can run it,
-    such as on CPUs. A dry run without `--loop` turns this on (docs/loops.md)."""
+    """Let a job for Megatron's loop fall back to everstep's loop when only everstep's loop can run
+    it, such as on CPUs. A dry run without `--loop` turns this on (docs/loops.md)."""
     calls_pretrain: bool | None = None
     """On everstep's loop, whether the script calls Megatron's `pretrain` instead of
     `everstep.train`. `everstep megatron` sets this. If it is null, as in job files of 0.3.0, a

@@ -32,10 +32,11 @@ BY_FLAGS: Final = (
     "megatron.why_not_fewer",
     "megatron.guests",
 )
-"""The settings that follow from the script's flags and may change, as no snapshot depends on them.
-"""
+"""The settings that follow from the script's flags and that `everstep update` may change, because
+no in-memory snapshot depends on them."""
 SOURCES: Final = "sources"
-"""The key under which an update on everstep's loop stores its data fingerprints, by path."""
+"""The key under which an `everstep update` on everstep's loop stores its data fingerprints, by
+path."""
 
 
 def value_of(config: RunConfig, name: str) -> Any:

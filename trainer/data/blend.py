@@ -16,7 +16,8 @@ from typing import Final
 import numpy as np
 
 MOST_PARTS: Final = 1 << 16
-"""The longest period of a blend. Finer weights are rounded, by less than 1/100,000 of their sum."""
+"""The most samples after which a blend's order of data sets repeats. Finer weights are rounded, by
+less than 1/100,000 of their sum."""
 
 
 class Blend:

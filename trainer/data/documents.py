@@ -39,8 +39,9 @@ EPOCHS: Final = 2
 
 Table = npt.NDArray[np.int64]
 """The index of an epoch, ``[2, documents + 1]``: the shuffled documents, and the token at which
-each begins. The last column has the total number of tokens. The table of a `Rest` lists segments of
-documents instead, and a third row has the offset of each segment in its document."""
+each begins. The last column has the total number of tokens. For the tokens that were left of an
+epoch when the sequence length changed (`Rest`), the table lists segments of documents instead, and
+a third row has the offset of each segment in its document."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,7 +38,8 @@ class Packed:
 
 
 Sample = Tokens | Packed
-"""Plain tokens are one causal sequence of seq_length + 1 tokens, with a loss on every label."""
+"""One training sample. A plain token array is one causal sequence of seq_length + 1 tokens, with a
+loss on every label."""
 
 
 class SampleSource(Protocol):

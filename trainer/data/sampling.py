@@ -22,7 +22,8 @@ import numpy as np
 import numpy.typing as npt
 
 MAXIMUM_COMBINED: Final = 2**21
-"""The most digests that add up exactly: 2**21 values below 2**32 sum to less than 2**53."""
+"""The most sample digests that add up exactly in float64: 2**21 values below 2**32 sum to less than
+2**53."""
 
 
 def sample_offsets(

@@ -33,13 +33,15 @@ from everstep.trainer.script import code_changes, command_line, snapshot, user_f
 from everstep.trainer.script.snapshot import Snapshot
 
 MOST_CODE_BYTES: Final = 400_000
-"""The size limit of an update's code. A plan may hold two updates, and etcd accepts 1.5 MB."""
+"""The size limit of the code in an `everstep update`. A controller's plan may hold two updates, and
+etcd accepts 1.5 MB."""
 RESTART: Final = "Stop the job, which saves a checkpoint, and start it with the new command."
 _OF_SCHEDULE: Final = re.compile(r"--(lr|min-lr|decoupled|adam|(\w+-)?weight-decay)")
 _SCHEDULE_OF_CHECKPOINT: Final = re.compile(r"--use-checkpoint-opt.param-scheduler")
 _OF_A_START: Final = ("--load", "--finetune", "--ckpt-step", "--pretrained-checkpoint")
 _SHAPES_NO_WEIGHT: Final = ("experts_per_token", "sequence_parallel", "gradient_bytes")
-"""The fields of `ModelSizesConfig` that may change."""
+"""The fields of `ModelSizesConfig` that `everstep update` may change, as no weight's shape depends
+on them."""
 
 
 def check_update(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:

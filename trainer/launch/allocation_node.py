@@ -65,8 +65,8 @@ from everstep.trainer.views.job_output import shown_job, shown_node
 
 END_FILE = "EVERSTEP_END_FILE"
 """The environment variable with the file that receives the job's exit code, followed by `again` if
-the job is to be requeued. srun's own exit code is that of its worst task, which may have been lost
-a week earlier."""
+the job is to be requeued. srun's own exit code is that of its worst task, and that task may have
+failed a week before the job ended."""
 FINAL = (ExitCode.COMPLETED, ExitCode.REFUSED, ExitCode.FAILED_ON_RESULT_VALIDATION)
 """The exit codes after which a job is never requeued."""
 

@@ -15,7 +15,7 @@ from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.written_job import Use, load_for
 
 RETRIES = 3
-"""The most times that the job is requeued after srun has died, since its latest checkpoint."""
+"""The most times that the job is requeued because srun died, counted since its last checkpoint."""
 SCRIPT = """\
 #!/bin/bash
 #SBATCH --job-name={job}

@@ -26,7 +26,8 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.script import snapshot, user_files
 
 STORE_SECONDS = 10.0
-"""The time that a process waits for the store to tell whether its job is already running."""
+"""The time that a process waits for the key-value store to tell whether its job is already running.
+"""
 
 
 def keep_script(script: str) -> None:

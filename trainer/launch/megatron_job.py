@@ -47,7 +47,7 @@ class Flags(msgspec.Struct, frozen=True, tag="Flags"):
     """The result of reading a script's flags for Megatron's loop."""
 
     settings: dict[str, dict[str, Any]]
-    """The sections of the job file that follow from the flags."""
+    """The sections of the job file that follow from the script's flags."""
     notes: list[str]
     files: tuple[str, ...]
     """The files of the modules that the script imported."""

@@ -62,7 +62,8 @@ class MegatronStart(Resumable):
     is_own_save: bool = False
     """Whether the checkpoints in `save` were written by the run in the run directory."""
     notes: tuple[str, ...] = ()
-    """Sentences for the user about newer checkpoints that are ignored, and about updates."""
+    """Sentences for the user about newer checkpoints that are ignored, and about `everstep update`.
+    """
     update: Update | None = None
     """The `everstep update` that stays in effect when the run resumes."""
 

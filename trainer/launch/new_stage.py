@@ -62,12 +62,12 @@ class Staged:
     since: int = 0
     update: dict[str, Any] | None = None
     notes: tuple[str, ...] = ()
-    """Lines that tell the user about the run's stages."""
+    """Lines that tell the user about the run's training stages."""
     problems: tuple[str, ...] = ()
     """The reasons why the job must not start."""
     aside: tuple[str, ...] = ()
-    """The text to show instead of `problems` if the job is also refused for other reasons, since a
-    confirmation would not help then."""
+    """The text to show instead of `problems` if the job is also refused for other reasons, since
+    confirming the change of training stages would not help then."""
 
     def recorded(self, run: RunSpec) -> RunSpec:
         """Return `run` with its training stage history, and any `everstep update` in effect."""

@@ -59,7 +59,8 @@ class Start:
     host: str | None = None
     """The address at which other nodes reach these workers, if it is given."""
     whole: bool = False
-    """Whether the whole job starts here, with its own store unless store.endpoints is set."""
+    """Whether the whole job starts here, with its own key-value store unless store.endpoints is
+    set."""
 
 
 def missing(start: Start) -> list[str]:

@@ -85,13 +85,14 @@ class Role:
     has_controller: bool = False
     """Whether a controller runs on this machine."""
     existing: Existing | None = None
-    """The way in which the launcher of a whole job handles a run in its directory. It is None for a
-    process of a multi-node job, which may already be running."""
+    """What the launcher of a whole job does if the run directory already holds a run. It is None
+    for a process of a multi-node job, because that job may already be running."""
     is_launched: bool = False
-    """Whether a launcher started this process, and so has already checked and written the run."""
+    """Whether a launcher started this process, and so has already checked the job and written its
+    run directory."""
     reads_run: bool = False
-    """Whether this process reads the earlier run although it has no controller. Most agents do not,
-    because a job may have thousands of them."""
+    """Whether this process reads the earlier run's files although it runs no controller. Most
+    agents do not, because a job may have thousands of them."""
 
     @classmethod
     def launcher(cls, config: RunConfig, existing: Existing) -> Role:

@@ -69,14 +69,15 @@ class Resumable:
 
     earlier: EarlierRun | None = None
     checkpoints: tuple[Checkpoint, ...] = ()
-    """The checkpoints at the shared location, newest first, without the ignored ones."""
+    """The checkpoints in shared storage, newest first, without the ignored ones."""
     on_disks: frozenset[CheckpointId] = frozenset()
     """The complete node-local checkpoints, if all nodes are on this machine."""
     ignored: tuple[str, ...] = ()
     is_chosen: bool = False
     """Whether the user chose the newest of these checkpoints with --from-step."""
     rolled_back_to: int | None = None
-    """The step to which the same command rolled back earlier, if the run has since passed it."""
+    """The --from-step that an earlier start already rolled back to, if the run has since trained
+    beyond that step."""
     is_multi_node: bool = False
     """Whether the job may have other hosts, so that only agents know the node-local checkpoints."""
     stage_notes: tuple[str, ...] = ()

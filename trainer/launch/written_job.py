@@ -35,7 +35,7 @@ _ONLY_FOR_MEGATRON: Final[dict[str, dict[str, Any]]] = {
     "health": HEALTH,
     "checkpoint": CHECKPOINT | {"every_seconds": None},
 }
-"""The values that a dry run writes for Megatron's loop, and that do not fit everstep's."""
+"""The settings that a dry run writes for Megatron's loop, and that do not suit everstep's loop."""
 
 
 class Use(NamedTuple):

@@ -23,23 +23,26 @@ from everstep.trainer.megatron_loop.errors import GuestUnfit
 
 WEIGHTS, FROZEN, BUFFERS, GRADIENTS, SUMS = "weights", "frozen", "buffers", "gradients", "sums"
 TO_GUESTS: Final = (FROZEN, WEIGHTS, BUFFERS)
-"""The flows that full replicas send to guests. Guests send all other flows."""
+"""The kinds of tensors (flows) that full-TP replicas send to reduced-TP guest replicas. The guests
+send all other kinds."""
 ORDERS_KEPT: Final = 3
-"""The number of orders kept in the store. No step ends before all guests have read its order."""
+"""The number of rank 0's latest instructions (`Order`) that stay in the TCPStore. No step ends
+before all reduced-TP guest replicas have read its instruction."""
 
 Table = dict[str, list[Block]]
-"""The blocks that a rank sends or receives in each flow."""
+"""The tensor slices that a rank sends or receives, by kind (flow), such as the weights."""
 
 
 class Order(msgspec.Struct, frozen=True):
     """Rank 0's instruction to the reduced-TP guest replicas to compute a step, or to stop."""
 
     progress: Progress | None
-    """The counters at the start of the step to compute. None tells the guests to stop."""
+    """The iteration and sample counters at the start of the step to compute. None tells the
+    reduced-TP guest replicas to stop."""
     committed: tuple[StepDone, ...] = ()
-    """The steps that were reported as committed since the previous order."""
+    """The steps that were reported as committed since the previous instruction."""
     pauses: bool = False
-    """Whether the ranks stop for a new plan."""
+    """Whether the ranks stop to wait for a new plan from the controller."""
 
 
 class Routes(NamedTuple):

@@ -70,7 +70,8 @@ class Index(msgspec.Struct, frozen=True):
     position: str
     """The rank's position within its replica. Ranks with equal positions have the same `values`."""
     entries: msgspec.Raw
-    """An encoded list of Entry. It is encoded only once, because it is the same in every step."""
+    """The shard's table of contents, as an encoded list of Entry. It is encoded only once, because
+    it is the same in every step."""
     values: bytes
     """Counters, random states, buffers and the like, as `torch.save` writes them."""
     unreported: tuple[StepDone, ...]

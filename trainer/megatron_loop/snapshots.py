@@ -40,7 +40,8 @@ from everstep.trainer.megatron_loop.snapshot_layout import (
 from everstep.trainer.megatron_loop.state_entries import StateUnsupported
 
 PIECE_SECONDS = 0.001
-"""The interval at which the copy thread checks whether a piece has reached the host."""
+"""The interval at which the copy thread checks whether part of a snapshot has reached host memory.
+"""
 
 
 class WeightsNotFinite(FloatingPointError):

@@ -34,13 +34,13 @@ _IN_COLLECTIVE: Final = re.compile(
     r"|/ntp/sync/guest_link\.py"
 )
 _IN_EVERSTEP: Final = re.compile(r"/trainer/megatron_loop/\w+\.py|/elastic/(rendezvous|snapshots)/")
-"""The files in which a rank waits for votes and snapshots."""
+"""The source files of everstep in which a rank waits for commit votes and in-memory snapshots."""
 _RARE: Final = re.compile(
     r"/(convert_frame|compile_fx|autotuner|cpp_extension)\.py|/triton/compiler/"
     r"|/torch/profiler/|/(dist_checkpointing|async_ckpt)/|/gpu_sniff_test\.py"
     r"| (create_cudagraphs|make_graphed_callables|check_param_hashes_across_dp_replicas)$"
 )
-"""The frames of work that occurs in few steps and may take minutes, such as compilation."""
+"""The stack frames of work that occurs in few steps and may take minutes, such as compilation."""
 
 
 def identity_of(assignment: Assignment) -> StackSnapshot:

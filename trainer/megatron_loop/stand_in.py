@@ -17,7 +17,7 @@ from msgspec import structs
 from everstep.health.heartbeat import Heartbeat
 
 LEAST_CPU_SHARE: Final = 0.1
-"""The fraction of a core that a busy rank uses at least. Waiting for the GIL uses about 0.01."""
+"""The smallest fraction of a core that a busy rank uses. Waiting for the GIL uses about 0.01."""
 PLACE: Final = "a call that holds Python's lock"
 
 

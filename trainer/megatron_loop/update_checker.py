@@ -15,7 +15,8 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.megatron_loop.children import Child
 
 CHECK: Final = "everstep.trainer.inspection.update:check_update"
-"""The function that checks an update. Only the child imports it and the launcher code it needs."""
+"""The function that checks an `everstep update`. Only the child process imports this function and
+the launcher code that it needs."""
 
 
 class UpdateChecker:

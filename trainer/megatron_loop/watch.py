@@ -41,7 +41,8 @@ from everstep.trainer.megatron_loop.stack_snapshot import Locator, identity_of
 from everstep.trainer.process.profiler import Profiler
 
 COLD_STEPS: Final = 2
-"""The number of warm-up steps, which compile kernels and connect, and so predict no step time."""
+"""The number of first steps that compile kernels and open connections, so that their duration does
+not predict later steps."""
 ENVIRONMENT: Final = {
     # NCCL's watchdog would abort the ranks that wait for a lost or stuck one, and their GPUs would
     # be blamed. everstep ends such waits.

@@ -25,7 +25,8 @@ from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.model.job_shape import module_grids
 
 FOREVER = timedelta(days=365)
-"""The timeout of the stores. The health monitor ends a long wait, and finds the rank at fault."""
+"""The timeout of the rendezvous store and torch's TCPStore. The health monitor ends a long wait,
+and finds the rank at fault."""
 
 
 def set_variables(assignment: Assignment) -> None:

@@ -28,8 +28,9 @@ from everstep.trainer.script import snapshot
 
 INSPECTION = "everstep.trainer.inspection.model"
 USUAL_BLOCKS = 4
-"""The default number of atoms per expert. More would send each token of an adopted expert to more
-slots, and improve the balance only a little."""
+"""The default number of sharding units (atoms) per expert. When a lost GPU's experts are spread
+over the other TP ranks, more units would send each token to more ranks, and improve the balance
+only a little."""
 
 
 class Checked(msgspec.Struct, frozen=True):

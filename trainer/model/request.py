@@ -15,12 +15,13 @@ class Request(msgspec.Struct, frozen=True):
     """The settings and provider function that define a model, for building or inspecting it."""
 
     options: dict[str, Any]
-    """Configuration fields. With a `provider`, they override the provider's values."""
+    """Fields of megatron-core's configuration. With a `provider`, they override the provider's
+    values."""
     provider: str | None = None
     positions: int = 4096
     """The number of learned position embeddings, unless the configuration sets one."""
     script: Script | None = None
-    """The script that acts as the provider, if there is one."""
+    """The training script that builds the model instead of a provider function, if any."""
     hf_config: str | None = None
     """The config.json of a model that Megatron Bridge provides."""
 

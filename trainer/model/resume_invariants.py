@@ -67,7 +67,7 @@ _LATER = (
     *("batch_ramp", "parameter_groups", "schedule_by_samples", "schedule_follows_ramp"),
     *("document_masking", "freeze"),
 )
-"""Settings that count as unset in a run that did not store them."""
+"""The `train` settings that later versions added. They count as unset in a run that lacks them."""
 _DROPOUT = ("model.hidden_dropout", "model.attention_dropout")
 _LOSS_SCALE = ("initial_loss_scale", "min_loss_scale", "loss_scale_window", "hysteresis")
 

@@ -30,13 +30,13 @@ class StageRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     trained: dict[str, Any]
     """The settings that the workers were started with."""
     sources: dict[str, str] = {}
-    """The fingerprint of the data at each path in these settings."""
+    """The fingerprint of the data at each path in the recorded settings."""
     asked: dict[str, Any] | None = None
     """The settings that the command asked for, or None if they are unknown."""
     since: int = 0
-    """The step at which the last confirmed change begins."""
+    """The first step of the latest change of training stages that the user confirmed."""
     update: dict[str, Any] | None = None
-    """The `id`, `step` and `settings` of an update that is not part of `trained`."""
+    """The `id`, `step` and `settings` of an `everstep update` that is not part of `trained`."""
 
     def flattened(self) -> StageRecord:
         """Return a copy with the settings from `everstep update` merged into `trained`."""

@@ -40,7 +40,7 @@ FORGIVING = (
     "health.quarantine_max_seconds=0.1",
     "rerun.transients_before_report=1000000",
 )
-"""The overrides for a job whose GPUs fail repeatedly on purpose."""
+"""The setting overrides for a job whose GPUs fail repeatedly on purpose."""
 
 
 @contextmanager
@@ -92,7 +92,7 @@ class Campaign:
     mtbf: float
     """The mean number of seconds from a recovery to the next fault."""
     is_reckless: bool
-    """Whether to inject faults that destroy the last copy of the state too."""
+    """Whether to also inject faults that destroy the last copy of some training state."""
     say: Callable[[str], None]
     history: list[InjectedFault] = field(default_factory=list)
     left_out: dict[str, str] = field(default_factory=dict)

@@ -28,7 +28,7 @@ from everstep.trainer.burn_in.findings import Finding, Outcome, compared, speed_
 IMPORT_SECONDS = 300.0
 """The time allowed for importing torch."""
 LIMITS = {"quick": 60.0, "long": 900.0}
-"""The seconds allowed for all tests of each level, after torch is imported."""
+"""The seconds allowed for all GPU tests of each level (quick or long), after torch is imported."""
 KILLED_SECONDS = 5.0
 """The time to wait for a killed process, which may never end if it is stuck in a driver."""
 STORE_SECONDS = 30.0

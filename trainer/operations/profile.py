@@ -22,7 +22,8 @@ from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.views.status import status_now
 
 LEAD_STEPS, LEAD_SECONDS = 3, 3.0
-"""The delay before several ranks begin, so that all get the request before the same step."""
+"""The delay before several ranks start profiling, so that all of them get the request in time to
+start at the same step."""
 
 
 PROGRESS_SECONDS = 5.0

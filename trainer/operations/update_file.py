@@ -16,9 +16,11 @@ from everstep.trainer.config.updated import value_of
 from everstep.trainer.launch.resume import Resumable, padded_as_before
 
 OF_THE_LAUNCH: Final = ("job", "cluster", "parallel", "store")
-"""The sections that an allocation or a Helm chart sets, so that the file may differ in them."""
+"""The sections that a Slurm or torchrun allocation or a Helm chart sets. The edited job file may
+differ from the running job in these sections."""
 OF_THE_TRAINING: Final = ("model", "train", "data")
-"""The sections in which a setting that the file omits has its default, as at a job's start."""
+"""The sections in which a setting that the edited job file omits takes its default, as it does when
+a job starts."""
 
 
 def overrides_of(file: Path, overrides: Sequence[str], running: RunConfig) -> tuple[str, ...]:

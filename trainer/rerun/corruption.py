@@ -21,7 +21,8 @@ from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.groups import Coordinate
 
 Digests = tuple[tuple[int, int], ...]
-"""For each kind of state, the digest of a slot's own atoms and the digest of replicated tensors."""
+"""For each kind of state, such as weights or Adam moments, the digest of a TP rank's own shards and
+the digest of the replicated tensors."""
 MODULUS = 1 << 64
 Holder = TypeVar("Holder", bound=Hashable)
 

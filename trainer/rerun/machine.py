@@ -36,8 +36,8 @@ from everstep.elastic.protocol.plan import PendingRerun
 from everstep.trainer.rerun.results import LocalBatchResult, StepResult, arbitrate
 
 MOST_RERUNS = 3
-"""The number of reruns in place, each with a new suspect result, before other GPUs rerun the step.
-"""
+"""The most times that a step is rerun on the same GPUs, each time with a new suspect result, before
+other GPUs rerun it."""
 
 
 class RerunMode(StrEnum):
@@ -74,9 +74,9 @@ class Next(Enum):
     """The action that a rank takes after a run of a step, such as committing or rerunning it."""
 
     COMMIT = auto()
-    """Apply the update."""
+    """Apply the optimizer update."""
     SKIP = auto()
-    """Commit the step without an update."""
+    """Commit the step without an optimizer update."""
     RUN_IN_PLACE = auto()
     """Run the step again on the same samples and GPUs."""
     RUN_ELSEWHERE = auto()
@@ -84,7 +84,7 @@ class Next(Enum):
     RUN_TO_APPLY = auto()
     """Run the step again to recompute its gradients, and commit it whatever the result is."""
     GIVE_UP = auto()
-    """Leave the step to the controller, and wait for its plan."""
+    """Stop rerunning the step, and wait for the controller to decide how the job continues."""
 
     @property
     def is_a_run(self) -> bool:

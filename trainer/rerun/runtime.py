@@ -26,7 +26,7 @@ from everstep.trainer.rerun.machine import Finding, Next, RerunMachine, RerunSta
 from everstep.trainer.rerun.results import LocalBatchResult, StepResult
 
 CLEARLY = 4
-"""The multiple of the tolerance that a difference must exceed to identify a GPU."""
+"""Two checksums must differ by more than this multiple of the tolerance to clearly blame a GPU."""
 MOST_TOLERANCE = 0.01
 """The largest default of `rerun.tolerance`. It suffices for 16-bit floats, because the loss and the
 gradient norm average their rounding errors."""

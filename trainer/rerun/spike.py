@@ -34,17 +34,19 @@ from everstep.elastic.config.numerics import SpikeConfig
 ABOVE_LARGEST = 3.0
 """The factor by which a spike's deviation from the trend exceeds the largest known deviation."""
 NEAR = 2.0 / 3.0
-"""The fraction of the threshold above which a value is near a spike."""
+"""The fraction of the spike threshold above which a loss or gradient norm is nearly a spike."""
 NEAR_LARGEST, STEPS_PER_RANK = 1.3, 64
-"""A value near a spike also exceeds 1.3 times a deviation that occurs once in 64 steps."""
+"""To count as nearly a spike, a value must also be above the trend by 1.3 times the deviation that
+occurs once in 64 steps."""
 STEPS_PER_TREND = 8
-"""The length of the window divided by the number of values that give the trend."""
+"""The trend is the median of the latest values. Their number is spike.window divided by this."""
 QUIET = 1e-4
-"""The smallest scatter, as a fraction of the trend, which allows for rounding."""
+"""The lower limit of the median absolute deviation, as a fraction of the trend. The limit keeps
+rounding errors from looking like spikes."""
 LEAST, LARGEST_LOGARITHM = 1e-300, 700.0
 """Limits for logarithms: a norm may be 0, and exp overflows above about 709."""
 FIRST_VALUES = 100
-"""The number of initial values that megatron-core's rule observes."""
+"""The number of initial values from which megatron-core's spike rule learns what is normal."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,9 +39,11 @@ from everstep.trainer.rerun.state_digest import (
 )
 
 MULTIPLIERS = (1, 0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9)
-"""A multiplier for each kind of state, so that the same change in two kinds does not cancel out."""
+"""The factors on the digests of the weights and of each Adam moment. They differ, so that the same
+change in two of these tensors does not cancel out."""
 COPIED, EXPERTS, GATHERED = 0x94D049BB133111EB, 0xD6E8FEB86659FD93, 0xA0761D6478BD642F
-"""The multipliers for replicated tensors, expert-parallel experts and gathered parameters."""
+"""The factors on the digests of replicated tensors, expert-parallel experts and all-gathered
+parameters."""
 
 
 class StateCheck:

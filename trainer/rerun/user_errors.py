@@ -25,7 +25,7 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.rerun.machine import Finding
 
 MOST_ROUNDS = 3
-"""The number of transient errors in one step at which the job halts."""
+"""The number of transient errors of user code in one step at which the job halts."""
 MOST_CALLBACK_ERRORS = 3
 """The number of consecutive callback errors after which a worker is replaced, provided that the
 callback succeeds on another worker."""
@@ -59,7 +59,7 @@ class Attempt:
     unreadable: frozenset[Coordinate] = frozenset()
     """The ranks among `raised` that could not read their samples."""
     differing: frozenset[Coordinate] = frozenset()
-    """The ranks that must share a batch, but read different samples."""
+    """The ranks that should have read the same batch, but read different samples."""
     what: str = ""
     """A description of the first failure."""
     remedy: str = ""

@@ -218,7 +218,8 @@ TABLE: Final = (
         "The script builds its model with these flags, and with all fields of TransformerConfig.",
     ),
 )
-"""Rows of a treatment, the name patterns that it applies to, and an explanation for users."""
+"""How everstep's loop treats Megatron's arguments. Each row has a treatment, the patterns of the
+argument names that it applies to, and an explanation for users."""
 
 
 def fate_of(name: str, of_model: Collection[str]) -> tuple[Fate, str]:

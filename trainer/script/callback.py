@@ -16,7 +16,8 @@ from everstep.health.formatting import duration
 from everstep.trainer.script.tracebacks import USER_ERRORS, UserError, is_device_error
 
 MOST_PRINTED_BYTES = 4096
-"""The limit on the captured output of one call. The worker's log has the full output."""
+"""The limit on the captured output of one call of the user's callback. The worker's log has the
+full output."""
 INTERRUPT = signal.SIGRTMIN
 """The signal that interrupts a callback. SIGALRM is left for the script to use."""
 

@@ -38,7 +38,8 @@ from xxhash import xxh3_64_hexdigest
 from everstep.elastic.linux.system_calls import memfd_create
 
 ARCHIVE: Final = "EVERSTEP_CODE"
-"""Environment variable with the path from which a process reads the snapshot of its parent."""
+"""The environment variable with the path from which a process reads its parent's copy of the user's
+code."""
 INDEX: Final = "snapshot.json"
 MOST_DIGESTS: Final = 5000
 """The number of file names and digests that fit into one etcd value, which is limited to 1.5 MiB.
@@ -49,7 +50,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     """A copy of the user's code at one moment."""
 
     entry: str
-    """The script or provider for which the snapshot was taken."""
+    """The script or provider function for which the snapshot was taken."""
     home: str
     """The script's directory, or the working directory if there is no script."""
     files: dict[str, bytes] = {}
@@ -60,7 +61,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     """The path of each file that the job is known to import, by a name that is the same on every
     host, such as ``package/module.py``."""
     is_complete: bool = False
-    """Whether a trial run of the job has added the imports that its source does not show."""
+    """Whether the imports that the source code does not show have been added, by running the job's
+    code once."""
 
     def digests(self) -> dict[str, str]:
         """Return the digest of each imported file, by its name."""

@@ -29,7 +29,8 @@ class Task:
     batch = ReplicaBatch
     metrics: tuple[str, ...] = ()
     counted = 0
-    """The length of `ForwardBackward.counts`, or 0 if every label counts as a token."""
+    """The number of totals that a custom loss function reports (`ForwardBackward.counts`), or 0 if
+    every label counts as a token."""
     on_step: Callable[[Mapping[str, Any]], object] | None = None
 
     def __init__(self, config: RunConfig) -> None:

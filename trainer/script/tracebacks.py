@@ -24,7 +24,7 @@ class UserError(NamedTuple):
     """A phrase for the code that raised `error`, or the whole description if `error` is None."""
     error: BaseException | None
     data_steps: tuple[int, ...] = ()
-    """The steps of the data order that contain the samples involved."""
+    """The numbers of the global batches, in data order, that contain the samples involved."""
     is_reading: bool = False
     """Whether the failure happened while the samples were read."""
 

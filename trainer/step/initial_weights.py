@@ -41,7 +41,7 @@ RESIDUAL_PROJECTIONS = (
 )
 QUANTILES = 1 << 16
 ONE = 1 << 22
-"""The value of one standard deviation in the table of quantiles."""
+"""The integer that stands for one standard deviation in the table of normal quantiles."""
 
 # torch multiplies signed integers, which gives the same bits as unsigned ones.
 _GOLDEN = 0x9E3779B97F4A7C15 - 2**64

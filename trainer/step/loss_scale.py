@@ -28,7 +28,7 @@ class LossScale(NamedTuple):
     value: float
     """The loss scale of the next step."""
     fine: int
-    """The number of consecutive finite steps."""
+    """The number of consecutive steps without an overflow."""
     left: int
     """The number of further overflows after which the scale falls (the hysteresis)."""
     overflows: int = 0
@@ -73,7 +73,8 @@ class LossScale(NamedTuple):
 
 
 NO_SCALE: Final = (0.0, 0, -math.inf, 0, 0)
-"""Fields below those of any loss scale, which a rank without one gives to a MAX all-reduce."""
+"""The values that a rank without a loss scale contributes to a MAX all-reduce of `LossScale`. They
+never exceed those of a real loss scale."""
 
 
 def initial_scale(train: TrainConfig) -> LossScale:

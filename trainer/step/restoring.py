@@ -48,7 +48,7 @@ from everstep.trainer.step.shard_state import ShardState
 from everstep.trainer.step.weights_digest import WeightsDigest
 
 ROUND_SECONDS = 1.0
-"""The longest time that ranks wait for the readers between two all-reduces."""
+"""The longest wait between the all-reduces that check whether a checkpoint has been read."""
 NAMED = 10
 """The most parameters that an error lists if the checkpoint does not match the model."""
 
@@ -70,7 +70,7 @@ class Restoring:
     token: str
     """The job's authentication token, for files that agents serve."""
     lost: set[tuple[CheckpointSource, ...]] = field(default_factory=set)
-    """The checkpoint sources of earlier plans in which an agent was lost."""
+    """The checkpoint sources of earlier attempts that failed because a serving agent was lost."""
 
     def read(
         self,

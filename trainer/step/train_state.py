@@ -50,10 +50,11 @@ class TrainState:
     plan: Plan
     place: Coordinate
     train: TrainConfig
-    """The training settings and stages under this plan."""
+    """The `train` settings, with the training stages of the controller's current plan."""
     held: tuple[Optimizer, ...]
-    """The optimizer of the dense tensors. With expert parallelism, it is followed by the optimizer
-    of this rank's experts, and then by those of the experts that this rank mirrors."""
+    """The rank's optimizers, starting with that of the dense tensors. With expert parallelism, the
+    optimizer of this rank's experts follows, and then those of the experts that this rank backs up
+    (mirrors)."""
     totals: Totals
     chunks: tuple[nn.Module, ...]
     passes: ForwardBackward

@@ -32,7 +32,7 @@ from everstep.trainer.step.layout_switch import LayoutSwitch
 from everstep.trainer.step.vote import Vote
 
 MOST_UNFINALIZED = 16
-"""The most saves that may be waiting for their manifests. There are rarely more than two."""
+"""The most checkpoints that may be waiting for their manifests. There are rarely more than two."""
 
 
 class Training(LayoutSwitch):

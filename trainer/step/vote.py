@@ -24,12 +24,13 @@ class Vote(NamedTuple):
     loss_sum: float
     tokens: float
     digest_upper: float
-    """The upper half of the sample digest. Both halves are exact for up to 2**21 samples."""
+    """The upper half of the digest of the step's samples. The sums of both halves are exact for up
+    to 2**21 samples."""
     digest_lower: float
     pause: float
     """The number of ranks that were asked to stop after this step."""
     save: float
-    """The number of ranks that were asked for a checkpoint at the shared location."""
+    """The number of ranks that were asked for a checkpoint in shared storage."""
     save_locally: float
     """The number of ranks that were asked for a node-local checkpoint."""
     writing: float
@@ -38,18 +39,21 @@ class Vote(NamedTuple):
     norm_bounds: float = 0.0
     spikes: float = 0.0
     informed: float = 0.0
-    """The number of ranks that know enough steps to detect spikes. `loss_bounds`, `norm_bounds` and
-    `spikes` are sums over these ranks."""
+    """The number of ranks that have seen enough steps to detect loss spikes. `loss_bounds`,
+    `norm_bounds` and `spikes` are sums over these ranks."""
     valid_loss_sum: float = 0.0
     valid_tokens: float = 0.0
     skipped: float = 0.0
-    """A flag that is set after the vote if the step gets no update, whatever its result."""
+    """A flag that is set after the all-reduce if the step's optimizer update is skipped regardless
+    of its result."""
     user_errors: float = 0.0
     """The number of exceptions in the data set or the loss function, and of invalid token IDs."""
     batch_balance: float = 0.0
-    """Zero unless ranks that must share a batch read different ones (`trainer.step.user_code`)."""
+    """A value that is zero unless ranks that should read the same batch read different ones
+    (`trainer.step.user_code`)."""
     callback_errors: float = 0.0
-    """The number of consecutive steps right before this one after which the callback raised."""
+    """The number of consecutive steps, up to the previous one, in which the user's callback raised
+    an exception."""
 
     @classmethod
     def of(cls, numbers: Sequence[float]) -> Vote:

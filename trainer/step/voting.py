@@ -42,10 +42,10 @@ class Voting:
     prepared: Callable[[], None]
     """A function that is called once this rank holds its all-reduced gradients."""
     ep_group_tokens: int = 0
-    """The token positions of the EP group's last run, including masked ones. This number only
-    scales results that are compared with other results for the same samples."""
+    """The number of tokens, including masked ones, in the EP group's latest run of a step. This
+    number only scales results that are compared with other results for the same samples."""
     metric_sums: Sequence[float] = ()
-    """The sums of the script's metrics from the last vote."""
+    """The sums of the script's metrics from the last commit vote."""
 
     def hold(
         self, batch: ReplicaBatch, numbers: Tensor | None

@@ -47,9 +47,9 @@ class Comparison:
     tolerance: float
     """The largest absolute difference of losses that counts as equal."""
     steps_a: int
-    """The number of committed steps in a's steps.jsonl."""
+    """The number of committed steps in the first run's steps.jsonl."""
     steps_b: int
-    """The number of committed steps in b's steps.jsonl."""
+    """The number of committed steps in the second run's steps.jsonl."""
     first_missing_step: int | None
     """The first step that only one of the runs committed."""
     max_loss_difference: float
@@ -61,15 +61,15 @@ class Comparison:
     first_nan_step: int | None
     """The first step whose loss is NaN in exactly one run."""
     first_sample_step: int | None
-    """The first step that consumed different samples."""
+    """The first step in which the two runs consumed different samples."""
     weights_compared: int
     """The number of steps for which both runs have a digest of the weights."""
     first_weights_step: int | None
     """The first step whose digests of the weights differ."""
     outcome_a: str
-    """The outcome in a's summary.json, or "no summary" without that file."""
+    """The outcome in the first run's summary.json, or "no summary" without that file."""
     outcome_b: str
-    """The outcome in b's summary.json, or "no summary" without that file."""
+    """The outcome in the second run's summary.json, or "no summary" without that file."""
     settings: Mapping[str, tuple[object, object]] | None
     """Both values of each setting that differs, or None if a run has no config.yaml."""
     first_batch_step: int | None = None

@@ -13,7 +13,7 @@ from everstep.elastic.run_files.script_output import WorkerLogs, passed_on, writ
 from everstep.trainer.config.run import RunConfig
 
 PATIENCE_SECONDS = 10.0
-"""The time for which a node waits for a blocked output after its job has ended."""
+"""The time for which a node waits for a blocked output stream after its job has ended."""
 
 
 @contextmanager

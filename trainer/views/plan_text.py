@@ -37,8 +37,8 @@ from everstep.trainer.views.plan_formatting import (
 )
 
 TABLES_SHOWN = 6
-"""The most groups of identical replicas that get a table of TP slots. The others get only a title.
-"""
+"""The most groups of identical replicas for which a table of TP slots is printed. The others get
+only a title."""
 
 ANY_WIDTH = 10_000
 """A terminal width at which every table fits."""

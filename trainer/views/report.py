@@ -124,7 +124,7 @@ CAUSES = (
     "training with missing GPUs",
     "checkpoint saves",
 )
-"""The labels of the fields of `Cost`, in order."""
+"""The labels of the causes of lost time, in the order of the fields of `Cost`."""
 KEPT = Told | StartEntry | CheckpointEntry
 
 
@@ -137,7 +137,7 @@ class _Run:
     rates: Series = field(default_factory=Series)
     """The tokens per second of each step."""
     sums: dict[tuple[Any, ...], dict[str, Any]] = field(default_factory=dict)
-    """Totals of the steps by GPU count and peak FLOP/s, because a run may have millions."""
+    """Totals over the steps, by GPU count and peak FLOP/s. A run may have millions of steps."""
     stalls: list[float] = field(default_factory=list)
     """The seconds for which each checkpoint save blocked training."""
     told: list[JournalEntry] = field(default_factory=list)

@@ -40,8 +40,8 @@ _YARN: Final = {
     for name, value in YARN_OPTIONS.items()
     if name != "yarn_correction_range_round_to_int"
 }
-"""The YaRN fields under their names in latent attention, which always rounds the correction range.
-"""
+"""The YaRN defaults, under the field names that multi-latent attention uses. That attention always
+rounds the correction range, so it has no field for the rounding."""
 _LATENT: Final = {
     **_YARN,
     "rotary_scaling_factor": 40.0,

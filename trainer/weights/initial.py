@@ -31,7 +31,7 @@ UNSEEN = (
     *("num_attention_heads", "num_query_groups", "activation_func", "layernorm_epsilon"),
     *("rotary_base", "rotary_percent"),
 )
-"""Settings that the shapes of a model's tensors do not show."""
+"""The model settings that cannot be inferred from the shapes of a model's tensors."""
 _OF_TRAINING = re.compile("loss|balancing|update_rate|^mtp_|layer_freq")
 
 

@@ -30,7 +30,8 @@ TORCH_DIST, TORCH_DCP, TORCH, SNAPSHOT = "torch_dist", "torch_dcp", "torch", "sn
 """The checkpoint formats. fsdp_dtensor has the files of torch_dcp, and agents write snapshots."""
 METADATA, BACKENDS, MANIFEST = ".metadata", "metadata.json", "integrity.json"
 COMMON_FILE, COMMON_ENTRY = "common.pt", "common_state/shard_0_1"
-"""Older Megatron versions store arguments and counters in a file, and newer ones as an entry."""
+"""Where a checkpoint keeps its arguments and iteration counters: a file in older Megatron versions,
+and an entry of the distributed checkpoint in newer ones."""
 
 _CHECKPOINT: Final = re.compile(r"iter_(\d+)|release")
 _SNAPSHOT: Final = re.compile(r"snapshot-(\d+)-g\d+")

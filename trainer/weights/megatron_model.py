@@ -28,7 +28,7 @@ _OWN_LAYERS: Final = (
     "heterogeneous_layers_config_path",
     "yaml_cfg",
 )
-"""Settings that describe layers somewhere else than in the checkpoint."""
+"""The Megatron settings that point to layer definitions outside the checkpoint."""
 _USUAL_SPEC: Final = re.compile(
     r"megatron\.[\w.]*\.(default|transformer_engine|local)_layer_spec|get_gpt_decoder_block_spec"
 )

@@ -32,7 +32,8 @@ _TIKTOKEN_WORDS: Final = {
     "v1": WORDS.partition("ve|re)|")[2].replace("{1,3}", ""),
     "v2": O200K_WORDS.replace("(?i:'s|'t|'re|'ve|'m|'ll|'d)?", "").replace("{1,3}", ""),
 }
-"""Megatron splits text as OpenAI does, but with single digits and without contractions."""
+"""The pre-tokenization pattern for each --tiktoken-pattern. Megatron splits text as OpenAI does,
+but into single digits and without a rule for contractions."""
 
 
 def of_command_line(words: Sequence[str]) -> dict[str, Any]:

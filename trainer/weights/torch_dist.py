@@ -43,7 +43,8 @@ _OTHER_NAMES: Final = {
     ".mtp_model_layer.": ".transformer_layer.",
     "decoder.final_layernorm.": "decoder.final_norm.",
 }
-"""Megatron's different names in multi-token prediction layers and in a HybridModel."""
+"""The parts of tensor names that Megatron spells differently in multi-token prediction layers and
+in a HybridModel."""
 _WITH_EXTRA_STATE: Final = re.compile(
     r"(.*(?:linear_\w+|output_layer|layernorm|core_attention))\.(?:weight|softmax_offset)"
 )

@@ -38,7 +38,8 @@ from everstep.trainer.weights.sources import Saved, WeightSource
 from everstep.trainer.weights.torch_dist import Megatron
 
 _OF_TENSORS: Final = re.compile("mtp_num_layers|columns_per_atom|moe_.*(aux_loss|balancing).*")
-"""Fields that no config.json has, and on which the tensors of a checkpoint depend."""
+"""A pattern for the configuration fields that affect a checkpoint's tensors, but that no
+config.json has."""
 
 
 @dataclass(frozen=True, slots=True)

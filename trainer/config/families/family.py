@@ -79,31 +79,35 @@ class Family:
     architecture: str
     """The name of the model's class in transformers and vLLM."""
     settings: Callable[[Keys, Ours], Ours]
-    """The function that translates the family's own keys of a config.json, given the common sizes.
-    """
+    """The function that translates the config.json keys that are specific to this family into model
+    settings. It also receives the sizes that all families share."""
     tensor_names: Mapping[str, str] = field(default_factory=dict)
-    """Patterns in everstep's tensor names, and their replacements before the common renaming."""
+    """Patterns in everstep's tensor names, and their replacements for this family. They apply
+    before the renaming that all families share."""
     forced_tokenizer: str | None = None
     """The class that AutoTokenizer of transformers 5 uses, whatever tokenizer_config.json says."""
     stacks_experts: bool = False
-    """Whether all experts of a layer are stored in one tensor, inputs before outputs."""
+    """Whether all experts of a layer are stored in one tensor, with the input dimension before the
+    output dimension."""
     keys: Callable[[Ours, Theirs], Theirs] = lambda _ours, _theirs: {}
-    """The inverse of `settings`, which returns the family's own keys for a trained model.
+    """The inverse of `settings`, which returns the family's own config.json keys for a trained
+    model.
 
-    It receives the common keys, which it may replace or remove, and the model under megatron-core's
-    names, with all defaults and patterns resolved (`trainer.weights.hf_config`). It should write
-    only what the family's readers compute, and check nothing: the result is read back, and a model
-    that differs is rejected."""
+    It receives the keys that all families share, which it may replace or remove, and the model
+    under megatron-core's names, with all defaults and patterns resolved
+    (`trainer.weights.hf_config`). It should write only what the libraries that load this family
+    really compute, and check nothing: the result is read back, and a model that differs is
+    rejected."""
     defaults: Mapping[str, Any] = field(default_factory=dict)
     """The values that transformers assumes for keys that a config.json omits."""
     prepare: Callable[[Keys], None] = lambda _keys: None
-    """The function that rewrites keys which the family spells or derives differently, before the
-    common keys are read."""
+    """The function that rewrites config.json keys which the family spells or derives differently,
+    before the keys that all families share are read."""
     kept: tuple[str, ...] = ()
     """The config.json keys that do not affect training. An export copies them from the Hugging Face
     model that the run started from."""
     same_as: str | None = None
-    """The family that this one equals under another name, and is exported as."""
+    """The family that has the same architecture under another name. Exports use that family."""
     interleaves_gates: bool = False
     """Whether gate and up columns alternate in the tensor of stacked experts."""
     expert_names: tuple[str, str, str] = ("gate_proj", "up_proj", "down_proj")

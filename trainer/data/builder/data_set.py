@@ -54,11 +54,11 @@ SUFFIXES: Final = (
     *(f"{MARKS}.sums", f"{MARKS}.bin", f"{MARKS}.idx"),
     *(".sums", ".bin", ".idx", ".json"),
 )
-"""The output files in the order in which they appear, so that conversations never lack their mask.
-"""
+"""The suffixes of the output files, in the order in which the files appear. The loss mask comes
+first, so that chat data never exists without it."""
 JOINING: Final = "joining"
-"""A file in PREFIX.parts that shows that the parts are being joined. It has a digest of the inputs.
-"""
+"""A marker file in PREFIX.parts that shows that the partial outputs are being merged. It holds a
+digest of the inputs."""
 
 
 class Built(msgspec.Struct, frozen=True):

@@ -17,7 +17,8 @@ from everstep.trainer.data.builder.readers import PIECE, Document
 from everstep.trainer.data.builder.tokenizers import Bytes, Tokenizer
 
 CONTEXT: Final = 256
-"""The number of characters on each side of a cut that are assumed to affect its tokens."""
+"""When a long text is cut into pieces, the number of characters on each side of the cut that are
+assumed to affect the tokens there."""
 TRIED_CUTS: Final = 16
 WORD_END: Final = re.compile(r"(?<=\w)\W")
 

@@ -46,7 +46,8 @@ PUBLISHED: Final = {
     128_000: (128_001, WORDS),  # Llama 3
     199_998: (199_999, O200K_WORDS),  # o200k_base
 }
-"""The end-of-document id and pattern of each published tiktoken file, by its number of ranks."""
+"""The end-of-document id and pre-tokenization pattern of each published tiktoken file, by the
+number of tokens in the file."""
 
 
 class Tokenizer(Protocol):

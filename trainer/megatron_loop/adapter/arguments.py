@@ -31,7 +31,8 @@ _SWITCHED_OFF: Final[dict[str, dict[str, Any]]] = {
         "fault_injector_num_ranks": None,
     },
 }
-"""The flags that are switched off, with their default values, grouped by the reason."""
+"""The Megatron flags that everstep switches off, with their default values, grouped by the reason.
+"""
 _LOCAL_CHECKPOINTS: Final[dict[str, Any]] = {
     "non_persistent_ckpt_type": None,
     "non_persistent_save_interval": None,

@@ -27,7 +27,8 @@ PRIVATE = (
 
 PRETRAIN: Final = "megatron.bridge.training.pretrain"
 _SECTIONS: Final = ("rng", "dist", "optimizer", "ddp", "train", "validation", "checkpoint")
-"""The sections that are read as flags. If several have the same field, the last one wins."""
+"""The sections of Bridge's ConfigContainer whose fields are read as Megatron flags. If several have
+the same field, the last one wins."""
 _RENAMED: Final = {
     "num_experts": "num_moe_experts",
     "swiglu": "gated_linear_unit",

@@ -26,7 +26,8 @@ PRIVATE = ("megatron.core.rerun_state_machine:RerunDataIterator.iterable",)
 
 READS_PER_STATE: Final = 64
 """The number of microbatches between two saves of a loader's state. It must exceed the number of
-loader workers, because Energon's state is wrong after a restore until each worker has delivered."""
+loader workers, because Energon's state is wrong after a restore until each worker has delivered a
+batch."""
 _METHODS: Final = (
     ("save_state", "restore_state"),
     ("save_state", "load_state"),

@@ -31,7 +31,8 @@ PRIVATE = (
 )
 
 _SIZES = ("data_parallel_size", "batch_parallel_size")
-"""The arguments by which Megatron counts samples. Version 0.19 has only the first."""
+"""The Megatron arguments that hold the data-parallel size by which samples are counted. Version
+0.19 has only the first."""
 
 
 def install(

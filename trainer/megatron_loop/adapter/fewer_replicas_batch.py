@@ -22,11 +22,11 @@ class Guests:
     """How many of each step's microbatches the job's reduced-TP guest replicas run."""
 
     shares: tuple[tuple[int, int], ...] = ()
-    """For each guest: its data-parallel size, and the microbatches of each of its replicas."""
+    """For each reduced-TP guest, its data-parallel size and its microbatches per replica."""
     planned: int = 1
     """The total number of microbatches in the step for which `shares` was planned."""
     own: int | None = None
-    """The number of this rank's guest, or None if the rank is in a full replica."""
+    """The number of this rank's reduced-TP guest, or None if the rank's replica runs at full TP."""
 
     def share(self, microbatches: int) -> range:
         """Return the range of a step's microbatches that this rank's group of replicas runs.
@@ -47,14 +47,15 @@ class Replicas:
     """
 
     full: int
-    """The data-parallel size of the full job."""
+    """The job's original data-parallel size, before any failure."""
     remaining: int
-    """The data-parallel size of this rank's world."""
+    """The current data-parallel size of this rank's torch.distributed world."""
     own: int
     """The data-parallel rank of this process."""
     stages: int = 1
     interleaved: int = 0
-    """The microbatches that a virtual pipeline stage runs in a row, or 0 without virtual stages."""
+    """The number of microbatches that a virtual pipeline stage runs in a row, or 0 without virtual
+    stages."""
     guests: Guests = Guests()
 
     @property

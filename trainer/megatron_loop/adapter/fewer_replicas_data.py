@@ -56,7 +56,8 @@ def install(replicas: Callable[[], Replicas], evaluation_count: Callable[[], int
 
 
 StepCounts = Callable[[SampleOrder], Iterator[int]]
-"""A function that yields the full job's microbatches per replica for each step of a loader."""
+"""A function that yields, for each step of a data loader, the number of microbatches per replica at
+the job's original data-parallel size."""
 
 
 class DealtSampler:

@@ -58,8 +58,9 @@ _CHANGED: Final[dict[str, Any]] = {
     "delay_wgrad_compute": False,
     "moe_enable_deepep": False,
 }
-"""The arguments that override the script's in a guest. Not every version has all of them.
-guest_limits.py lists the arguments that a guest can neither support nor override."""
+"""The Megatron arguments that override the script's in a reduced-TP guest replica. Not every
+Megatron version has all of them. guest_limits.py lists the arguments that such a replica can
+neither support nor override."""
 _SEED_STRIDE: Final = 1_000_003
 """The distance between seeds, which exceeds all per-rank offsets that Megatron adds to a seed."""
 

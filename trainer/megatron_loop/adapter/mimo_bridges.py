@@ -28,7 +28,8 @@ PRIVATE = (
 )
 
 _SPLIT_SIZES = "_mimo_bridge_split_sizes"
-"""The attribute of a tensor that tells Megatron's bridge how many rows each peer gets."""
+"""The attribute of a tensor that tells Megatron's bridge communicator between MIMO modules how many
+rows each peer gets."""
 
 Deliveries = Sequence[Sequence[Piece]]
 

@@ -22,7 +22,8 @@ from everstep.trainer.megatron_loop.adapter.external_loaders import ExternalLoad
 PRIVATE = ("megatron.core.rerun_state_machine:RerunDataIterator.iterable",)
 
 AsReplica = Mapping[int, Callable[[], AbstractContextManager[None]]]
-"""For some replicas of the full job, a context in which this rank appears to belong to it."""
+"""For some of the job's original replicas, a context manager in which this rank appears to belong
+to that replica."""
 
 
 class DealtLoader:

@@ -32,7 +32,8 @@ _FLAGS: Final = {
     "dataloader_save": "writes the state of one data loader for each replica",
 }
 _NO_OBSTACLES: Final = dict.fromkeys(("dataloader_type", "llm_dp", "mimo_llm_world_size"))
-"""The arguments that keep other jobs from shrinking, but that mimo_fewer_replicas.py handles."""
+"""The Megatron arguments that keep other jobs from running on fewer replicas, but that
+mimo_fewer_replicas.py handles for MIMO jobs."""
 
 
 class Grids:

@@ -37,7 +37,8 @@ OFFLOADED = "offloaded weight"
 CLIPPED = "clipped weight"
 SCALE = "scale of "
 IS_RELOADED = "everstep_is_reloaded"
-"""The attribute that marks the frozen parameters that every start loads from a checkpoint."""
+"""The attribute that marks the frozen parameters that a rank loads from a checkpoint whenever it
+starts."""
 
 
 class Source(Protocol):

@@ -37,7 +37,7 @@ class Finding(Enum):
     """The outcome of the rerun state machine's checks of a step, which is the same on all ranks."""
 
     PASSED = auto()
-    """No result was rejected."""
+    """Megatron's rerun state machine rejected no result."""
     TOLERATED = auto()
     """A check that is not fatal rejected a result."""
     TRANSIENT = auto()

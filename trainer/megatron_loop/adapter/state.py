@@ -39,13 +39,14 @@ COUNTERS = (
     "consumed_valid_samples",
     "consumed_train_bins",
 )
-"""The counters that Megatron keeps in its arguments up to 0.20. Later versions have a TrainState.
-"""
+"""The sample counters that Megatron keeps in its arguments up to version 0.20. Later versions keep
+them in a TrainState."""
 MAX_LOGITS = "current_max_attn_logits"
 """The attribute that --qk-clip reads. It is None between steps, unless an evaluation has set it."""
 FP8_TENSORS = ("scale", "amax_history")
 TRACKERS = ("_growth_tracker", "_hysteresis_tracker")
-"""The counters of a loss scaler. Its other attributes are settings, which an update may change."""
+"""The counters of a loss scaler. Its other attributes are settings, which `everstep update` may
+change."""
 PLAIN = (bool, int, float, str, tuple, type(None))
 
 _Place = tuple[MutableMapping[str, Any], str]
