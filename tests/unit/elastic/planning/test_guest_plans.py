@@ -175,8 +175,8 @@ def test_memory_counts_optimizer_shards_buffers_and_the_guests_larger_shards():
     ("bytes_a_parameter", "lost", "words"),
     [
         (12, 1, "runs as a guest at TP7"),
-        (12, 4, "no guest: a guest of 1 x TP4 needs"),
-        (11, 1, "no guest: with buffers for guests, the full replicas need"),
+        (12, 4, "is not used: a guest of 1 x TP4 needs"),
+        (11, 1, "is not used: with buffers for guests, the full replicas need"),
         (9.5, 1, "cannot run with 3 replicas: with larger optimizer shards"),
     ],
 )
