@@ -72,16 +72,17 @@ class AgentStats:
 
     node: int
     state: State | None
-    """The phase of the agent's life, or None while the agent has no record in the store."""
+    """The agent's lifecycle phase, or None while the agent is not registered in the store."""
     devices: Mapping[DeviceId, DeviceState]
     failures: Mapping[tuple[DeviceId, FaultKind], int]
     """The number of failures by device and kind."""
     lease_seconds: float
-    """The time for which the agent's record is guaranteed to last."""
+    """The time for which the agent's registration in the store is guaranteed to last."""
     refused: int = 0
-    """The number of clients that were rejected at the agent's ports in this life."""
+    """The number of clients that were rejected at the agent's ports since the agent last joined the
+    job."""
     fault_has_fired: bool = False
-    """Whether an injected fault has fired on the node in this life."""
+    """Whether an injected fault has fired on the node since the agent last joined the job."""
 
 
 class Agent:

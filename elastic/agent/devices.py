@@ -59,7 +59,7 @@ class DeviceEntry:
     """The agent's state for one device."""
 
     incarnations: int
-    """The incarnation number of the device's latest worker."""
+    """The sequence number (incarnation) of the device's latest worker process."""
     is_due: bool = True
     """Whether a worker must be started once a fork server is ready."""
     failed_spawns: int = 0
@@ -69,11 +69,11 @@ class DeviceEntry:
     is_on_trial: bool = False
     """Whether the device must pass all burn-in checks before it is used."""
     is_out: bool = False
-    """Whether the device gets no more workers in this life of the agent."""
+    """Whether the device gets no more workers until the agent joins the job again."""
     injected: FaultFired | None = None
     """The injected hardware fault that the probes report for the device."""
     held_by: int | None = None
-    """The latest injected fault that may keep the device out of the job."""
+    """The ID of the latest injected fault that may keep the device out of the job."""
 
     @property
     def is_starting(self) -> bool:

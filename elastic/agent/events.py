@@ -74,10 +74,10 @@ class Notice(Enum):
     """The events of the agent's state machine that carry no data."""
 
     FORK_SERVER_READY = auto()
-    """Processes can be started."""
+    """The fork server is ready to start worker processes."""
     RECORD_GONE = auto()
-    """The agent's record was deleted or its lease expired, so the job continues without the node.
-    """
+    """The agent's registration in the store was deleted or its lease expired, so the job continues
+    without the node."""
     DRAIN_REQUESTED = auto()
     """The agent is asked to hand over its node's work and exit."""
 

@@ -30,7 +30,7 @@ from everstep.health.signals import ProbeChange, ProbeState
 
 ROOT = Path("/")
 LOOK_SECONDS = 0.25
-"""The interval at which the agent checks the probe monitor."""
+"""The interval at which the agent checks the monitor of the hardware probes."""
 
 
 class NodeHardware:

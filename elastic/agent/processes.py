@@ -54,7 +54,7 @@ class WorkerSpec:
     started_at: float
     """The time on `clock` at which the worker's agent was started."""
     payload: str
-    """Data that only the trainer interprets."""
+    """The job's data for the training code, which the agent passes on without reading it."""
     error_file: Path
     """The file in which the worker records an exception."""
     thorough: bool = False
@@ -91,7 +91,7 @@ class NodeSpec:
     kube_node: str = ""
     """The name of the Kubernetes node, if it is known."""
     token: str = field(default="", repr=False)
-    """The token that authenticates the job's processes in this life (`elastic.wire.server`)."""
+    """The secret with which the job's processes authenticate each other (`elastic.wire.server`)."""
     has_snapshots: bool = False
     """Whether the job runs Megatron's loop, so that the agent holds its snapshots."""
     rack: str = ""

@@ -68,7 +68,7 @@ class NodeWork:
     store: StoreConfig
     slurm: SlurmConfig
     controller: tuple[str, ...]
-    """The command of this node's controller without --name, or empty if it runs none."""
+    """The command line of this node's controller without --name, or empty if the node runs none."""
     is_private: bool
     """Whether the store is a private etcd that runs on nodes of the allocation."""
     is_late: bool

@@ -31,7 +31,8 @@ class NodeInfo(msgspec.Struct, frozen=True):
     ports: tuple[int, ...] = ()
     """Two free ports on `host`."""
     settings: str = ""
-    """A digest of the job as this node sees it."""
+    """A digest of the job's settings, GPU count and data on this node, which all nodes must share.
+    """
     ahead: float = 0.0
     """The seconds by which this node's clock is ahead of the file server's clock."""
     problem: str = ""

@@ -37,7 +37,7 @@ SLURM_PTY_PORT is set (step_launch.c, Slurm 22.05 to 26.05). Without --pty, the 
 SLURM_OOM_KILL_STEP overrides TaskPluginParam=OOMKillStep. Unlike --oom-kill-step=0, it is also
 accepted by Slurm before 24.11."""
 OURS = "Slurm: "
-"""The prefix of the reasons of drain requests that this module makes and withdraws."""
+"""The prefix that marks the reason of a request to drain a node as coming from this module."""
 REPORTED = "everstep: "
 """The prefix of the drain reason that a job sets in Slurm. The job keeps using the node's other
 GPUs."""

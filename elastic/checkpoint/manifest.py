@@ -34,10 +34,10 @@ FORMAT = 5
 """The newest checkpoint format that this code reads, which adds `frozen` tensors. A checkpoint is
 written in the oldest format that can hold it, so that earlier versions can read it."""
 OVERFLOWS_FORMAT = 4
-"""The format in which `loss_scale` may also count the steps that overflowed."""
+"""The checkpoint format in which `loss_scale` may also count the steps that overflowed."""
 GENERAL_FORMAT = 3
-"""The format that allows axes of any name, tensors that are blocks or buffers, chunks that are any
-box of their tensor, and `next_sample`."""
+"""The checkpoint format that allows sharding axes of any name, tensors that are blocks or buffers,
+chunks that are any rectangular slice of their tensor, and `next_sample`."""
 PLAIN_FORMAT = 2
 """The manifest format for plain GPTs, whose chunks are whole sharding units (atoms). Format 1
 differs only in its digest of the weights."""
@@ -93,7 +93,8 @@ class CheckpointId(NamedTuple):
 
 
 INITIAL = CheckpointId(-1, 0)
-"""The state before the first step. It has no directory, because the seed determines it."""
+"""The pseudo-checkpoint of the state before the first step. It has no directory, because the seed
+determines that state."""
 
 
 def checkpoint_id(folder: str) -> CheckpointId | None:
@@ -236,16 +237,17 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     loss_scale: tuple[int | float, ...] | None = None
     """The state of the loss scaler, if the job has one."""
     left_out: tuple[Range, ...] = ()
-    """The data steps that training skips."""
+    """The indices of the global batches that training skips."""
     pending_rerun: PendingRerunRecord | None = msgspec.field(default=None, name="unsettled")
-    """The suspect step that the job must rerun when it resumes."""
+    """The step with a suspicious result, such as a NaN, that the job must rerun when it resumes."""
     versions: dict[str, str] = {}
     """The versions of torch and megatron-core."""
     files: tuple[FileRecord, ...] = ()
     """All other files in the directory. On a node's local disk, these are only the files that this
     node wrote (`elastic.checkpoint.node_local`)."""
     next_sample: int | msgspec.UnsetType = msgspec.UNSET
-    """The index of the first sample after `step`, if steps have deferred samples."""
+    """The index of the first sample after `step`, if any step has deferred samples to a later one.
+    """
 
     @property
     def id(self) -> CheckpointId:

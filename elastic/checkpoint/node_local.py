@@ -28,7 +28,7 @@ class LocalCheckpoint(msgspec.Struct, frozen=True, array_like=True):
     size: int
     """The size of this node's files, in bytes."""
     next_sample: int | None = None
-    """The manifest's `next_sample`."""
+    """The index of the first sample after the checkpoint, if its manifest records one."""
 
 
 class CheckpointSource(msgspec.Struct, frozen=True, array_like=True):

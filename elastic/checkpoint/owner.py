@@ -22,7 +22,8 @@ from everstep.elastic.checkpoint.folder import join, open_location, read_file
 SUFFIX = ".owner"
 RENEW_SECONDS = 3.0
 STALE = 4
-"""The number of renewals that a job may miss before it loses the directory."""
+"""The number of times that a job may fail to refresh its lock on the checkpoint directory before
+another job may take the directory over."""
 CLAIMS, HOLDS = "claims", "holds"
 
 

@@ -29,7 +29,8 @@ MOST_BYTES = 8 << 20
 """The largest response, which bounds an agent's memory use whatever a client requests."""
 MOST_REQUEST_BYTES = 4096
 NODES = "nodes"
-"""The placeholder for the location in the paths of served checkpoint files."""
+"""The placeholder for the checkpoint location in the paths of files that agents serve from their
+nodes' disks."""
 _SERVED = re.compile(r"node\d+/step-\d+-g\d+/[\w-]+\.(json|distcp)")
 
 

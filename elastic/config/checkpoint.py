@@ -34,10 +34,11 @@ class LocalCheckpointConfig(Settings):
     """Directory for node-local checkpoints, on a fast disk of each node. A relative path is
     relative to the run directory. If null, no node-local checkpoints are saved."""
     every_steps: int | None = Field(default=None, ge=1, le=10**9)
-    """Number of steps between node-local checkpoints. If null, the step count triggers no save."""
+    """Number of steps between node-local checkpoints. If null, saves are not scheduled by step
+    count."""
     every_seconds: Seconds | None = 30.0
-    """Seconds between node-local checkpoints. If null, time triggers no save. The default is null
-    if checkpoint.local.every_steps is set."""
+    """Seconds between node-local checkpoints. If null, saves are not scheduled by time. The default
+    is null if checkpoint.local.every_steps is set."""
     keep: int = Field(default=2, ge=1, le=1_000_000)
     """Number of most recent node-local checkpoints to keep."""
 
@@ -65,26 +66,26 @@ class CheckpointConfig(Settings):
     file, `megatron:DIRECTORY`, or the directory of an everstep run or checkpoint. All nodes must be
     able to reach them. If null, the weights are initialized from train.seed.
 
-    A run directory means its newest checkpoint at the time of reading, so name a checkpoint's
-    directory while that run is still training. Only the needed safetensors shards of a hub model
-    are downloaded. A Megatron checkpoint does not mark padding rows, so a larger vocabulary keeps
-    all of its rows and a smaller one drops the surplus. Multi-token prediction layers are
-    initialized from the seed if the source is `hf:` or has none."""
+    A run directory stands for its newest checkpoint at the time of reading. If that run is still
+    training, name the directory of one checkpoint instead. Only the needed safetensors shards of a
+    hub model are downloaded. A Megatron checkpoint does not mark padding rows, so a larger
+    vocabulary keeps all of its rows and a smaller one drops the surplus. Multi-token prediction
+    layers are initialized from the seed if the source is `hf:` or lacks them."""
     initial_may_differ: tuple[Text, ...] = ()
-    """Patterns, such as `lm_head.*`, of tensors that checkpoint.initial may lack, have in excess,
-    or have in another shape. The model's matching tensors are then initialized from the seed and
-    listed at the start. A larger vocabulary or fewer layers need no pattern.
+    """Name patterns, such as `lm_head.*`, of tensors that may be missing, unexpected or of a
+    different shape in checkpoint.initial. The model's matching tensors are then initialized from
+    the seed and listed at the start. A larger vocabulary or fewer layers need no pattern.
 
     The entry `tokenizer` allows data from another tokenizer, and `vocab_size` allows a smaller
     vocabulary, which keeps the first rows. For an unrelated tokenizer of another size, `[tokenizer,
     "*embed_tokens*", "lm_head.*"]` initializes all rows again."""
     every_steps: int | None = Field(default=None, ge=1, le=10**9)
-    """Save a checkpoint after each multiple of this many steps. If null, the step count triggers no
-    save."""
+    """Save a checkpoint after each multiple of this many steps. If null, saves are not scheduled by
+    step count."""
     every_seconds: Seconds | Literal["auto"] | None = "auto"
     """Seconds between checkpoints. `auto` picks the interval that loses the least time, from the
-    measured cost of a save and the measured failure rate. If null, time triggers no save. The
-    default is null if checkpoint.every_steps is set."""
+    measured cost of a save and the measured failure rate. If null, saves are not scheduled by time.
+    The default is null if checkpoint.every_steps is set."""
     keep: int = Field(default=2, ge=1, le=1_000_000)
     """Number of most recent checkpoints to keep."""
     keep_every: int | None = Field(default=None, ge=1, le=10**9)
@@ -103,7 +104,8 @@ class CheckpointConfig(Settings):
     timeout_seconds: Seconds = 600.0
     """Seconds that writing a checkpoint may take before the save is abandoned."""
     retry_after_failure: bool = True
-    """Retry a save that a failure interrupted immediately, instead of at the next interval."""
+    """If a failure interrupts a checkpoint save, retry the save immediately instead of at the next
+    interval."""
     alarm_after: int = Field(default=3, ge=1, le=1_000_000)
     """Number of consecutive failed saves after which an alarm is written to the journal."""
     grace_seconds: Seconds = 60.0
@@ -113,7 +115,7 @@ class CheckpointConfig(Settings):
     to the others that need it. With `each`, every worker reads everything that it needs."""
 
     local: LocalCheckpointConfig = Field(default_factory=LocalCheckpointConfig)
-    """Node-local checkpoints."""
+    """Settings of the checkpoints that are saved on each node's own disk."""
 
     @property
     def is_on(self) -> bool:

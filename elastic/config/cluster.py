@@ -33,8 +33,8 @@ class ClusterConfig(Settings):
     nodes: int = Field(default=1, ge=1, le=MOST_DEVICES)
     """Number of nodes (scale-up domains) that the job starts with. One agent runs on each node."""
     devices_per_node: int = Field(default=8, ge=1, le=1000, json_schema_extra=_without_default)
-    """Number of GPUs (or CPU workers) on each node. One worker process runs on each. The default is
-    as many as the job and its spares need."""
+    """Number of GPUs (or CPU workers) on each node. One worker process runs on each GPU. The
+    default is as many as the job and its spares need."""
     spare_devices: int = Field(default=0, ge=0, le=MOST_DEVICES)
     """Number of hot spare GPUs in the whole cluster. The last GPUs are the spares. Their workers
     stay idle until they replace a lost worker, preferably on the same node."""
@@ -48,18 +48,18 @@ class ClusterConfig(Settings):
     `packed` puts the same pipeline stage of the group's replicas on adjacent GPUs, which is faster.
     `everstep plan` shows what the loss of a node costs with either order."""
     least_gain: float = Field(default=0.02, ge=0, le=1000)
-    """Minimum throughput gain for which everstep rearranges working GPUs, as a fraction of one full
-    replica's throughput. It applies to consolidating failures, dropping a reduced-TP replica, and
-    splitting the batch by measured speeds. Straggler mitigation must gain this fraction of the
-    whole job's throughput."""
+    """Minimum throughput gain for which everstep rearranges working GPUs, as a fraction of the
+    throughput of one replica at full TP. It applies to consolidating failed GPUs into fewer
+    replicas, dropping a reduced-TP replica, and splitting the batch by measured speeds. Straggler
+    mitigation must gain this fraction of the whole job's throughput."""
     start_timeout_seconds: Seconds | None = None
     """Seconds that a new job waits for all of its GPUs before it starts with the available ones, at
     reduced TP degrees. If null, the job waits for health.spawn_timeout_seconds, and starts only if
     spares can replace the missing GPUs."""
     return_timeout_seconds: Seconds | None = None
     """Seconds that a job which cannot continue waits for nodes to return. The job then resumes from
-    its newest checkpoint. If null, the job waits health.spawn_timeout_seconds for lost nodes, and
-    if an essential node is drained, it saves a checkpoint and exits to be restarted.
+    its newest checkpoint. If null, the job waits health.spawn_timeout_seconds for lost nodes. If a
+    node that it needs is drained instead, it saves a checkpoint and exits to be restarted.
 
     On Megatron's loop, a job that can neither shrink nor find a spare writes its snapshot to
     `--save` and waits this long for GPUs. It resumes if they arrive, and otherwise exits with its
@@ -72,7 +72,7 @@ class ClusterConfig(Settings):
 
     On everstep's loop, a worker that moves to another replica briefly holds its state twice, which
     must fit too. On Megatron's loop, 0 lets a guest (a replica that runs on fewer GPUs) hold up to
-    twice the state of a full replica's rank. The memory of guests is not checked for hybrid and
+    twice the state of a rank at full TP. The memory of guests is not checked for hybrid and
     heterogeneous models."""
     share_gpus: Literal["gloo", "nccl"] | None = None
     """Let several workers share a GPU, to try out a job on too few GPUs. With `gloo`, messages go
@@ -117,11 +117,11 @@ class ParallelConfig(Settings):
     balanced. This costs one more all-reduce in each layer. Attention is always sharded this way if
     there are fewer KV groups than TP ranks.
 
-    A KV group can be split into as many segments as divide both its query heads and its rows. With
-    128 channels per head, 8 heads give 8 segments, 6 heads give 2, and 7 heads cannot be split.
-    Latent attention has no groups to split. You can change this setting at any restart, and
-    checkpoints then have format 3. `everstep plan` ignores the extra all-reduce, but calibration
-    measures it."""
+    A KV group can be split into any number of segments that divides both its query head count and
+    its row count. With 128 channels per head, 8 heads give 8 segments, 6 heads give 2, and 7 heads
+    cannot be split. Latent attention has no groups to split. You can change this setting at any
+    restart, and checkpoints then have format 3. `everstep plan` ignores the extra all-reduce, but a
+    running job measures its cost."""
     replicas: int = Field(default=1, ge=1, le=MOST_DEVICES)
     """Data-parallel size: the number of replicas of the model. If cluster.devices_per_node is set,
     the default is as many replicas as fit on the cluster."""
@@ -150,10 +150,10 @@ class ParallelConfig(Settings):
 
     Expert gradients are all-reduced after the backward pass, without overlap, and
     train.shard_optimizer and sdc.check_reduced do not cover them. With expert or context
-    parallelism, failures are not consolidated, replica speeds are not calibrated, and
-    `train.split_batch_by: speed` is rejected. A job with one EP group has no second group on which
-    to rerun a suspect step, or with which to compare a slow host. `everstep plan` assumes even
-    routing and free communication."""
+    parallelism, failed GPUs are not consolidated into fewer replicas, replica speeds are not
+    calibrated, and `train.split_batch_by: speed` is rejected. A job with one EP group has no second
+    group on which to rerun a suspect step, or with which to compare a slow host. `everstep plan`
+    assumes even routing and free communication."""
     expert_atoms: int | None = Field(default=None, ge=1, le=1000)
     """Number of column blocks into which each expert is split, so that several GPUs can share the
     experts of a lost GPU. It must divide an expert's hidden size. If null, it is 4 with expert

@@ -40,9 +40,9 @@ class HealthConfig(Settings):
     """Seconds between a worker's heartbeats, which also carry its non-urgent reports."""
     heartbeat_timeout_seconds: Seconds = 4.0
     """Seconds without a heartbeat after which a worker is killed as hung. The value must exceed two
-    heartbeat intervals, and must be one interval longer than the training thread ever holds the
-    GIL. On Megatron's loop, a rank that holds the GIL and uses the CPU counts as waiting and is not
-    killed."""
+    heartbeat intervals, and must be one interval more than the longest time for which the training
+    thread holds the GIL. On Megatron's loop, a rank that holds the GIL and uses the CPU counts as
+    waiting and is not killed."""
     stopped_timeout_seconds: Seconds = 0.5
     """Seconds that a worker may be stopped, by SIGSTOP or a debugger, before it is killed as hung.
     """
@@ -52,7 +52,8 @@ class HealthConfig(Settings):
     each other this long before the wait is aborted."""
     progress_factor: float = Field(default=5.0, ge=1, le=1000)
     """Multiplier of the hang timeout. Each phase of a step may take this many times its longest
-    recent duration, and a wait within the phase this many times its longest recent wait."""
+    recent duration. A wait for other workers within the phase may take this many times its longest
+    recent wait."""
     progress_initial_seconds: Seconds = 120.0
     """Hang timeout, in seconds, for a phase whose duration has not been measured yet. It applies
     during each reconfiguration and the first step after it, to saves, and to kernel compilation. On
@@ -82,16 +83,18 @@ class HealthConfig(Settings):
     """
     report_seconds: Seconds = 2.0
     """Seconds for which an agent batches non-urgent reports before it writes them to the store.
-    Most of these report committed steps, which two of the job's workers report without delay."""
+    Most of these reports announce completed steps. Two of the job's workers report their steps
+    without this delay."""
     leader_lease_seconds: LeaseSeconds = 2.0
-    """Seconds after the leading controller's last lease renewal at which a standby takes over."""
+    """Seconds after the leading controller's last lease renewal at which a standby controller takes
+    over."""
     agent_timeout_seconds: Seconds = 0.5
     """Seconds that an agent has to answer when workers have lost connections and no known failure
-    explains it. If the agent does not answer, its node counts as lost."""
+    explains the loss. If the agent does not answer, its node counts as lost."""
     corroboration_seconds: Seconds = 1.0
     """Seconds to wait for a report of the failure that broke a connection. Without a report, the
-    process groups are rebuilt and no worker is removed. All nodes must also report for this long
-    that their workers are waiting for others before the job counts as stalled."""
+    process groups are rebuilt and no worker is removed. The job also counts as stalled once all
+    nodes have reported for this long that their workers are waiting for others."""
     quiesce_timeout_seconds: Seconds = 45.0
     """Seconds that the surviving workers may take to stop at a step boundary after a failure. A
     worker that takes longer is killed. The value must be longer than a step. Keep it above
@@ -105,19 +108,21 @@ class HealthConfig(Settings):
     """Number of recoveries and other reconfigurations that a run may have. One more halts the job.
     """
     max_fruitless_recoveries: int = Field(default=20, ge=1, le=1_000_000)
-    """Number of consecutive recoveries that may pass without a committed step. One more halts the
-    job, because the failure would most likely repeat."""
+    """Number of consecutive recoveries that may pass without completing (committing) a training
+    step. One more halts the job, because the failure would most likely repeat."""
     flap_window_seconds: Seconds = 600.0
     """A GPU that fails again within this many seconds of its return, or of the end of its
-    quarantine, is quarantined. If it stays healthy for this long, its earlier failures are
-    forgotten."""
+    quarantine, is quarantined (kept out of the job for a while). If it stays healthy for this long,
+    its earlier failures are forgotten."""
     quarantine_seconds: Seconds = 60.0
-    """Seconds of a GPU's first quarantine. Each further quarantine is twice as long."""
+    """Seconds for which a repeatedly failing GPU is first kept out of the job. Each further
+    quarantine is twice as long."""
     quarantine_max_seconds: Seconds = 3600.0
-    """Maximum length of a quarantine, in seconds."""
+    """Maximum number of seconds for which a quarantine keeps a failing GPU out of the job."""
     straggler_seconds: Seconds | None = 60.0
-    """Seconds that a GPU may be slow before it is replaced by a spare or removed, provided that the
-    job gets faster by cluster.least_gain. If null, stragglers are never removed.
+    """Seconds that a GPU may be slow before it is replaced by a spare or removed. This happens only
+    if the job then gets faster by at least cluster.least_gain. If null, stragglers are never
+    removed.
 
     A removed straggler may be tried again after ten times this long, and the wait doubles each
     further time."""
@@ -144,7 +149,7 @@ class HealthConfig(Settings):
     extra_check_seconds: Seconds = 60.0
     """Seconds between calls of each check in health.extra_checks."""
     burn_in: Literal["auto", "off", "quick", "long"] = "auto"
-    """Tests of matmuls in train.dtype and of memory that a GPU must pass before it joins the job.
+    """Memory tests and matmul tests (in train.dtype) that a GPU must pass before it joins the job.
     `quick` takes a second or two, and `long` takes a minute. `auto` means `quick` on GPUs and `off`
     on CPUs.
 

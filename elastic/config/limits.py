@@ -48,7 +48,7 @@ PIPE_WRITER_SECONDS: Final = 5.0
 PIPE_SECONDS: Final = 60.0
 """The time that a pipe or a terminal may take to deliver its content."""
 MOST_PROBLEMS: Final = 50
-"""The maximum number of problems that are reported for one file."""
+"""The maximum number of validation errors that are reported for one file."""
 
 _JSON_STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 

@@ -25,8 +25,8 @@ class RerunConfig(Settings):
     """Relative difference up to which two runs of a step on the same GPUs count as equal. With 0,
     GPUs always use deterministic kernels, which are slower. With a larger value, they never do. If
     null, GPUs use deterministic kernels only to rerun a suspect step, and the tolerance is 1 % in
-    bfloat16 and float16, and 0.03 % in float32. On CPUs, and for a run that began when 0 was the
-    default, null means 0.
+    bfloat16 and float16, and 0.03 % in float32. On CPUs, and for a run that was started by an
+    earlier version whose default was 0, null means 0.
 
     With a tolerance, the L2 norms that locate a faulty GPU count as equal within the tolerance or
     the square root of the dtype's epsilon (9 % in bfloat16), whichever is larger. In reruns of a
@@ -34,18 +34,19 @@ class RerunConfig(Settings):
     resume an earlier version's checkpoint in a new run directory, set 0 to keep deterministic
     kernels."""
     transients_before_report: int = Field(default=3, ge=1, le=1_000_000)
-    """Number of transient errors within rerun.transient_window_seconds at which a GPU is removed
-    from the job."""
+    """Number of transient errors (wrong results that a rerun does not reproduce) within
+    rerun.transient_window_seconds at which a GPU is removed from the job."""
     transient_window_seconds: Seconds = 86_400.0
     """Seconds for which a transient error counts against its GPU."""
     on_correct_result: Literal["continue", "skip_batch", "rollback", "halt"] = "continue"
     """What to do when all reruns of a suspect step agree, which means that the data or the model is
     the cause. `continue` applies the update, or skips it if it is not finite. `skip_batch` skips
-    the update. `rollback` rolls back rerun.rollback_steps, and skips the samples from there to the
-    suspect step. `halt` ends the job with exit code 17."""
+    the update. `rollback` rolls back at least rerun.rollback_steps steps, and skips the samples
+    from there to the suspect step. `halt` ends the job with exit code 17."""
     on_undecided: Literal["continue", "exit"] = "continue"
-    """What to do when no other GPU can rerun a suspect step. `continue` treats the result as
-    correct. `exit` ends the job with exit code 16, so that you can resume it on other GPUs.
+    """What to do when no other GPU can rerun a step with a NaN or a spike. `continue` treats the
+    result as correct. `exit` ends the job with exit code 16, so that you can resume it on other
+    GPUs.
 
     GPUs are identified by node number and index, so a new host with the old number counts as the
     same GPUs. Add a spare instead. If the job resumes without other GPUs, it does not exit again
@@ -68,17 +69,19 @@ class SpikeConfig(Settings):
     spike.threshold times the largest of the first 100 values, as in megatron-core's
     `is_unexpectedly_large`.
 
-    With `robust`, a loss or the logarithm of a gradient norm is a spike if it is spike.threshold
-    median absolute deviations above the recent median, and three times as far above it as any other
-    value in spike.window. If one of the two previous steps came near that bound, the bound drops to
-    two thirds of the threshold and 1.3 times a large deviation of the window (the fourth largest of
-    256)."""
+    With `robust`, the loss and the logarithm of the gradient norm are compared with their recent
+    medians. A spike lies spike.threshold median absolute deviations above the median, and three
+    times as far above it as any other value in spike.window. A lower bound catches lasting jumps,
+    and applies if one of the two previous steps exceeded it too. That bound is two thirds of the
+    threshold, and at least 1.3 times a large deviation in the window (the fourth largest of 256).
+    """
     threshold: float = Field(default=6.0, gt=0, le=1e9)
-    """Size of a loss spike. With `spike.rule: robust`, it is the number of median absolute
-    deviations above the trend. With `megatron`, it is a factor, for which Megatron uses 10."""
+    """Size from which a rise of the loss counts as a spike. With `spike.rule: robust`, it is the
+    number of median absolute deviations above the trend. With `megatron`, it is a factor, for which
+    Megatron uses 10."""
     window: int = Field(default=256, ge=8, le=1_000_000)
-    """Number of recent steps from which the normal variation is estimated. No spike is detected
-    until 9/8 as many steps have run."""
+    """Number of recent steps from which the normal variation of the loss and the gradient norm is
+    estimated. No spike is detected until 9/8 as many steps have run."""
     patience: int = Field(default=3, ge=1, le=1_000_000)
     """Number of consecutive steps with a spike before `rerun.on_correct_result: rollback` rolls
     back. Until then the updates are applied, because training usually recovers from a single spike.
@@ -95,9 +98,10 @@ class SdcConfig(Settings):
     check_reduced: bool = False
     """Compare the all-reduced gradients across replicas in every step, before the update is
     applied. This costs one more pass over the gradients. With train.shard_optimizer, it does not
-    detect a wrong reduce-scatter, whose result reaches both the owner of a shard and its mirror."""
+    detect a wrong reduce-scatter, whose result reaches both the owner of an optimizer shard and the
+    replica that backs it up."""
     on_tie: Literal["restore", "halt", "continue"] = "restore"
-    """What to do when two replicas differ and nothing shows which one is corrupted. `restore` rolls
-    back to a checkpoint from before the last comparison, or to the start of training if no
-    checkpoint is old enough. `halt` ends the job with exit code 16, and `continue` keeps training.
-    The default is `continue` for a job without checkpoints."""
+    """What to do when the states of two replicas differ and nothing shows which one is corrupted.
+    `restore` rolls back to a checkpoint from before the last comparison, or to the start of
+    training if no checkpoint is old enough. `halt` ends the job with exit code 16, and `continue`
+    keeps training. The default is `continue` for a job without checkpoints."""

@@ -33,8 +33,8 @@ class StoreConfig(Settings):
         pattern=r"^(/[^/\s]+)*$",
         json_schema_extra={"patternErrorMessage": "empty, or a path such as /team-a"},
     )
-    """Prefix of every key in etcd, such as `/team-a`. It must begin with a slash and must not end
-    with one. Without a prefix, keys begin with `/everstep/`."""
+    """Prefix of the job's keys in etcd, such as `/team-a`. It must begin with a slash and must not
+    end with one. Without a prefix, keys begin with `/everstep/`."""
     user: Text | None = None
     """User name for etcd, if etcd requires authentication."""
     password: SecretStr | None = None

@@ -556,5 +556,5 @@ TABLE: Mapping[Phase, _Handlers] = {
     },
     **{phase: dict.fromkeys(get_args(Event), Controller._ignore) for phase in OVER},
 }
-"""The handlers, by phase and event type. A new leader passes through the same phases as its
-predecessor."""
+"""The controller's event handlers, by phase and event type. A new leader passes through the same
+phases as its predecessor."""

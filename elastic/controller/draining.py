@@ -23,7 +23,8 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
 
 _Available = tuple[int, frozenset[DeviceId]]
-"""A key for the available workers: the number of their changes, and the quarantined GPUs."""
+"""A cache key for the set of available workers: how often the set has changed, and the quarantined
+GPUs."""
 
 
 class Draining:

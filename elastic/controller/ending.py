@@ -18,7 +18,7 @@ from everstep.elastic.protocol.journal.job import LastCheckpointAwaitedEntry
 from everstep.elastic.protocol.messages import Stop
 
 FINAL_OUTCOMES = ("halted", "resume_to_disambiguate", "failed_on_result_validation")
-"""The outcomes that a job keeps whether or not its last checkpoint is saved."""
+"""The job outcomes that do not depend on whether the last checkpoint is saved."""
 AWAITED_SECONDS = 5.0
 """The wait after which the journal says that a job is only waiting for its last checkpoint."""
 
@@ -34,14 +34,15 @@ class Ending:
     outcome: str
     reason: str
     after: int
-    """The last checkpoint must be of a later step than this one."""
+    """The step that the job's final checkpoint must be newer than."""
     deadline: float
-    """The time at which the job ends even without that checkpoint."""
+    """The time at which the job ends even without its final checkpoint."""
     asked_in: int = 0
-    """The latest plan generation whose workers were asked for the checkpoint, at `asked_at`."""
+    """The latest plan generation whose workers were asked for the final checkpoint, at `asked_at`.
+    """
     asked_at: float = math.inf
     is_noted: bool = False
-    """Whether the journal says that the job is waiting for the checkpoint."""
+    """Whether the journal says that the job is waiting for its final checkpoint."""
 
     def advance(
         self,

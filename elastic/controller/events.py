@@ -56,7 +56,7 @@ class CheckpointsFound:
     damaged: Mapping[CheckpointId, str] = field(default_factory=dict)
     """The checkpoints whose manifest has become unusable, each with the reason."""
     next_samples: Mapping[CheckpointId, int] = field(default_factory=dict)
-    """The first sample after each checkpoint whose manifest records one."""
+    """The index of the first sample after each checkpoint whose manifest records one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,4 +129,5 @@ class Finish:
 
 
 Effect = JournalEntry | Send | ForgetNode | ForgetPlan | CleanCheckpoints | Finish
-"""An action that the controller asks of the leader. A `JournalEntry` is written to the journal."""
+"""An action that the controller's state machine asks its event loop to perform. A `JournalEntry` is
+written to the journal."""

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from everstep.elastic.controller.generations import Job
 
 Incident = Failed | FaultFired | ForkServerLost | DeviceNotice
-"""An event that counts once, however often it is reported."""
+"""An agent's report of a failure or a related event, which counts once however often it arrives."""
 
 
 class Failures:

@@ -33,11 +33,11 @@ COLD_STEPS = 5
 """The number of first steps that are ignored, because new processes compile kernels in them and
 fill caches."""
 KEPT_STEPS = 100
-"""The largest number of recent steps from which the median is taken."""
+"""The largest number of recent steps from which the median step time is taken."""
 LATER_GAIN = 1.01
-"""The speedup that each correction of the reduced-TP guests' speed after the first must achieve.
-The first must achieve `NOISE`, which proves that the guests are slow. Later ones need less, because
-slow transfers do not shrink with fewer microbatches."""
+"""The speedup that a second or later correction of the reduced-TP guest replicas' estimated speed
+must achieve. The first correction must achieve `NOISE`, which proves that the guests are slow.
+Later ones need less, because slow transfers do not shrink with fewer microbatches."""
 
 
 class _Uncorrected(NamedTuple):

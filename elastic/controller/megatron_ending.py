@@ -28,10 +28,12 @@ from everstep.elastic.protocol.messages import SaveRequested, ScriptEnded
 from everstep.health.formatting import duration
 
 SAVE_ATTEMPTS = 3
-"""The number of restarts that may fail to save before the agents write the snapshot to disk."""
+"""The number of restarts that may fail to save a final checkpoint before the agents write the
+in-memory snapshot to disk instead."""
 WRITING_FRACTION = 0.25
-"""The final fraction of checkpoint.grace_seconds. If nothing is saved by then, the ranks are
-stopped and the agents write the snapshot."""
+"""The final fraction of checkpoint.grace_seconds that is reserved for writing the in-memory
+snapshot to disk. If no checkpoint is saved by then, the ranks are stopped and the agents write the
+snapshot."""
 
 
 class MegatronEnding:

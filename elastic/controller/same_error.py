@@ -14,8 +14,8 @@ from collections import defaultdict
 from everstep.health.events import DeviceId, FailureEvent, Severity
 
 ATTEMPTS = 3
-"""The number of crashed attempts that halts a job. Two GPUs can plausibly fail in a row, for
-example in a rack that overheats."""
+"""The number of attempts at one step that must crash with the same error to halt the job. Two GPUs
+can plausibly fail in a row, for example in a rack that overheats."""
 
 _OF_HARDWARE = re.compile(r"\b(ECC|NVLink|Xid)\b", re.IGNORECASE)
 """The words by which exceptions of CUDA and NCCL name a hardware fault."""

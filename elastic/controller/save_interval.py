@@ -24,16 +24,17 @@ from everstep.elastic.protocol.messages import StepDone
 from everstep.health.formatting import duration
 
 FIRST_SECONDS = 60.0
-"""The time until the first save, which measures the cost and tests the location early."""
+"""The time until the first checkpoint, which measures the cost of a save and tests the checkpoint
+location early."""
 SHORTEST_SECONDS, LONGEST_SECONDS = 10.0, 1800.0
-"""The bounds of the interval. Measurements may be wrong, and half an hour is a large loss."""
+"""The checkpoint interval's bounds. Measurements may be wrong, and half an hour is a large loss."""
 DEVICE_SECONDS = 50_000 * 3600.0
 """Time between two failures of a device: 419 unexpected interruptions in 54 days on 16,384 GPUs
 ("The Llama 3 Herd of Models", 2024, table 5)."""
 RECENT_STEPS = 64
 """The number of step times that are kept to compare steps during a save with the others."""
 REPORTED_CHANGE = 1.25
-"""The factor by which the interval must change before the journal reports it again."""
+"""The factor by which the checkpoint interval must change before the journal reports it again."""
 
 
 class SaveInterval:

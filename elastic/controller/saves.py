@@ -69,7 +69,7 @@ from everstep.health.formatting import duration
 from everstep.ntp.layout.ranges import Range
 
 NO_SAVES = CheckpointConfig(every_steps=None, every_seconds=None)
-"""The settings of a job that saves nothing."""
+"""The checkpoint settings of a job that saves no checkpoints."""
 
 
 @dataclass(slots=True)
@@ -78,12 +78,12 @@ class _Save:
 
     began_at: float
     awaited: set[Member]
-    """The workers that have not written their shards."""
+    """The workers that have not yet written their checkpoint shards."""
     weights_digest: int = 0
     stall_seconds: float = 0.0
     seconds: float = 0.0
     finalized: set[str] = field(default_factory=set)
-    """The shards that are named by manifests on the nodes' disks."""
+    """The shards of a node-local checkpoint that a manifest on some node's disk already lists."""
     sizes: dict[str, int] = field(default_factory=dict)
     """The number of bytes in each node's directory."""
 

@@ -27,9 +27,11 @@ from everstep.health.stragglers import WINDOW, Stragglers
 
 RANKED, RANKING_SECONDS = 8, 600.0
 MOST_DEVICES = 16_384
-"""The most GPUs for which every step is judged, which takes 5 microseconds for each GPU."""
+"""The job size in GPUs from which only some steps are checked for stragglers. A check takes 5
+microseconds for each GPU."""
 MOST_DATA_FRACTION = 0.05
-"""The largest fraction of a judged step spent waiting for data, which looks like GPU work."""
+"""The longest wait for data, as a fraction of the compute time, with which a rank's step time still
+counts in straggler detection. Such a wait looks like GPU work."""
 
 
 class SlowDevices:

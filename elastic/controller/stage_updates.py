@@ -39,9 +39,10 @@ class Staging:
     """The trainer's hooks for training stages, whose contents are opaque to the controller."""
 
     restaged: Callable[[CheckUpdate, Update], UpdateChecked] = _refused
-    """A pure, fast function that rebuilds a checked update for the step of the order."""
+    """A pure, fast function that recomputes a validated `everstep update` for the step at which it
+    takes effect."""
     first: Update | None = None
-    """The update from an earlier start of the run, with which this start begins."""
+    """The `everstep update` from before the job's restart that still applies, if any."""
 
 
 NO_STAGING = Staging()

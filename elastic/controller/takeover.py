@@ -77,34 +77,36 @@ class JobSnapshot:
 
     plans: Mapping[int, Plan]
     outdated: tuple[int, ...]
-    """The generations of the unneeded plans, which are older than the last `WholePlan`."""
+    """The generation numbers of the unneeded plans, which are older than the last `WholePlan`."""
     announced: Quiesce | None
     """The latest order for the workers to stop, if no plan has followed it yet."""
     reports: tuple[NodeReport, ...]
-    """The nodes' reports after the latest order to stop, whether or not a plan has followed."""
+    """The nodes' reports after the latest order for the workers to stop, whether or not a plan has
+    followed."""
     answered: frozenset[int]
-    """The nodes whose agents showed that they are alive after the latest order to stop."""
+    """The nodes whose agents showed that they are alive after the latest order for the workers to
+    stop."""
     nodes: tuple[AgentRecord, ...]
-    """The live agents, except for the dismissed ones."""
+    """The live agents, except for those that were told that they may exit."""
     dismissed: frozenset[tuple[int, int]]
     """The node and the start count (life) of each agent that may exit."""
     statuses: Mapping[Member, WorkerStatus]
     committed: Mapping[Member, int]
     """The last step that each worker is known to have committed."""
     stalls: Mapping[int, Stalled | None]
-    """The stall that each node reports, if any."""
+    """The report of each node whose workers are all waiting and cannot continue."""
     failures: tuple[Failed, ...]
     """All reported failures, oldest first."""
     component_faults: tuple[ComponentFault, ...]
-    """The faults that were injected into the runtime itself."""
+    """The faults that were injected into everstep's own processes instead of into workers."""
     stop: Stop | None
     stop_requested: StopRequested | None
     drain_requests: tuple[DrainRequested, ...] = ()
     """The latest drain request for each node."""
     save_requests: Mapping[Tier, SaveRequested] = field(default_factory=dict)
-    """The latest order to save a checkpoint in each tier."""
+    """The latest order to save a checkpoint in each storage tier (local or shared)."""
     finalizes: Mapping[Tier, Finalize] = field(default_factory=dict)
-    """The latest order to finalize a checkpoint in each tier."""
+    """The latest order to finalize a checkpoint in each storage tier (local or shared)."""
     scale: ScaleState | None = None
     scale_requested: ScaleRequested | None = None
     update_requests: tuple[UpdateRequested, ...] = ()
@@ -119,7 +121,7 @@ class JobSnapshot:
 EMPTY_SNAPSHOT = JobSnapshot(
     {}, (), None, (), frozenset(), (), frozenset(), {}, {}, {}, (), (), None, None
 )
-"""A job that has not begun."""
+"""The stored state of a job that has not begun."""
 
 
 def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:

@@ -17,7 +17,7 @@ from everstep.elastic.planning.throughput import throughput_model
 from everstep.elastic.protocol.journal.recovery import CalibratedEntry
 
 MEASURED_STEPS, MEASURED_SECONDS = 20, 60.0
-"""The steps and the seconds that a generation must run before its measured speeds are trusted."""
+"""The steps and the seconds that a plan must run before its measured speeds are trusted."""
 
 
 class Tuning:

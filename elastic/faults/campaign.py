@@ -31,7 +31,7 @@ class Kind(NamedTuple):
 
     kind: str
     target: str = "slot"
-    """The type of the fault's target: a worker (slot), a node or the name of a component."""
+    """The type of the fault's target: a worker (TP slot), a node or the name of a component."""
     event: type[JournalEntry] = FailureEntry
     """The journal entry that shows that the job detected the fault."""
     needs: tuple[str, ...] = ("replicas",)
@@ -87,7 +87,8 @@ PRESETS = {"processes": [*PROCESSES], "devices": [*DEVICES], "nodes": [*NODES]}
 PRESETS["everything"] = [*KINDS, *LEFT_OUT]
 LOSES_STATE = "would force a restore from a checkpoint, because "
 RECKLESS_WAIVES = frozenset({"replicas", "nodes", "majority"})
-"""The needs that only protect the last copy of the state, and that `--reckless` ignores."""
+"""The preconditions of faults that only protect the last copy of the training state, and that
+`--reckless` ignores."""
 LACKS = {
     "replicas": f"{LOSES_STATE}there is no second copy of the state",
     "nodes": f"{LOSES_STATE}every node holds state that no other node has",
@@ -99,7 +100,7 @@ LACKS = {
     "store": "needs everstep run with a private etcd",
     "network": "needs everstep run with a private etcd and faults.partitions",
 }
-"""For each need, the reason why a kind is skipped in a job that does not meet it."""
+"""For each precondition, the reason why a fault kind is skipped in a job that does not meet it."""
 
 
 def shuffled(names: Sequence[str], rng: Random) -> Iterator[str]:

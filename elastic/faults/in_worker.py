@@ -40,7 +40,7 @@ from everstep.elastic.faults.schema import (
 from everstep.ntp.layout.groups import Coordinate
 
 WAITING_PHASES: Final = (FaultPhase.CHECKPOINT, FaultPhase.EVALUATION, *RECOVERY_PHASES)
-"""Phases that not every step has, so their faults wait for the next occurrence."""
+"""The phases that not every step has. A fault in such a phase waits for its next occurrence."""
 ENDINGS: Final = (
     FaultInjection.SIGKILL,
     FaultInjection.SIGSTOP,
@@ -48,7 +48,7 @@ ENDINGS: Final = (
     FaultInjection.SEGFAULT,
     FaultInjection.ABORT,
 )
-"""Kinds that end or stop the process immediately, and that any thread can inject."""
+"""The fault kinds that end or stop the process immediately, and that any thread can inject."""
 
 
 class InjectedFault(RuntimeError):

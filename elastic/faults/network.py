@@ -28,7 +28,8 @@ from everstep.elastic.linux.system_calls import call
 CLONE_NEWNET: Final = 0x40000000
 THIS_NAMESPACE: Final = Path("/proc/thread-self/ns/net")
 SWITCH: Final = IPv4Interface("10.0.0.1/16")
-"""The launcher's address. Any address would do, because the network has no other hosts."""
+"""The launcher's address in the virtual network for partition faults. Any address would do, because
+the network has no other hosts."""
 FIRST_NODE: Final = IPv4Interface("10.0.1.1/16")
 PROGRAMS: Final = {"ip": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
 PROBE: Final = "ip link add switch type bridge && ip link add port type veth peer name wire"

@@ -323,13 +323,15 @@ class Kind:
 
     check: Callable[[Fault], None]
     """A function that raises FaultsError if the target, phase or `heal_at_step` does not fit the
-    kind. Faults of the writer have one check for all kinds instead."""
+    fault kind. Faults of the checkpoint writer have one check for all kinds instead."""
     arguments: tuple[str, ...] = ()
-    """The names of the kind's arguments. `_arguments_of` lists the targets that take others."""
+    """The names of the fault kind's arguments. `_arguments_of` has the exceptions for some targets.
+    """
     if_missing: str = ""
     """The error message if the first argument is missing. It is empty if that is allowed."""
     is_timed: bool = False
-    """Whether the kind also accepts `run` (which run of a step) or `during` (when in a save)."""
+    """Whether the fault kind also accepts the argument `run` (which run of a repeated step) or
+    `during` (which moment of a checkpoint save)."""
 
 
 KINDS: Final[Mapping[FaultInjection, Kind]] = {

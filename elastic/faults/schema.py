@@ -45,23 +45,25 @@ class FaultPhase(StrEnum):
     backward pass, while gradient buckets are being reduced."""
     GRAD_SYNC = "grad_sync"
     """The fault fires in the gradient all-reduce. On Megatron's loop, it fires before the optimizer
-    step. In a guest, it fires before the guest sends its gradients."""
+    step. In a guest (a reduced-TP replica on that loop), it fires before the guest sends its
+    gradients."""
     VOTE = "vote"
-    """The fault fires in the vote that commits a step. On Megatron's loop, it fires between two
-    steps, while the snapshot is being copied. In a guest, it fires when the guest starts to wait
-    for the next step."""
+    """The fault fires in the final all-reduce that commits a step. On Megatron's loop, it fires
+    between two steps, while the in-memory snapshot is being copied. In a reduced-TP guest replica,
+    it fires when the guest starts to wait for the next step."""
     OPTIMIZER = "optimizer"
     """The fault fires in the optimizer step. On Megatron's loop, it fires after the optimizer step.
-    In a guest, it fires after the guest has sent its gradients."""
+    In a reduced-TP guest replica, it fires after the guest has sent its gradients."""
     GATHER = "gather"
     """The fault fires at the start of a step, in the parameter all-gather of the distributed
     optimizer. Megatron's loop rejects this phase."""
     CHECKPOINT = "checkpoint"
-    """The fault fires in the first save at or after `at_step`. The argument `during` chooses the
-    moment: `staging` (the default) when the worker starts to copy its state, `writing` while its
-    shard is being written, or `sealing` when the shard is written but the manifest is not. On
-    Megatron's loop, `staging` is before the save, `writing` is before the tracker file is written,
-    and `sealed` is after that. In a guest, the fault waits until the replica is full again."""
+    """The fault fires in the first checkpoint save at or after `at_step`. The argument `during`
+    chooses the moment: `staging` (the default) when the worker starts to copy its state, `writing`
+    while its shard is being written, or `sealing` when the shard is written but the manifest is
+    not. On Megatron's loop, `staging` is before the save, `writing` is before the tracker file is
+    written, and `sealed` is after that. In a reduced-TP guest replica, the fault waits until the
+    replica is back at full TP."""
     REBUILD = "rebuild"
     """The fault fires in the first recovery at or after `at_step`, while process groups are
     rebuilt. On Megatron's loop, it fires before the model is built, and `at_step: 0` includes the
@@ -69,7 +71,8 @@ class FaultPhase(StrEnum):
     RESHARD = "reshard"
     """The fault fires in the first recovery at or after `at_step`, while the training state is
     resharded. On Megatron's loop, it fires before the snapshot is loaded, and `at_step: 0` includes
-    the job's first start. In a guest, it fires before the guest connects to the full replicas."""
+    the job's first start. In a reduced-TP guest replica, it fires before the guest connects to the
+    replicas at full TP."""
     DISPATCH = "dispatch"
     """The fault fires in the all-to-all that sends tokens to the experts of an expert-parallel
     group. Megatron's loop rejects this phase."""
@@ -78,14 +81,14 @@ class FaultPhase(StrEnum):
     Megatron's loop rejects this phase."""
     EVALUATION = "evaluation"
     """The fault fires in the first evaluation at or after `at_step`. Only Megatron's loop has this
-    phase. In a guest, the fault waits until the replica is full again."""
+    phase. In a reduced-TP guest replica, the fault waits until the replica is back at full TP."""
 
 
 class SaveMoment(StrEnum):
     """The part of a save in which a fault of the phase `checkpoint` fires."""
 
     STAGING = "staging"
-    """The worker starts to copy its state."""
+    """The worker starts to copy its state for a checkpoint."""
     WRITING = "writing"
     """The worker's checkpoint shard is being written."""
     FINALIZING = "sealing"
@@ -98,9 +101,9 @@ class FaultInjection(StrEnum):
     """The kind of an injected fault, which says what happens to the target."""
 
     SIGKILL = "sigkill"
-    """The target process is killed with SIGKILL. A killed store restarts after 2 s, or after the
-    argument `seconds`. If the target is the checkpoint writer, the argument `during` is `writing`
-    (the default) or `sealing`."""
+    """The target process is killed with SIGKILL. A killed key-value store restarts after 2 s, or
+    after the argument `seconds`. If the target is the checkpoint writer, the argument `during`
+    chooses the moment: `writing` (the default) or `sealing` (before the manifest is written)."""
     SIGSTOP = "sigstop"
     """The target process is stopped with SIGSTOP. A stopped controller, agent or store continues
     after 2 s, or after the argument `seconds`. A checkpoint writer stays stopped until
@@ -114,8 +117,9 @@ class FaultInjection(StrEnum):
     its work takes that many times as long until the fault is healed. On Megatron's loop, `factor`
     slows only the forward passes."""
     PARTITION = "partition"
-    """The target node is cut off from the other nodes and the store. The partition lasts until
-    `heal_at_step`, for the argument `seconds`, or otherwise for the rest of the run."""
+    """The target node is cut off from the other nodes and the store. The partition ends at
+    `heal_at_step` or after the argument `seconds`. Without either, it lasts for the rest of the
+    run."""
     DISK_FULL = "disk_full"
     """The disk fills up while the checkpoint writer is halfway through a shard. If the target is a
     node, the fault fires in the next save to that node's local disk. Megatron's loop rejects this
@@ -131,11 +135,11 @@ class FaultInjection(StrEnum):
     BITFLIP = "bitflip"
     """One bit of a worker's state flips between two steps, which simulates silent data corruption.
     The argument `bit` is from 0 to 31, and `state` is `master` (the default), `first_moment`,
-    `second_moment` or `gradient`. On Megatron's loop, only a master weight can flip, and a guest
-    has none.
+    `second_moment` or `gradient`. On Megatron's loop, only a master weight can flip, and a
+    reduced-TP guest replica has none.
 
-    With `state: product`, the GPU fails its burn-in test regardless of `at_step`, and `heal` does
-    not return it. CPU workers run that test only with `health.burn_in=quick`.
+    With `state: product`, the GPU fails its burn-in matmul test regardless of `at_step`, and `heal`
+    does not return it to the job. CPU workers run that test only with `health.burn_in=quick`.
 
     If the target is the checkpoint writer, one bit of a checkpoint flips, in a `file` or `tensor`
     that you choose as for `torn_file`."""
@@ -154,11 +158,11 @@ class FaultInjection(StrEnum):
     ECC = "ecc"
     """The GPU reports a memory error that could not be remapped."""
     NVLINK = "nvlink"
-    """The GPU reports that an NVLink is down. After 2 s the GPU counts as degraded, which changes
-    nothing unless the job has a spare."""
+    """The GPU reports that an NVLink is down. After 2 s the GPU counts as degraded, and is replaced
+    only if the job has a spare."""
     THERMAL = "thermal"
-    """The GPU reports that it is too hot. After 15 s the GPU counts as degraded, which changes
-    nothing unless the job has a spare."""
+    """The GPU reports that it is too hot. After 15 s the GPU counts as degraded, and is replaced
+    only if the job has a spare."""
     NIC_DOWN = "nic_down"
     """The GPU's network adapter is reported as down, which counts as a failure after 3 s."""
     SEGFAULT = "segfault"
@@ -181,12 +185,12 @@ class FaultInjection(StrEnum):
 
 
 RECOVERY_PHASES: Final = (FaultPhase.REBUILD, FaultPhase.RESHARD)
-"""Phases of a recovery. Another fault has to cause that recovery."""
+"""The fault phases that occur only in a recovery, which another fault has to cause."""
 COMPONENT_KINDS: Final = (FaultInjection.SIGKILL, FaultInjection.SIGSTOP)
 DAMAGES: Final = (FaultInjection.TORN_FILE, FaultInjection.BITFLIP)
-"""Kinds that corrupt the stored bytes of a checkpoint."""
+"""The fault kinds that corrupt the stored bytes of a checkpoint."""
 NUMERICAL_FAULTS: Final = (FaultInjection.NAN_LOSS, FaultInjection.SPIKE)
-"""Kinds that corrupt the loss and the gradients of a GPU or of some samples."""
+"""The fault kinds that corrupt the loss and the gradients of a GPU or of some samples."""
 HARDWARE_FAULTS: Final = (
     FaultInjection.XID,
     FaultInjection.ECC,
@@ -285,7 +289,8 @@ TARGETS: Final = {
     "component": ComponentTarget,
     "samples": SampleTarget,
 }
-"""The target classes by the field that identifies each. If several match, the last one wins."""
+"""The classes of fault targets, by the field that identifies each in a faults file. If several
+match, the last one wins."""
 
 
 def _target_kind(value: object) -> str | None:
@@ -332,7 +337,7 @@ class Fault:
     """The step from which the GPU may be used again. 0 means immediately, because only its process
     failed, and None means never in this run."""
     args: tuple[tuple[str, int | float | str], ...] = ()
-    """The arguments of the kind, sorted by name."""
+    """The arguments of the fault kind, sorted by name."""
 
     def argument(self, name: str) -> int | float | None:
         """Return the numeric argument `name`, or None if the fault has none."""

@@ -21,7 +21,8 @@ class Code:
     digests: Mapping[str, str]
     """The digest of each file that the job imports, by name."""
     archive: str
-    """The path at which this process and its descendants can read the archive of those files."""
+    """The path at which this process and its descendants can read the archive of the imported
+    files."""
 
     def save(self, run_dir: Path) -> None:
         """Replace the archive in a run's directory; several processes may do so at once.

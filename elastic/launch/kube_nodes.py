@@ -42,7 +42,7 @@ from everstep.health.node_signals import AllListed, NodeState, Unreachable
 LOOK_SECONDS, FIRST_LOOK_SECONDS = 60.0, 2.0
 """The interval between checks on missing agents' pods, and the delay of the first check."""
 OURS = "Kubernetes: "
-"""The prefix of the reasons of drain requests that this module makes and withdraws."""
+"""The prefix that marks the reason of a request to drain a node as coming from this module."""
 
 Notify = Callable[[str], None]
 

@@ -78,7 +78,7 @@ class RunSpec:
     code: Code | None = None
     """The user's script or model provider with its modules, if the job has one."""
     staging: Staging = NO_STAGING
-    """The configuration of live updates for a job on everstep's loop."""
+    """The configuration of `everstep update` for a job on everstep's loop."""
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:

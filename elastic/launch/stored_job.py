@@ -46,7 +46,8 @@ PROGRESS_SECONDS = 5.0
 LATE_SECONDS = 5.0
 """The time by which a store may be late in expiring a lease."""
 ASKED = "everstep stop was called"
-"""The reason that identifies a StopRequested of `everstep stop`. All versions write this value."""
+"""The `reason` that marks a `StopRequested` message as coming from `everstep stop`. All versions
+write this value."""
 
 Notify = Callable[[str], None]
 """A function that shows the user a progress message."""

@@ -17,10 +17,12 @@ import contextlib
 import time
 
 FIRST_PAUSE_SECONDS = 0.01
-"""The pause before the first reconnect. The kernel may close a connection before its listener."""
+"""The pause before the first attempt to reconnect to an agent. The kernel may close a dead agent's
+connections before its listening socket."""
 LONGEST_PAUSE_SECONDS = 5.0
-"""The limit to which pauses double, because a proxy may accept and close connections to a dead
-agent. A connection that lasted longer than this resets the pause."""
+"""The longest pause between attempts to reconnect to an agent. The pause doubles up to this limit,
+because a proxy may accept and close connections to a dead agent. A connection that lasted longer
+than this resets the pause."""
 
 
 async def until_connection_refused(address: str) -> None:

@@ -21,9 +21,11 @@ from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.threads import Threads
 
 INTERVAL_SECONDS = 0.1
-"""The time between two writes of lines that are not urgent. A thread costs more than a line."""
+"""The time between two batched writes of non-urgent lines to the run's files. Handing each line to
+a thread would cost more than writing it."""
 WRITE_WAIT_SECONDS = 0.5
-"""The time that the leader waits for a write. A slower write continues in the background."""
+"""The time that the leading controller waits for a file write. A slower write continues in the
+background."""
 SLOW_SECONDS = 5.0
 """The time after which a write counts as failing."""
 RETRY_SECONDS = 1.0

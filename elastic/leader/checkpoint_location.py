@@ -31,11 +31,11 @@ from everstep.elastic.run_files.threads import Threads
 T = TypeVar("T")
 
 RETRY_SECONDS = 5.0
-"""The time between two attempts of a failed operation."""
+"""The time between two attempts of a failed operation on the checkpoint location."""
 SLOW_SECONDS = 10.0
-"""The time after which a location that does not answer counts as failing."""
+"""The time after which a checkpoint location that does not answer counts as failing."""
 END_SECONDS = 10.0
-"""The time allowed for the remaining removals when the job has ended."""
+"""The time allowed for the remaining checkpoint deletions when the job has ended."""
 
 
 class FolderLocation:

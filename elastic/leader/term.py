@@ -78,13 +78,16 @@ from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import Change, GuardFailed, LeaseLost, Store
 
 TICK_SECONDS = 0.25
-"""The interval between two checks of the deadlines, and so the longest delay in noticing one."""
+"""The interval between two checks of the controller's timeouts, and so the longest delay in
+noticing that one has expired."""
 OUTAGE_SECONDS = 1.0
-"""The response time that counts as an outage of the store. Reports get this much extra time."""
+"""The response time that counts as an outage of the store. Timeouts are extended by the outage plus
+this time."""
 CLOCK_SECONDS = 1.0
 """The drift of the wall clock from the job's clock that the journal records as a clock change."""
 POSITION_SECONDS = 1.0
-"""The shortest time between two updates of the revision up to which the files are written."""
+"""The shortest time between two records of the store revision up to which the run's files have been
+written."""
 
 AwaitRefusal = Callable[[str], Coroutine[Any, Any, None]]
 """A function that returns once the agent at host:port is gone (`agent_connections`)."""

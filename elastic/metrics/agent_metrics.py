@@ -22,9 +22,9 @@ from everstep.elastic.store.port import Store
 from everstep.health.events import FaultKind
 
 ASK_SECONDS = 15.0
-"""The time between two probe requests to the store."""
+"""The time between two checks of whether the store is reachable."""
 UNREGISTERED = "unregistered"
-"""The state of an agent that has no record in the store."""
+"""The state label of an agent that is not registered in the store."""
 WORKING = (DeviceState.READY, DeviceState.DEGRADED)
 
 

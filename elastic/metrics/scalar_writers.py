@@ -168,4 +168,5 @@ WRITERS: Final[Mapping[str, Callable[[Path, str], ScalarWriter]]] = {
     "tensorboard": TensorBoardWriter,
     "wandb": WandbWriter,
 }
-"""The writers by package name, which is also the name of their setting in ``train``."""
+"""The writers of training metrics by package name, which is also the name of their setting in
+``train``."""

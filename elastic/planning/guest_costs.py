@@ -18,11 +18,13 @@ from everstep.elastic.planning.megatron_model import MegatronModel, Parameters
 from everstep.ntp.layout.padding import padded
 
 SENT_GRADIENT_BYTES = 4
-"""The bytes per gradient element that a guest sends. Gradients travel in float32."""
+"""The bytes per gradient element that a reduced-TP guest replica sends. Gradients travel in
+float32."""
 STAGING_BYTES = 256 * 2**20
-"""The memory that a guest's rank needs for messages in flight."""
+"""The memory that a rank of a reduced-TP guest replica needs for messages in flight."""
 LARGEST_UNCHECKED = 2.0
-"""The most state that a guest's rank may hold, as a multiple of a full replica's rank.
+"""The most state that a rank of a reduced-TP guest replica may hold, as a multiple of the state of
+a rank at full TP.
 
 This limit applies only without cluster.device_memory_bytes. A guest that runs out of memory costs a
 restart, after which the job has no guests."""

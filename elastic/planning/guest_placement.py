@@ -27,9 +27,11 @@ class Sharing(Enum):
     """The strategies for dividing the free workers among several reduced-TP guests."""
 
     IN_PLACE = auto()
-    """Each guest leaves the later guests as many workers as survive in their replicas."""
+    """Each reduced-TP guest replica leaves as many workers for the later guests as have survived in
+    those guests' own replicas."""
     EVENLY = auto()
-    """The workers are divided evenly among the fewest guests that can take them all."""
+    """The workers are divided evenly among the fewest reduced-TP guest replicas that can take them
+    all."""
     BEST_FIRST = auto()
 
 

@@ -35,17 +35,17 @@ class ElementBytes:
     """The bytes that one scalar parameter (element) takes, in transfers and in GPU memory."""
 
     parameter: int
-    """The bytes of the parameter in a transfer."""
+    """The bytes of one parameter's value when it is sent to another worker."""
     optimizer: int
-    """The bytes of the optimizer state in a transfer."""
+    """The bytes of one parameter's optimizer state when it is sent to another worker."""
     resident: int
-    """The memory of an element whose optimizer state is not sharded."""
+    """The GPU memory per parameter without the distributed optimizer."""
     guest: int = 0
-    """The memory of an element outside the replica's optimizer shard."""
+    """The GPU memory per parameter whose optimizer state other replicas hold."""
     expert: int = 0
-    """The memory of an element of an EP group's experts, including its mirrors."""
+    """The GPU memory per expert parameter with expert parallelism, including backup copies."""
     frozen: ElementBytes | None = None
-    """The corresponding sizes for an element of a frozen parameter."""
+    """The corresponding sizes for a frozen parameter."""
 
     @property
     def moved(self) -> int:
@@ -65,24 +65,25 @@ class PlacementRules:
     """The constraints on how the planner may use GPUs."""
 
     tensor_across_nodes: bool = True
-    """Whether a worker on another node may complete a TP group that still has members."""
+    """Whether a worker on another node may replace a lost rank of a TP group that still has others.
+    """
     least_gain: float = 0.02
-    """The fraction of a full replica's throughput that a plan must gain to take a worker from an
-    active slot."""
+    """The throughput that a plan must gain to take a working GPU from its TP slot, as a fraction of
+    the throughput of one replica at full TP."""
     device_memory_bytes: int = 0
     """The memory of each GPU that the model's state may use. 0 means unlimited."""
     element_bytes: int = 1
-    """The memory of an element whose optimizer state is not sharded."""
+    """The GPU memory per parameter without the distributed optimizer."""
     guest_bytes: int = 0
-    """The memory of an element outside the replica's optimizer shard."""
+    """The GPU memory per parameter whose optimizer state other replicas hold."""
     part_bytes: int = 0
-    """The additional memory of an element inside the replica's optimizer shard."""
+    """The additional GPU memory per parameter whose optimizer state this replica holds."""
     expert_bytes: int = 0
-    """The memory of an element of an EP group's experts, including its mirrors."""
+    """The GPU memory per expert parameter with expert parallelism, including backup copies."""
     packs_ep_groups: bool = False
-    """Whether each stage of an EP group is on adjacent GPUs (see `home_devices`)."""
+    """Whether each pipeline stage of an EP group is on adjacent GPUs (see `home_devices`)."""
     frozen_bytes: ElementBytes | None = None
-    """The memory of an element of a frozen parameter."""
+    """The GPU memory per frozen parameter."""
 
     @property
     def element(self) -> ElementBytes:
@@ -96,10 +97,11 @@ class GuestRules:
     """The rules for running replicas that lost a GPU as reduced-TP guests on Megatron's loop."""
 
     degrees: tuple[int, ...]
-    """The tensor-parallel degrees that a guest may have."""
+    """The tensor-parallel degrees that a reduced-TP guest replica may have."""
     why_no_other_degrees: str = ""
     always: bool = False
-    """Whether every possible guest runs, even if the job is estimated to be faster without it."""
+    """Whether every possible reduced-TP guest replica runs, even if the job is estimated to be
+    faster without it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,32 +115,34 @@ class MegatronRules:
     """The smallest number of replicas that the job can run with. `why_not_fewer` says why."""
     why_not_fewer: str = ""
     adjacent_replicas: int = 0
-    """The rank order, as `elastic.protocol.snapshots.SnapshotPlan` describes it."""
+    """The number of replicas whose ranks of one pipeline stage are consecutive, or 0 for all."""
     first_step: int = 0
-    """The first step of this start of the job, which equals the iteration that it loads."""
+    """The first step since the job was last started, which equals the iteration that it loads."""
     saved: CheckpointId | None = None
     """The checkpoint in the run's own --save directory from which the job resumes.
 
-    With None, the job starts as the script's flags say. The checkpoint's generation is the latest
-    one in the journal, so that only later generations can discard it."""
+    With None, the job starts as the script's flags say. The checkpoint is assigned the journal's
+    latest plan generation, so that only rollbacks in later generations can discard it."""
     snapshot_on_disk: SnapshotId | None = None
-    """The snapshot that the job loads instead, if agents wrote one newer than every checkpoint."""
+    """The snapshot that the job loads instead of `saved`, if the agents wrote one to disk that is
+    newer than every checkpoint."""
     context: int = 1
     """The context-parallel size, which is the number of replicas that compute the same samples."""
     microbatch_group: int = 0
     """The microbatches that a virtual pipeline stage runs in a row; 0 without virtual stages."""
     guests: GuestRules | None = None
-    """The rules for guests. With None, replicas that lose a GPU are dropped (`why_no_guests`)."""
+    """The rules for reduced-TP guest replicas. With None, replicas that lose a GPU are dropped
+    (`why_no_guests`)."""
     why_no_guests: str = ""
     model: MegatronModel | None = None
     """The model sizes from which times and memory are estimated, if they are known."""
     guest_slowdown: float = 1.0
-    """The ratio of the guests' measured time to their estimated time.
+    """The ratio of measured to estimated time for reduced-TP guest replicas.
 
     It corresponds to `JobShape.calibration` on everstep's loop. One factor covers all TP degrees,
     because a step does not show which guest was late."""
     update: Update | None = None
-    """The update from an earlier start of the run that still applies to this start."""
+    """The `everstep update` from before the job's restart that still applies, if any."""
     modules: tuple[ModuleGrid, ...] = ()
     """The modules of a MIMO model, if each has its own GPUs (`elastic.planning.module_choice`)."""
 
@@ -156,9 +160,9 @@ class ReplicaRange:
     fewest: int
     most: int
     spares: int = 0
-    """The number of GPUs that the job keeps in addition to its replicas."""
+    """The number of spare GPUs that the job keeps in addition to its replicas."""
     why_fixed: str = ""
-    """The reason why the job must keep its first size, or empty if it can be scaled."""
+    """The reason why the job must keep its initial size, or empty if it can be scaled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,11 +171,11 @@ class JobShape:
 
     counts: AtomCounts
     sizes: tuple[AtomSizes, ...]
-    """The number of elements in each kind of atom, for each pipeline stage."""
+    """The number of parameters in each kind of sharding unit (atom), for each pipeline stage."""
     tensor: int
     stages: int
     replicas: int
-    """The job's current size, which may change within `scaling`."""
+    """The job's current number of replicas, which may change within `scaling`."""
     global_batch_size: int
     micro_batch_size: int
     steps: int
@@ -179,13 +183,13 @@ class JobShape:
     chunks: int = 1
     """The number of model chunks (virtual stages) in each pipeline stage."""
     max_skipped_updates: int = 20
-    """The number of consecutive steps without an update that ends the job."""
+    """The number of consecutive steps without an optimizer update that ends the job."""
     each_replica_reads: bool = False
     """Whether every replica reads a checkpoint itself, instead of receiving it from the first."""
     left_out: tuple[Range, ...] = ()
-    """The data steps that training skips."""
+    """The indices of the global batches that training skips."""
     pending_rerun: PendingRerunRecord | None = None
-    """The pending rerun that an earlier start of the job left to this one."""
+    """The step with a suspicious result that the job could not rerun before its restart, if any."""
     rules: PlacementRules = field(default_factory=PlacementRules)
     start_seconds: float | None = None
     """The time that a new job waits for all GPUs before it starts with fewer. With None, it never
@@ -196,12 +200,13 @@ class JobShape:
     optimizer_copies: int = 0
     """The number of replicas that hold each optimizer shard. With 0, the state is not sharded."""
     draws_by_counters: bool = True
-    """The value of `Plan.draws_by_counters` in the job's plans."""
+    """Whether initial weights use counter-based random numbers (`Plan.draws_by_counters`)."""
     keeps_kernels: bool = False
-    """The value of `Plan.keeps_kernels` in the job's plans."""
+    """Whether the run keeps the default kernels of the version that started it
+    (`Plan.keeps_kernels`)."""
     works: tuple[AtomSizes, ...] = ()
-    """The multiplications per token, structured like `sizes`. If empty, each element of an atom
-    counts as one multiplication."""
+    """The multiplications per token, structured like `sizes`. If empty, each parameter counts as
+    one multiplication."""
     calibration: tuple[tuple[int, float], ...] = ()
     """Pairs of a TP degree and the ratio of its measured to its estimated time per sample."""
     batch_tolerance: float = 0.0
@@ -209,14 +214,15 @@ class JobShape:
     ramp: tuple[int, int] = (0, 0)
     """The number of steps in the batch size ramp-up, and their total number of samples."""
     ep_groups: EpGroups | None = None
-    """The EP and CP groups. Their experts count in `sizes` and `works`, but not in `counts`."""
+    """The expert-parallel and context-parallel groups. The experts are included in `sizes` and
+    `works`, but not in `counts`."""
     megatron: MegatronRules | None = None
     """The additional rules of a job on Megatron's loop, or None on everstep's loop."""
     fixed_microbatches: bool = False
     """Whether workers round their local batches to whole microbatches."""
     scaling: ReplicaRange | None = None
     frozen: tuple[AtomSizes, ...] = ()
-    """The frozen part of each of `sizes`. It is empty if nothing is frozen."""
+    """The numbers of frozen parameters, structured like `sizes`. Empty if nothing is frozen."""
 
     @property
     def most_replicas(self) -> int:

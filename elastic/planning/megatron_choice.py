@@ -41,9 +41,11 @@ from everstep.elastic.protocol.plan import Action, Alternative, NoPlan, Plan
 from everstep.elastic.protocol.snapshots import Guest
 
 COUNTS_TRIED = 3
-"""The number of counts of full groups that are tried, from the largest possible one down."""
+"""How many different numbers of replica groups at full TP the planner tries, from the largest
+possible number down."""
 NUMBERS_TRIED = 32
-"""The number of guests up to which every count is tried. About as many larger counts are too."""
+"""The planner tries every number of reduced-TP guest replicas up to this limit, and about as many
+evenly spaced numbers above it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,13 +20,14 @@ class Outcome:
     """The configuration in which a job on Megatron's loop continues after losing GPUs."""
 
     whole: int
-    """The number of full replicas."""
+    """The number of replicas at full TP."""
     guests: tuple[GuestSize, ...]
     throughput: float
     dropping: float
-    """The throughput that the job would have without guests."""
+    """The throughput that the job would have if it dropped every replica that lost a GPU."""
     why_no_guest: str
-    """The reason why healthy GPUs are dropped instead of forming a guest, if any are."""
+    """The reason why healthy GPUs stay idle instead of forming a reduced-TP guest replica, if any
+    do."""
     modules: str = ""
     """A description of the modules of a MIMO model, if each has its own GPUs."""
 

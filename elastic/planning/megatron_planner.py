@@ -150,7 +150,7 @@ class Restart:
     """The inputs of a plan on Megatron's loop, in addition to its `Situation`."""
 
     state: State
-    """The state that the new ranks load."""
+    """The training state that the new ranks load."""
     committed: int
     """The last step that was reported as committed."""
     agents: Mapping[int, AgentRecord]
@@ -160,7 +160,7 @@ class Restart:
     saves_first: bool = False
     """Whether the job is ending, so that the ranks only save a checkpoint."""
     fallback: SnapshotId | None = None
-    """The second snapshot that the agents keep (`fallback_for`)."""
+    """The older snapshot that the agents keep as a fallback (`fallback_for`)."""
 
 
 def plan_restart(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:

@@ -17,7 +17,8 @@ from everstep.ntp.layout.expert_parallel import EpGroups
 from everstep.ntp.layout.groups import Coordinate
 
 MOST_TURNS = 8
-"""The most strides in which the ring crosses an EP group. The fewest is 2."""
+"""The most passes that the ring of expert backups may make over the replicas of an expert-parallel
+group. The fewest is 2."""
 
 
 def with_best_mirror_ring(shape: JobShape, devices: Sequence[DeviceId]) -> JobShape:

@@ -27,7 +27,8 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 
 MOST_PASSES: Final = 2
-"""The most batches that an encoder replica may run per round, as it keeps their activations."""
+"""The most batches that an encoder replica may run for each microbatch of the language model. The
+limit exists because the encoder keeps their activations."""
 MOST_READS: Final = 4
 """The most batches that a rank may read for each batch that it uses.
 
@@ -35,7 +36,7 @@ A rank reads all batches of every data loader from which it needs any. Shrinking
 7 would make it read 7 batches for each one."""
 
 Counts = Mapping[ModuleGrid, int]
-"""The number of replicas of each module."""
+"""The number of replicas of each module of a MIMO model."""
 
 
 def place_modules(shape: JobShape, workers: Workers, homes: Devices) -> Mapping[int, Row] | None:

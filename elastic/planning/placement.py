@@ -38,7 +38,7 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 
 Row = tuple[Assignment, ...]
-"""The workers of one replica, by stage and slot."""
+"""The workers of one replica, by pipeline stage and TP slot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,17 +46,19 @@ class IncompleteReplica:
     """The remaining workers of a replica that lacks at least one worker."""
 
     row: Row
-    """The workers that hold their position's state. Without any state, those on preferred GPUs."""
+    """The workers that hold the shards of their pipeline stage and TP slot. If no worker holds
+    state, these are the workers on the replica's preferred GPUs."""
     returned: Row
-    """The free workers on the preferred GPUs of the replica's vacant positions."""
+    """The unassigned workers on the preferred GPUs of the replica's vacant ranks."""
     held_slots: tuple[int, ...]
-    """The slots across which the replica's state is sharded. It is empty if no worker holds any."""
+    """The TP slots across which the replica's state is sharded. It is empty if no worker holds any.
+    """
     holding: Counter[int]
-    """The number of stages in which each slot has a worker of `row`."""
+    """The number of pipeline stages in which each TP slot has a worker of `row`."""
     present: Counter[int]
-    """The number of stages in which each slot has a worker of `row` or `returned`."""
+    """The number of pipeline stages in which each TP slot has a worker of `row` or `returned`."""
     nodes: frozenset[int]
-    """The nodes of all these workers."""
+    """The nodes of the workers in `row` and `returned`."""
 
 
 class _Free(NamedTuple):

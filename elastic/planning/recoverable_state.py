@@ -45,11 +45,11 @@ class RecoverableState:
     kind: StateSource
     resume: Resume
     source: Plan | None = None
-    """The plan whose workers hold the state, or None if no worker holds it."""
+    """The plan whose workers hold the training state, or None if no worker holds it."""
     lost: tuple[Assignment, ...] = ()
-    """The assignments of `source` whose state is not available."""
+    """The rank assignments of the plan `source` whose shards are not available."""
     leaving: tuple[Assignment, ...] = ()
-    """The assignments of `source` whose workers hand over their state and leave."""
+    """The rank assignments of the plan `source` whose workers hand over their shards and leave."""
     rolls_back: bool = False
     """Whether steps that were committed after this state are repeated."""
 

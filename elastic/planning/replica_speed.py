@@ -20,7 +20,8 @@ from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.geometry import ReplicaLayout
 
 NEWEST_WEIGHT = 0.2
-"""The weight of a new step in the moving average, which the last ten steps dominate."""
+"""The weight of the newest step in the moving average of a replica's speed. The last ten steps
+dominate that average."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,43 +44,50 @@ class Situation:
     workers: Mapping[DeviceId, Member]
     """The ready worker processes, by device."""
     answers: Answers
-    """The reports of the workers that were running and have survived."""
+    """The progress reports that the surviving workers sent when they were told to stop."""
     history: Mapping[int, Plan]
-    """The plans of this run, by generation."""
+    """The plans of this run, by generation number."""
     rendezvous: str
     homes: Mapping[Coordinate, DeviceId]
-    """The preferred device of each position."""
+    """The preferred device of each position (replica, pipeline stage, TP slot)."""
     replica_speeds: Mapping[int, ReplicaSpeed] = field(default_factory=dict)
     """The speeds of the replicas that have been measured."""
     quarantined: frozenset[DeviceId] = frozenset()
-    """The GPUs that take no part, if there is a plan without them."""
+    """The GPUs that get no work after repeated failures, unless no plan is possible without them.
+    """
     leaving: frozenset[DeviceId] = frozenset()
-    """The GPUs that only hand over their state, if there is a plan without them."""
+    """The GPUs that only hand over their shards, unless no plan is possible without them."""
     degraded: frozenset[DeviceId] = frozenset()
-    """The leaving GPUs that still work, and leave only if they are replaced."""
+    """The GPUs in `leaving` that report hardware trouble but still work. They leave only if they
+    are replaced."""
     asked: frozenset[DeviceId] = frozenset()
-    """The leaving GPUs that stay if the job would end without them."""
+    """The GPUs in `leaving` that were only asked to leave. They stay if the job would end without
+    them."""
     checkpoint: CheckpointId | None = None
     """The checkpoint that the job can roll back to."""
     left_out: tuple[Range, ...] = ()
-    """The data steps that training skips."""
+    """The indices of the global batches that training skips."""
     rollback: str | None = None
     """The reason to roll back to `checkpoint` regardless of the workers' state, if any."""
     silent: Set[Member] | None = None
-    """The workers of the latest plan that have not answered. With None, they are computed."""
+    """The workers of the latest plan that have not answered the order to stop. With None, they are
+    derived from the other fields."""
     idle: Collection[Member] | None = None
-    """The workers that were not asked for an answer. With None, they are computed."""
+    """The workers that did not have to answer the order to stop. With None, they are derived from
+    the other fields."""
     checkpoint_sample: int | None = None
-    """The first sample after the checkpoint, as `Plan.first_sample` records it."""
+    """The index of the first sample after the checkpoint, as `Plan.first_sample` records it."""
     consolidates: bool = False
-    """Whether the generation was announced to consolidate failures."""
+    """Whether the workers were stopped in order to consolidate failed GPUs into fewer replicas."""
     guests_refused: str = ""
-    """The reason why a job on Megatron's loop can never have guests again, if any."""
+    """The reason why a job on Megatron's loop can never run reduced-TP guest replicas again, if
+    any."""
     guests_paused: str = ""
-    """The reason why a job on Megatron's loop must not have guests at the moment, if any."""
+    """The reason why a job on Megatron's loop must not run reduced-TP guest replicas at the moment,
+    if any."""
     is_resized: bool = False
-    """Whether the job's size differs from that of the previous plan. If all positions are filled,
-    the plan's reason then omits the changed positions, which would read like failures."""
+    """Whether the job's size differs from that of the previous plan. If no rank is vacant, the
+    plan's explanation then omits the added or removed ranks, which would read like failures."""
 
     @property
     def previous(self) -> Plan | None:

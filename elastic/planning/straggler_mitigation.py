@@ -25,7 +25,8 @@ from everstep.ntp.layout.geometry import ParallelLayout
 
 Slowness = Mapping[DeviceId, float]
 ALIKE = 1.03
-"""The ratio up to which work counts as equal. Even at full TP, shards differ by a row or column."""
+"""The ratio up to which the work of two ranks counts as equal. Even at full TP, shards differ by a
+row or column."""
 MOST_TRIALS = 8
 
 

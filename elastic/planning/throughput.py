@@ -24,7 +24,8 @@ from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.ntp.layout.geometry import ParallelLayout
 
 TYPICAL_SLOWNESS = 10
-"""The slowness of a typical replica. A replica with a slowness of 20 takes twice as long."""
+"""The value of a typical replica on the integer scale of time per sample. A replica with a value of
+20 takes twice as long."""
 
 
 class ReplicaKind(NamedTuple):
@@ -40,10 +41,10 @@ class ReplicaKind(NamedTuple):
 
 
 Score = tuple[int, float, float]
-"""The sort key of a choice, where larger is better.
+"""The sort key of a candidate plan, where larger is better.
 
-It has the copies of the state (`copies`), the throughput, and the throughput for an infinite batch.
-"""
+It consists of the number of copies of the model (`copies`), the throughput, and the throughput for
+an infinite batch."""
 
 
 def copies(counts: Mapping[ReplicaKind, int]) -> int:

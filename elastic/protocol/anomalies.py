@@ -34,7 +34,7 @@ class Diagnosis(StrEnum):
     PERSISTENT = "persistent"
     """A device computes wrong results repeatedly."""
     CORRECT = "correct"
-    """All devices agree, so the cause is the data or the model."""
+    """All devices compute the same result, so the cause is the data or the model."""
     UNDECIDED = "undecided"
     """The cause could not be determined."""
 

@@ -76,14 +76,15 @@ _PATHS: Mapping[type[StoreMessage], str] = {
     NodeReport: "reports/{0.node}",
     NodeProgress: "progress/{0.node}",
 }
-"""The key of each message type after the job's prefix, as a format string for the message."""
+"""The store key of each message type, without the job's prefix. Each key is a format string that is
+filled in from the message."""
 _MESSAGES = frozenset(path.partition("/")[0] for path in _PATHS.values())
 _DECODER: msgspec.msgpack.Decoder[StoreMessage] = msgspec.msgpack.Decoder(StoreMessage)
 _COMPRESSED = b"\x78"
 """The first byte of zlib data. No message starts with it, because messages are maps or arrays."""
 COMPRESS_BYTES = 16_384
-"""The size above which values are compressed. etcd accepts 1.5 MB, and a complete plan for 80,000
-workers has 4 MB."""
+"""The size above which values in the store are compressed. etcd accepts 1.5 MB, and a complete plan
+for 80,000 workers has 4 MB."""
 
 
 def token_key(job: str) -> str:

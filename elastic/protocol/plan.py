@@ -89,30 +89,36 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The fields of a plan that concern the whole job. A `PlanChange` copies them unchanged."""
 
     generation: int
-    """The number of the generation, counted from 1."""
+    """The plan's generation number, which starts at 1 and rises with each reconfiguration."""
     action: Action
     """The plan's response to the failure or other change."""
     donors: tuple[Assignment, ...]
-    """Survivors that lost their position, and take part only to send their shards to others."""
+    """The surviving workers that get no rank in this plan, and only send their shards to others."""
     movers: tuple[Assignment, ...]
-    """Survivors that change position, listed with the old one. They send its shards like donors,
-    and receive new shards like newcomers. If another worker fills the old position of a mover or
-    donor, that position has a replica number beyond the grid (`elastic.planning.reshard_moves`)."""
+    """The surviving workers that move to another position (replica, pipeline stage, TP slot), each
+    listed with its old position. They send their old shards and receive new ones. If another worker
+    fills the old position of a mover or donor, that position is listed with a replica number beyond
+    the job's real ones (`elastic.planning.reshard_moves`)."""
     newcomers: tuple[Member, ...]
-    """Workers that start without state, whatever they held. Empty if no worker's state is used."""
+    """The workers that start without training state, and discard any that they held. Empty if no
+    worker's state is used."""
     source_generation: int
-    """The generation whose layout the state has, or 0 if no worker's state is used."""
+    """The plan generation whose parallel layout the workers' state has before resharding, or 0 if
+    no worker's state is used."""
     moves: tuple[ReshardPlan, ...]
-    """The distinct reshard plans from that layout. They move nothing if the plan `recuts`, or if it
-    has `holders` and loads a checkpoint."""
+    """The distinct sets of shard transfers from the layout of `source_generation` to the new one.
+    They are empty if the workers derive their own transfers (`recuts`), or if a job with the
+    distributed optimizer loads a checkpoint."""
     moves_of_stages: tuple[int, ...]
     """The index into `moves` for each pipeline stage. Most stages have the same moves."""
     resume_step: int
-    """The first step of the generation."""
+    """The first step that runs under this plan."""
     apply_vote: tuple[float, ...] | None
-    """The commit vote of the step before `resume_step`, for survivors that have yet to apply it."""
+    """The result of the final all-reduce (commit vote) of the step before `resume_step`, for
+    surviving workers that have yet to apply that step."""
     redone: bool
-    """Whether work on `resume_step` had begun and is discarded, except for kept gradients."""
+    """Whether work on `resume_step` had begun and is discarded, except for gradients that can be
+    reused."""
     state_source: StateSource
     """The origin of the training state."""
     rendezvous: str
@@ -126,13 +132,15 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     unbroken: bool = False
     """An unused field that keeps its position in the encoding."""
     checkpoint: CheckpointId | None = None
-    """The checkpoint to load, if any. The workers that are not the target of a move read it."""
+    """The checkpoint to load, if any. Only the workers that receive no shards from other workers
+    read it."""
     sources: tuple[CheckpointSource, ...] = ()
     """The node disks that have the checkpoint's shards. Empty if it is in checkpoint.location."""
     left_out: tuple[Range, ...] = ()
-    """The skipped data steps (`elastic.protocol.data_order`)."""
+    """The indices of the global batches that training skips (`elastic.protocol.data_order`)."""
     pending_rerun: PendingRerun | None = msgspec.field(default=None, name="doubt")
-    """The pending rerun of one of the generation's steps, usually the first."""
+    """The step with a suspicious result that must be rerun under this plan. It is usually the
+    first."""
     holders: Holders = ()
     """The replicas that hold each shard of the distributed optimizer, with the owner first
     (`ntp.layout.roles`). Empty if every replica holds the whole optimizer state."""
@@ -169,13 +177,14 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     """
 
     placement: tuple[Assignment, ...]
-    """The workers and their positions, in order of rank."""
+    """The workers and their positions (replica, pipeline stage, TP slot), in order of rank."""
     stages: int
     """The number of pipeline stages."""
     layout: ParallelLayout
     """The tensor-parallel layout of the replicas, which is the same in all pipeline stages."""
     source_layout: ParallelLayout | None
-    """The layout of `source_generation`, or None if no worker's state is used."""
+    """The tensor-parallel layout of the workers' state before resharding, or None if no worker's
+    state is used."""
     kept_replicas: tuple[int, ...]
     """The replicas that keep their tensor-parallel and pipeline communicators."""
     batch_split: tuple[int, ...]
@@ -186,24 +195,28 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     """Whether initial weights use counter-based random numbers (`trainer.step.initial_weights`)."""
     first_sample: int | None = None
     """The global index of the first sample of `resume_step`, or None as long as no step has
-    deferred samples (`elastic.protocol.data_order`)."""
+    deferred samples to a later one (`elastic.protocol.data_order`)."""
     ep_groups: EpGroups | None = msgspec.field(default=None, name="teams")
-    """The job's EP groups, if any. A CP group then computes its replicas' batches together."""
+    """The job's expert-parallel and context-parallel (CP) groups, if any. The replicas of a CP
+    group compute their local batches together."""
     snapshots: SnapshotPlan | None = None
     """The additional fields for Megatron's loop, on which no state moves between workers."""
     full_replicas: int = 0
     """The job's current size in replicas, or 0 if that is both its initial and its largest size."""
     most_replicas: int = 0
-    """The number of replicas in the grid if the plan `recuts`, and otherwise 0."""
+    """The job's largest number of replicas if the plan reshards a distributed optimizer (`recuts`),
+    and otherwise 0."""
     source_holders: Holders = ()
-    """The `holders` of `source_generation`."""
+    """The replicas that held each shard of the distributed optimizer before resharding."""
     keeps_kernels: bool = False
     """Whether the run keeps the defaults of the version that started it: deterministic kernels and
     megatron-core's local layers."""
     update: Update | None = None
-    """On everstep's loop, the training stages after all updates (`elastic.controller.updates`)."""
+    """On everstep's loop, the training stages after every applied `everstep update`
+    (`elastic.controller.updates`)."""
     trial: Update | None = None
-    """On everstep's loop, the training stages that this generation tries instead of `update`."""
+    """On everstep's loop, the training stages of a new `everstep update` that this plan tries out
+    in place of `update`."""
     has_warning: bool = False
     """Whether `reason` contains a warning that a worker may run out of memory."""
 
@@ -543,7 +556,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
 
 Places = Mapping[Coordinate, Member]
-"""The worker at each position."""
+"""The worker at each position (replica, pipeline stage, TP slot)."""
 
 
 def changed_places(

@@ -49,13 +49,13 @@ class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_on
     """
 
     base: int
-    """The generation of the plan to which this change applies."""
+    """The generation number of the plan to which this change applies."""
     digest: str
     """The digest of the resulting plan."""
     dropped: tuple[int, ...]
-    """The replicas of the base that are not in the new plan."""
+    """The replicas of the base plan that are not in the new plan."""
     rows: tuple[tuple[int, tuple[Assignment, ...]], ...]
-    """The assignments of each replica whose workers changed."""
+    """The rank assignments of each replica whose workers changed."""
     layouts: tuple[ReplicaLayout, ...]
     """The replica layouts that changed."""
     shares: tuple[tuple[int, int], ...]
@@ -63,7 +63,7 @@ class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_on
     rebuilt: tuple[int, ...]
     """The replicas that do not keep their communicators."""
     kept_gradients: KeptGradientsChange | None
-    """The kept gradients, relative to the base."""
+    """The gradients that are reused from an interrupted step, encoded relative to the base plan."""
     draws_by_counters: bool = False
     first_sample: int | None = None
     snapshots: SnapshotPlan | None = None

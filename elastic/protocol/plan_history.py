@@ -19,7 +19,8 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange, changed, difference
 
 KEPT_PLANS = 16
-"""The number of plans left after old ones are deleted, which happens at twice this number."""
+"""The number of plans that remain in the store after old ones are deleted. Deletion starts at twice
+this number."""
 
 
 def publication(plans: Mapping[int, Plan], plan: Plan) -> Adopt | PlanChange:

@@ -56,13 +56,13 @@ class Session:
     """The last step that this rank committed, or -1."""
     point: StepPoint = StepPoint.IDLE
     voted: int = -1
-    """The step of `vote`, or -1."""
+    """The step whose commit vote (final all-reduce) gave the result `vote`, or -1."""
     vote: tuple[float, ...] | None = None
-    """The result of the latest commit vote, which only the trainer interprets. It is kept until the
-    next vote because a peer may still need it."""
+    """The result of the latest commit vote (a step's final all-reduce), which only the trainer
+    interprets. It is kept until the next vote because a peer may still need it."""
     kept: int = 0
-    """The generation that computed the current step's gradients if they are complete and not yet
-    mixed with those of other replicas, and otherwise 0."""
+    """The plan generation that computed the current step's gradients, if they are complete and not
+    yet reduced with those of other replicas. Otherwise 0."""
 
     @property
     def step(self) -> int:
@@ -121,14 +121,16 @@ class StepProgress:
     prepared: int
     """The latest step whose reduced gradients the worker held, or -1."""
     voted: int
-    """The step of `vote`, or -1."""
+    """The step whose commit vote (final all-reduce) gave the result `vote`, or -1."""
     vote: tuple[float, ...] | None
     layout_generation: int
-    """The generation whose layout the worker's state has, or 0."""
+    """The plan generation whose parallel layout the worker's shards have, or 0."""
     pending_generation: int
-    """The generation whose shards the worker has received without passing the barrier, or 0."""
+    """The plan generation for which the worker has received new shards, but not yet passed the
+    barrier that ends resharding, or 0."""
     kept: int = 0
-    """The generation that computed the kept gradients of the step after `committed`, or 0."""
+    """The plan generation that computed the worker's reusable gradients for the step after
+    `committed`, or 0."""
 
     @property
     def newest_layout(self) -> int:

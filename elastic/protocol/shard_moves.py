@@ -26,7 +26,8 @@ from everstep.ntp.layout.roles import Holders
 from everstep.ntp.reshard.senders import NoHolder
 
 Atoms = Mapping[Axis | None, tuple[Range, ...]]
-"""Atom ranges in ascending order, by axis. The entry None: () stands for all replicated tensors."""
+"""Ranges of sharding units (atoms) in ascending order, by axis. The item `None: ()` stands for all
+replicated tensors."""
 
 
 class Holding(NamedTuple):
@@ -83,7 +84,8 @@ def share_of(part: OptimizerShard | None) -> float:
 
 
 _Kind = tuple[int, int]
-"""The index of a shard map, and a slot. Workers of the same kind own the same atoms."""
+"""The identity of a TP shard: the index of a shard map, and a TP slot. Workers of the same kind own
+the same sharding units (atoms)."""
 
 
 class Recut:

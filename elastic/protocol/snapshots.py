@@ -60,9 +60,10 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     restore: SnapshotId | None = None
     """The snapshot to load. If None, the plan's checkpoint or else the script's flags decide."""
     holders: tuple[tuple[int, ...], ...] = ()
-    """For each rank that wrote `restore`, the nodes that have its shard."""
+    """For each rank that wrote the snapshot `restore`, the nodes that have its shard."""
     folder: str = ""
-    """The directory of `restore` if it is read from disk, in which case `holders` is empty."""
+    """The directory of the snapshot `restore` if it is read from disk, in which case `holders` is
+    empty."""
     saves_first: bool = False
     """Whether the job is ending, so that the ranks only save the loaded state as a checkpoint."""
     adjacent_replicas: int = 0
@@ -70,17 +71,20 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     fallback: SnapshotId | None = None
     """An older snapshot that the agents also keep, because `restore` lacks some backup copies."""
     guests: tuple[Guest, ...] = ()
-    """The replicas outside Megatron's world. They hold no state, and take no snapshots."""
+    """The reduced-TP guest replicas, which run outside Megatron's process groups. They hold no
+    optimizer state, and take no snapshots."""
     why_no_guests: str = ""
-    """A clause that says why replicas that lost a GPU cannot be guests. Empty if they can."""
+    """The reason why replicas that lost a GPU cannot run as reduced-TP guests, worded as part of a
+    sentence. Empty if they can."""
     guest_slowdown: float = 1.0
-    """The measured ratio of a guest's actual time to its estimated time."""
+    """The ratio of measured to estimated time for reduced-TP guest replicas."""
     full_step_seconds: float = 0.0
-    """The step time that earlier generations measured with no GPU missing, or 0."""
+    """The step time that was measured under earlier plans with no GPU missing, or 0."""
     update: Update | None = None
-    """The latest applied update, or None if the job still has its original command."""
+    """The latest applied `everstep update`, or None if the job still has its original command."""
     trial: Update | None = None
-    """An update that this generation tries. If it commits no step, the next returns to `update`."""
+    """A new `everstep update` that this plan tries out. If no step is committed with it, the next
+    plan returns to `update`."""
 
     @property
     def command(self) -> Update | None:

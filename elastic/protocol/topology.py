@@ -12,7 +12,8 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 
 INCARNATIONS_PER_LIFE = 1_000_000
-"""The size of the range of incarnation numbers that each life of an agent has to itself."""
+"""The number of worker process numbers (incarnations) that are reserved for each start of an agent.
+"""
 
 
 class Member(NamedTuple):

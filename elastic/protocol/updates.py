@@ -16,8 +16,9 @@ from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.ranges import Range
 
 TRIAL_STEPS: Final = 3
-"""The number of steps after which the ranks take their first snapshot with a new command. Until
-then, the job can return to the old command's last snapshot without losing a committed step."""
+"""The number of steps after which the ranks take their first snapshot after `everstep update` has
+changed their command. Until then, the job can return to the old command's last snapshot without
+losing a committed step."""
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True):
@@ -42,7 +43,7 @@ class UpdateRequested(msgspec.Struct, frozen=True, tag="UpdateRequested", array_
     """Whether `arguments` replace the script's whole command line. On everstep's loop, whether
     `overrides` come from a job file, and so describe the whole run and not only its future."""
     overrides: tuple[str, ...] = ()
-    """Settings in the syntax of --set."""
+    """The changed settings, in the syntax of --set."""
     keeps_code: bool = False
     """Whether the job keeps its code. Otherwise it loads the current files from disk."""
     is_dry_run: bool = False
@@ -58,9 +59,9 @@ class CheckUpdate(msgspec.Struct, frozen=True, tag="CheckUpdate", array_like=Tru
     request: UpdateRequested
     current: Update | None
     step: int = 0
-    """The earliest step from which the update can apply."""
+    """The earliest step from which the requested change can apply."""
     left_out: tuple[Range, ...] = ()
-    """The skipped data steps."""
+    """The indices of the global batches that training skips."""
     has_deferred: bool = False
     """Whether the run has deferred samples to later steps, so that its plans count them."""
 

@@ -23,7 +23,8 @@ from everstep.elastic.run_files.run_dir import STATS_CACHE
 from everstep.elastic.run_files.run_reader import Position, RunReader
 
 WORTH_BYTES = 5_000_000
-"""The number of new bytes after which the cache is rewritten. Reading them takes about 0.1 s."""
+"""The number of new bytes in the run's files after which the cache of statistics is rewritten.
+Reading them takes about 0.1 s."""
 _SOURCES = sorted(
     [*Path(__file__).parent.glob("*.py"), *Path(journal.__file__).parent.glob("*.py")]
 )

@@ -47,14 +47,15 @@ class EarlierRun:
     on_disks: frozenset[CheckpointId] = frozenset()
     """The node-local checkpoints that were completed, and may still exist."""
     left_out: tuple[Range, ...] = ()
-    """The data steps that rollbacks have skipped."""
+    """The indices of the global batches that rollbacks have skipped."""
     code: Mapping[str, str] = field(default_factory=dict)
     """The digests of the user's source files at the last start, by name, if the journal has them.
     """
     stages: Mapping[str, Any] | None = None
-    """The record of the training stages at the last start."""
+    """The training stages as they were recorded at the job's last start."""
     update: Mapping[str, Any] | None = None
-    """The id, step and settings of the latest update that was applied since the last start."""
+    """The id, step and settings of the latest `everstep update` that was applied since the last
+    start."""
 
 
 class _Line(msgspec.Struct):

@@ -13,7 +13,8 @@ from typing import NamedTuple
 from everstep.elastic.run_files.running_median import RunningMedian
 
 ENOUGH = 2
-"""The number of steps with all GPUs after which measurements replace the planner's estimate."""
+"""The number of steps with all GPUs after which measurements replace the planner's estimate of the
+step time."""
 
 
 class Strength(NamedTuple):

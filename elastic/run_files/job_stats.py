@@ -92,11 +92,12 @@ class Condition(StrEnum):
 
 
 ENDED = tuple(Condition)[tuple(Condition).index(Condition.COMPLETED) :]
-"""The conditions of a job that has ended."""
+"""The values of `Condition` that mean that a job has ended."""
 PHASES = ("starting", "quiescing", "rebuilding", "resharding", "resuming", "running", *ENDED)
 """The phases of `elastic.controller.phases.Phase`, followed by the ways in which a job can end."""
 _AT_ITS_STEP = (ResumedEntry, NonFiniteEntry)
-"""Journal entries dated by their step, which Megatron's loop reports some steps later."""
+"""The journal entries that are dated by their step's time, because Megatron's loop reports them
+some steps later."""
 _NEXT_PHASE = {"rebuild": "resharding", "reshard": "resuming"}
 
 
@@ -129,7 +130,7 @@ class JobStats:
     plan: PlanEntry | None = None
     """The latest plan."""
     line: StepLine | None = None
-    """The line of the latest committed step."""
+    """The line in steps.jsonl of the latest committed step."""
     saved: dict[str, CheckpointEntry] = field(default_factory=dict)
     """The journal entry of the latest checkpoint, by storage tier."""
     last_at: float = 0.0
@@ -156,7 +157,7 @@ class JobStats:
     snapshot_interval: float = 1.0
     """The number of steps between two snapshots on Megatron's loop."""
     why_no_snapshots: str | None = None
-    """The reason why the job has taken no snapshots since its last start, if it has not."""
+    """The reason why the job has taken no snapshots since its last start, if that is the case."""
     script_error: ScriptErrorEntry | None = None
     """The latest error of the script since the job's last start."""
     why_no_guests: str | None = None
@@ -164,7 +165,8 @@ class JobStats:
     updated: Mapping[str, Any] = field(default_factory=dict)
     """The settings that `everstep update` has changed, by their dotted names."""
     replicas: int | None = None
-    """The job's current number of replicas, or None if that is both its first and largest size."""
+    """The job's current number of replicas, or None if that is both its initial and its largest
+    size."""
     asked: ScaleRequestedEntry | ScaleRevertedEntry | None = None
     """The journal entry of the scaling request that is in effect, if any."""
     has_spares: bool = False

@@ -34,7 +34,7 @@ OpenFile = Callable[[Path], io.RawIOBase]
 """A function that opens a file unbuffered for reading and writing, and creates it if needed."""
 
 DICTS: tuple[type, ...] = (dict, dict[str, Any])
-"""The record types that accept any JSON object."""
+"""The Python types as which any JSON object in a JSON Lines file can be read."""
 _FLAGS = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
 _DECODER = msgspec.json.Decoder()
 

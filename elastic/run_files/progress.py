@@ -37,11 +37,12 @@ class Progress(msgspec.Struct, frozen=True):
     data_share: float | None
     """The fraction of the time that training waited for data."""
     slowest_replica: int | None
-    """The replica that most often computed longest."""
+    """The replica that most often had the longest compute time in a step."""
     slowest_share: float | None
-    """The fraction of the steps in which `slowest_replica` computed longest."""
+    """The fraction of the steps in which `slowest_replica` had the longest compute time."""
     slowest_ratio: float | None
-    """The compute time of `slowest_replica` in those steps, relative to its peers."""
+    """The compute time of `slowest_replica` in the steps in which it was slowest, relative to its
+    peers."""
     tokens_per_second_per_gpu: float | None = None
     tflops_per_gpu: float | None = None
     mfu: float | None = None

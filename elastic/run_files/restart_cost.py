@@ -46,10 +46,10 @@ class RestartCost:
     stall: float | None
     """The seconds for which a save blocks training, or None if the run has measured none."""
     interval: float
-    """The seconds between two saves of the restarting job."""
+    """The seconds between two checkpoints of a job that would restart after every failure."""
     is_own_interval: bool
-    """Whether `interval` is this run's own. Otherwise it is Young's optimum for the failure rate.
-    """
+    """Whether `interval` is this run's own checkpoint interval. Otherwise it is Young's optimum for
+    the failure rate."""
 
 
 def restart_cost(

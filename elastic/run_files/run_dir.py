@@ -24,7 +24,8 @@ SUMMARY, CHECKPOINTS = "summary.json", "checkpoints"
 RECORDS = (JOURNAL, STEPS, SUMMARY)
 STATS_CACHE = "figures.cache"
 CODE_FILE = "code.zip"
-"""The snapshot of the user's code, which processes that join the job later run."""
+"""The file with the saved copy of the user's code. Processes that join the job later run this copy.
+"""
 PARTS = (*RECORDS, STATS_CACHE, CODE_FILE, *INPUTS, "logs", "injected")
 LOCK = "launcher.lock"
 

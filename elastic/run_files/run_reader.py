@@ -27,8 +27,8 @@ from everstep.elastic.run_files.time_breakdown import StepLine
 
 PART_BYTES = 256 << 10
 MOST_SKEW = 600.0
-"""The largest expected difference between two hosts' clocks. Beyond it, only times set the order.
-"""
+"""The largest expected difference between two hosts' clocks. Journal entries and steps that are
+further apart are ordered by their times alone."""
 # The fields read from a step line. Digests and degrees are slow to decode, and are never shown.
 # A struct is built in half the time of a dict, and this one supports `[name]`, `get` and `**`.
 _Shown = msgspec.defstruct(

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 RATIO = math.log2(1.01)
 SHORTEST = 1e-4
 BUCKETS = 2600
-"""The number of buckets. The last one starts at about half a year."""
+"""The number of buckets in the histogram of durations. The last one starts at about half a year."""
 VALUES = tuple(SHORTEST * math.exp2((bucket + 0.5) * RATIO) for bucket in range(BUCKETS))
 
 

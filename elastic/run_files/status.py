@@ -18,7 +18,8 @@ from everstep.elastic.run_files.summary import summarize_failures
 from everstep.elastic.run_files.time_breakdown import goodput
 
 SILENT_SECONDS, SILENT_STEPS = 60.0, 10
-"""A job is silent after both this many seconds and this many step times without a commit."""
+"""The seconds and step times without a committed step after both of which a job counts as
+silent."""
 LONGEST_RECOVERY = 900.0
 """The seconds without a journal entry after which a starting or recovering job counts as silent."""
 SHOWN_FAILURES = 5
@@ -42,7 +43,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     job: str
     condition: Condition
     since: float | None
-    """The Unix time at which the condition began."""
+    """The Unix time at which the job's current condition began."""
     reason: str
     step: int
     """The latest committed step, counted from 0, or -1 before the first."""
@@ -64,7 +65,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The step of the latest checkpoint."""
     checkpoint_age_seconds: float | None
     time_breakdown: dict[str, float] = msgspec.field(name="ledger")
-    """The seconds spent in each state."""
+    """The seconds spent in each category of the time breakdown."""
     pods: tuple[str, ...] = ()
     """The reasons why nodes have no agent."""
     leader: str | None = None
@@ -90,9 +91,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The reason why replicas that lost a GPU are dropped instead of running at reduced TP."""
     why_no_snapshots: str | None = None
     replicas: int | None = None
-    """The current size of a job that has a size range or was scaled."""
+    """The current number of replicas, if the job has a range of sizes or was scaled."""
     wanted_replicas: int | None = None
-    """The size that was requested for the reason `wanted_reason`."""
+    """The requested number of replicas. `wanted_reason` says why it was requested."""
     wanted_reason: str | None = None
 
 

@@ -35,7 +35,7 @@ from everstep.elastic.run_files.speed import speed_of
 
 DIGEST_MODULUS = 1 << 64
 OPTIONAL = ("samples", "first_sample", "stage", "flops", "gpus", "peak_flops", "peak_memory_bytes")
-"""Fields that a line has only if they are known."""
+"""The fields that a line of steps.jsonl has only if they are known."""
 
 
 DiscardedSteps = tuple[tuple[int, int], ...]
@@ -55,8 +55,8 @@ class StepLine(msgspec.Struct, frozen=True):
     step_metrics: StepMetrics
     weights_digest: str | None
     seconds: float
-    """The time since the previous commit, including any recovery. It is measured on one rank that
-    reported both commits, if there is one."""
+    """The time since the previous step was committed, including any recovery. It is measured on one
+    rank that reported both commits, if there is one."""
     samples_per_second: float | None
     """The global batch size divided by `seconds`, or None if no time passed."""
     data_seconds: float
@@ -69,9 +69,9 @@ class StepLine(msgspec.Struct, frozen=True):
     """The longest validation time among the ranks that reported immediately."""
     slowest: tuple[int, float] | None = None
     """The replica whose forward and backward passes took longest, and its time divided by the
-    median of its peers, by the latest report of each. Peers have the same TP degree and batch size.
-    The value is None without peers, and on Megatron's loop, where all replicas end a step together.
-    """
+    median of its peers. Each replica's latest report is used. Peers have the same TP degree and
+    batch size. The value is None without peers, and on Megatron's loop, where all replicas end a
+    step together."""
     save_seconds: float = 0.0
     """The time for which a save blocked training before this step, on Megatron's loop."""
     peak_memory_bytes: int | None = None

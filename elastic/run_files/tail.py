@@ -17,7 +17,8 @@ from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 
 KNOWN_BYTES = 64
-"""The number of final bytes that identify a line. They suffice because they hold times."""
+"""The number of bytes at the end of a line by which the line is recognized. They suffice because
+they contain timestamps."""
 
 
 class Tail:

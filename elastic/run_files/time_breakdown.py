@@ -49,11 +49,13 @@ from everstep.elastic.run_files.full_speed import FullSpeed, Strength
 StepLine = Mapping[str, Any]
 """A line of steps.jsonl."""
 FULL = 0.9999
-"""The plan throughput that means that no GPU is missing. The journal rounds it to four digits."""
+"""The relative throughput of a plan in which no GPU is missing. The journal rounds it to four
+digits."""
 WARM_STEPS = 5
-"""The number of first measured steps, each of which may reveal earlier ones as warm-up."""
+"""The number of initial step time measurements after each of which earlier, slower steps are
+reclassified as warm-up."""
 LATE_STEPS = 2.0
-"""The number of snapshots by which a step's commit trails the step on Megatron's loop."""
+"""The number of snapshot intervals between running a step and committing it on Megatron's loop."""
 
 
 class State(StrEnum):
@@ -85,9 +87,9 @@ class State(StrEnum):
 
 
 WORK = State.PRODUCTIVE
-"""The state that marks use while the job works on a step."""
+"""The provisional category of time in which the job works on a step."""
 WORTH = (State.PRODUCTIVE, State.DEGRADED, State.SLOW)
-"""The states into which the work on a committed step is divided."""
+"""The categories into which the time spent on a committed step is divided."""
 RECOVERING = (
     State.DETECT,
     State.QUIESCE,

@@ -122,11 +122,12 @@ class Answer:
     least_spares: dict[Policy, int | None]
     """The fewest spare nodes with which each policy reaches the `target` goodput."""
     by_share: dict[float, Comparison]
-    """The results for other fractions of failures that take a single GPU."""
+    """The results if other fractions of the failures affect only a single GPU."""
     by_size: dict[int, Comparison]
     """The results for other job sizes, by number of GPUs."""
     wins: dict[Policy, dict[Policy, list[int]]]
-    """The sizes at which each loop's gain over each rival exceeds its 95% confidence interval."""
+    """The job sizes at which each training loop's gain over each competing policy exceeds its 95%
+    confidence interval."""
 
 
 def answer(

@@ -45,7 +45,7 @@ SOURCES = {
     "assumed (7 ms per step on CPUs)",
 }
 FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}
-"""Overrides with which only missing GPUs cost anything."""
+"""The cost overrides that remove all overheads, so that only missing GPUs reduce the goodput."""
 
 
 def costs_at(gpus: int, overrides: Mapping[str, float]) -> Costs:

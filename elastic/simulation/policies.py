@@ -32,15 +32,16 @@ class Strategy(ABC):
     """The reaction of a recovery policy to simulated failures and repairs. Times are seconds."""
 
     block: int
-    """The size of the blocks in which the policy tracks healthy GPUs."""
+    """The number of GPUs in each of the blocks for which the policy counts healthy GPUs."""
     note: Callable[[int, int, int], None]
-    """The callback that gets a block, and its number of healthy GPUs before and after a change."""
+    """The callback that gets a block of GPUs, and its number of healthy GPUs before and after a
+    change."""
     recovery: float
-    """The stall after a failure is detected."""
+    """The time for which training pauses after a failure is detected."""
     rejoin: float
-    """The stall for taking repaired GPUs back."""
+    """The time for which training pauses to take repaired GPUs back."""
     second_stall = 0.0
-    """The additional stall that the latest `layout` needs after the recovery."""
+    """The additional pause in training that the latest `layout` needs after the recovery."""
     replica_restart = 0.0
     """The time for which a failed replica is missing, even if there is a spare."""
     has_snapshots = False

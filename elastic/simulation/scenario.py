@@ -14,7 +14,7 @@ from everstep.elastic.simulation.costs import FREE, Costs, costs_at
 from everstep.elastic.simulation.failures import DAY, PRESETS, Failure, Poisson, Scope, Trace
 
 MOST_FAILURES = 2_000_000
-"""The most failures in one seed. More would take several GB of memory."""
+"""The most failures in one simulated run. More would take several GB of memory."""
 PLANNED_GPUS, PLANNED_FAILURES = 2048, 100
 """The most GPUs, and failures per seed, for which the real planner is fast enough."""
 

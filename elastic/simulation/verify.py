@@ -20,7 +20,8 @@ from everstep.elastic.simulation.policies import layout_after, why_not
 from everstep.elastic.simulation.scenario import Policy, Scenario
 
 MOST_DAMAGED = 0.03
-"""The largest fraction of nodes with failures in a check. InfiniteHBD's mean is 2.3%."""
+"""The largest fraction of nodes with failures in a randomly drawn check. The mean in the
+InfiniteHBD trace is 2.3%."""
 
 
 class Check(NamedTuple):

@@ -39,7 +39,7 @@ from everstep.elastic.snapshots.commits import SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 
 SILENCE_SECONDS = 60
-"""The time after which a reader gives up on a silent node and tries the other copy."""
+"""The time after which a reader gives up on a silent node and tries the snapshot's other copy."""
 MOST_CONNECTIONS = 8
 """The maximum number of connections that a reader keeps open. Each connection costs an agent a
 thread, and all ranks may read from the same agent."""

@@ -38,7 +38,8 @@ class Progress(Enum):
     GRADIENTS_REDUCED = auto()
     """This rank holds its reduced gradients."""
     STEP_REPEATED = auto()
-    """The commit vote gave a suspicious result, so all ranks run the step again."""
+    """The step's final all-reduce (commit vote) gave a suspicious result, so all ranks run the step
+    again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +65,8 @@ class VoteHeld:
     pause: bool
     """Whether all ranks must stop after this step."""
     save: frozenset[Tier] = frozenset()
-    """The tiers for which some rank has an open request for a checkpoint."""
+    """The storage tiers (local or shared) for which some rank has a pending request to save a
+    checkpoint."""
     writing: int = 0
     """The number of ranks that are still writing their shards of the last checkpoint."""
 
@@ -212,4 +214,5 @@ class WriteManifest:
 
 Effect = Order | Send | SendLater | AbortGroups | Abort | BuildGroups | Exchange | Apply | Save
 EffectAtOnce = AbortGroups | WriteManifest
-"""The effects that happen as soon as a message arrives, whatever the training thread is doing."""
+"""The actions that a worker performs as soon as a message arrives, whatever the training thread is
+doing."""

@@ -44,7 +44,8 @@ from everstep.elastic.protocol.updates import CheckUpdate
 Received = (
     Quiesce | Adopt | SaveRequested | Finalize | Stop | FaultFiredNotice | NewFault | HealRequested
 )
-"""The messages from the agent, after plan changes have been turned into complete plans."""
+"""The messages from the agent, after incremental plan changes have been turned into complete plans.
+"""
 
 
 class AgentLink:

@@ -74,7 +74,8 @@ from everstep.health.heartbeat import Activity
 from everstep.ntp.layout.groups import Coordinate, GroupAxis, GroupKey
 
 LEAST_SECONDS_TO_STOP = 3.0
-"""The minimum time that a rank gets to stop, because short steps vary by more than their length."""
+"""The minimum time that a rank gets to stop when it is told to. The duration of short steps varies
+too much to derive a timeout from it alone."""
 
 
 class WorkerProtocolError(RuntimeError):

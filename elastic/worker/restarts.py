@@ -54,7 +54,8 @@ class KillRank:
 
 Event: TypeAlias = Quiesce | Adopt | RankEnded | Tick
 Effect: TypeAlias = StartRank | PauseRank | KillRank | Quiesced
-"""The effects of `Restarts`. A `Quiesced` among them must be sent to the agent."""
+"""The actions that the `Restarts` state machine asks for. A `Quiesced` report among them must be
+sent to the agent."""
 
 
 class Restarts:

@@ -23,7 +23,8 @@ PLUMBING = re.compile(r"/ntp/comm/|/torch/(distributed/|nn/modules/module|autogr
 RARE = re.compile(
     r"/(convert_frame|compile_fx|autotuner|cpp_extension)\.py|/triton/compiler/|/trainer/checkpoint/"
 )
-"""The source files that compile kernels or save state."""
+"""The pattern of source files whose stack frames show rare, slow work: compiling kernels or saving
+a checkpoint."""
 
 
 def stack_snapshot(

@@ -13,37 +13,38 @@ class CheckpointEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint")
     step: int
     """The last step that the checkpoint includes."""
     generation: int
-    """The generation that saved the checkpoint."""
+    """The plan generation that saved the checkpoint."""
     tier: str = "shared"
     """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
     bytes: int
-    """The size of the checkpoint."""
+    """The size of the checkpoint in bytes."""
     seconds: float | UnsetType = UNSET
-    """The duration of the save. Absent if the leader did not see the save begin."""
+    """The duration of the save. Absent if the active controller did not see the save begin."""
     stall_seconds: float | UnsetType = UNSET
-    """The time for which the save blocked training. Absent if `seconds` is."""
+    """The time for which the save blocked training. Absent if `seconds` is absent."""
 
 
 class CheckpointIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_interval"):
     """`checkpoint.every_seconds: auto` chose an interval between checkpoints."""
 
     seconds: float
-    """The interval."""
+    """The chosen time between two checkpoints."""
     reason: str
-    """The measurements that the interval follows from."""
+    """The measurements from which the interval was computed."""
 
 
 class CheckpointSkippedEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_skipped"):
     """A checkpoint was skipped because an earlier one was still being written or copied."""
 
     step: int
-    """The step of the skipped save, or of the earlier save if the skipped one was due by time."""
+    """The step of the skipped save. If that save was scheduled by time, this is the step of the
+    earlier, unfinished save."""
     generation: int
-    """The generation of that save."""
+    """The plan generation that ran `step`."""
     tier: str = "shared"
     """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
     reason: str
-    """The state of the earlier save."""
+    """A description of what the earlier, unfinished save is still doing."""
 
 
 class CheckpointGivenUpEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_given_up"):
@@ -54,7 +55,7 @@ class CheckpointGivenUpEntry(JournalEntry, frozen=True, kw_only=True, tag="check
     step: int | None
     """The step that was being saved, or null if no worker began to write."""
     generation: int
-    """The generation that was saving."""
+    """The plan generation in which the save was attempted."""
     tier: str = "shared"
     """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
     failures: int
@@ -80,7 +81,7 @@ class CheckpointLocationFailsEntry(
     """An operation on `checkpoint.location` failed, and will be retried."""
 
     problem: str
-    """The error."""
+    """The error message of the failed operation."""
 
 
 class CheckpointRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_refused"):
@@ -92,7 +93,7 @@ class CheckpointRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="check
     step: int
     """The step of the checkpoint."""
     generation: int
-    """The generation that saved the checkpoint."""
+    """The plan generation that saved the checkpoint."""
     tier: str = "shared"
     """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
     member: str | UnsetType = UNSET
@@ -109,7 +110,7 @@ class SnapshotIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="snapsh
     """
 
     step: int
-    """The step from which the interval applies."""
+    """The step from which the new snapshot interval applies."""
     steps: float
     """The average number of steps between two snapshots."""
 
@@ -120,7 +121,7 @@ class NoSnapshotsEntry(JournalEntry, frozen=True, kw_only=True, tag="no_snapshot
     identified_by = ("generation",)
 
     generation: int
-    """The generation in which this was found."""
+    """The plan generation in which snapshots turned out to be impossible."""
     reason: str
     """The reason why no snapshots are taken."""
     saves: bool
@@ -131,7 +132,7 @@ class SnapshotDamagedEntry(JournalEntry, frozen=True, kw_only=True, tag="snapsho
     """A node's copy of one rank's snapshot is damaged, and is not used."""
 
     node: int
-    """The number of the node."""
+    """The number of the node that holds the damaged copy."""
     step: int
     """The step of the snapshot."""
     rank: int
@@ -144,7 +145,7 @@ class SnapshotWrittenEntry(JournalEntry, frozen=True, kw_only=True, tag="snapsho
     identified_by = ("generation", "step")
 
     generation: int
-    """The generation that took the snapshot."""
+    """The plan generation that took the snapshot."""
     step: int
     """The step of the snapshot."""
     folder: str
@@ -155,7 +156,7 @@ class SnapshotNotWrittenEntry(JournalEntry, frozen=True, kw_only=True, tag="snap
     """The agents could not write a snapshot from memory to disk."""
 
     generation: int
-    """The generation that took the snapshot."""
+    """The plan generation that took the snapshot."""
     step: int
     """The step of the snapshot."""
     folder: str

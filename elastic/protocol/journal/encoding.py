@@ -26,11 +26,12 @@ EVENTS: Final[Mapping[str, type[JournalEntry]]] = {
     for kind in vars(module).values()
     if kind in JournalEntry.__subclasses__()
 }
-"""The class of each event that a journal of this version may have, by the event's name."""
+"""The class of each journal event that this version knows, by the event's name."""
 ENTRY_DECODER: Final[msgspec.json.Decoder[JournalEntry]] = msgspec.json.Decoder(
     reduce(or_, EVENTS.values())
 )
-"""A fast decoder for lines of known events. `entry_from_json` also accepts unknown events."""
+"""A fast decoder for journal lines of known events. `entry_from_json` also accepts unknown events.
+"""
 
 
 def entry_to_json(entry: JournalEntry) -> dict[str, Any]:

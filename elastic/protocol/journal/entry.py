@@ -7,7 +7,8 @@ import msgspec
 FORMAT: Final = 1
 """The version of the journal's format that is written, and the newest one that can be read."""
 EntryId: TypeAlias = tuple[Any, ...]
-"""The name of an event, followed by the values of its identifying fields."""
+"""The identity of a journal entry: its event's name, followed by the values of its identifying
+fields."""
 
 
 class JournalEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag_field="event"):
@@ -18,7 +19,8 @@ class JournalEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag_fiel
     """
 
     identified_by: ClassVar[tuple[str, ...]] = ()
-    """The fields that tell two entries of this event apart, if each is written only once."""
+    """The fields that tell two journal entries of this event apart, if each is written only once.
+    """
 
     at: float = 0.0
     """The time of the entry by the job's clock, in seconds since the epoch."""

@@ -30,30 +30,30 @@ class FailureEntry(JournalEntry, frozen=True, kw_only=True, tag="failure"):
     device: str | None
     """The GPU or node that failed, or null if the program is at fault."""
     member: str | None
-    """The worker that ended, or null if no worker ended."""
+    """The worker process that ended, or null if none ended."""
     evidence: str
     """A description of what was observed."""
     signals: Sequence[str] | UnsetType = UNSET
     """The names of the hardware signals that showed the failure."""
     same_as: Sequence[str] | UnsetType = UNSET
-    """The identifiers of earlier entries that turned out to be the same failure."""
+    """The identifiers of earlier `failure` entries that turned out to be the same failure."""
     detected_at: float
     """The time at which the failure was detected."""
     fault: int | None
     """The number of the injected fault that caused the failure, or null."""
     fault_at: float | None
-    """The time at which that fault fired, or null."""
+    """The time at which the injected fault fired, or null."""
     fault_phase: str | None
-    """The phase of the step in which that fault fired, or null."""
+    """The phase of the step in which the injected fault fired, or null."""
     phase: str
-    """The job's phase at the time: `quiescing`, `rebuilding`, `resharding`, `resuming` or
-    `running`."""
+    """The job's phase at the time of the failure: `quiescing` (stopping the workers), `rebuilding`,
+    `resharding`, `resuming` or `running`."""
     at_step: int
     """The step that was in progress."""
     placed: bool
     """Whether the job lost a worker that it was using. It is false for a spare."""
     generation: int
-    """The generation of the latest plan, or 0 before the first plan."""
+    """The generation number of the latest plan, or 0 before the first plan."""
     log: Sequence[str] | UnsetType = UNSET
     """The lines of the worker's log that show the error."""
     host: str | UnsetType = UNSET
@@ -76,13 +76,13 @@ class HangEntry(JournalEntry, frozen=True, kw_only=True, tag="hang"):
     """
 
     cause: str
-    """`mismatch`: workers are in different collectives or wait for each other in a circle, and
-    the worker that deviates from its previous step is blamed, or else the minority. `stuck`: a
-    worker did not arrive and waits for nobody. `silent`: a worker is stopped, or holds Python's
-    GIL, in which case its log has its stacks. `network`: all workers arrived, which on GPUs may
-    mean a hung kernel."""
+    """The kind of hang. With `mismatch`, workers are in different collectives or wait for each
+    other in a cycle. The worker that deviates from its previous step is then blamed, or else the
+    minority. With `stuck`, a worker did not reach the collective and waits for nobody. With
+    `silent`, a worker is stopped, or holds Python's GIL, in which case its log has its stacks. With
+    `network`, all workers reached the collective, which on GPUs may mean a hung kernel."""
     devices: Sequence[str]
-    """The GPUs of the workers that are blamed."""
+    """The GPUs of the workers that are blamed for the hang."""
     step: int
     """The step that hangs."""
     reason: str
@@ -99,7 +99,7 @@ class StalledEntry(JournalEntry, frozen=True, kw_only=True, tag="stalled"):
     """
 
     generation: int
-    """The generation that stalled."""
+    """The plan generation in which the workers stalled."""
     reason: str
     """A description of the stall."""
 
@@ -108,7 +108,7 @@ class ConnectionLostEntry(JournalEntry, frozen=True, kw_only=True, tag="connecti
     """A worker lost its connection to another worker."""
 
     member: str
-    """The worker that reported the loss."""
+    """The worker that reported the lost connection."""
     detail: str
     """The error that the worker got."""
 
@@ -117,13 +117,14 @@ class ProbeEntry(JournalEntry, frozen=True, kw_only=True, tag="probe"):
     """A hardware probe changed its state. A hung driver stops only the readings of its own GPUs."""
 
     node: int
-    """The number of the node."""
+    """The number of the node that the probe monitors."""
     probe: str
-    """The name of the probe."""
+    """The name of the hardware probe."""
     state: str
-    """`well`, `failing`, or `absent` if the node has nothing for the probe to read."""
+    """The probe's new state: `well` (working), `failing`, or `absent` if the node has nothing for
+    the probe to read."""
     reason: str
-    """The reason for the state."""
+    """The reason for the probe's new state."""
 
 
 class SignsDroppedEntry(JournalEntry, frozen=True, kw_only=True, tag="signs_dropped"):
@@ -134,16 +135,16 @@ class SignsDroppedEntry(JournalEntry, frozen=True, kw_only=True, tag="signs_drop
     """
 
     node: int
-    """The number of the node."""
+    """The number of the node that dropped hardware events."""
     count: int
-    """The number of events dropped so far."""
+    """The number of hardware events dropped so far."""
 
 
 class QuarantinedEntry(JournalEntry, frozen=True, kw_only=True, tag="quarantined"):
     """A GPU is not used for a while because it failed."""
 
     device: str
-    """The GPU."""
+    """The GPU that is kept out of the job."""
     release_at: float
     """The time at which the GPU may be used again."""
     reason: str
@@ -154,7 +155,7 @@ class QuarantineOverEntry(JournalEntry, frozen=True, kw_only=True, tag="quaranti
     """A quarantined GPU may be used again."""
 
     device: str
-    """The GPU."""
+    """The GPU that may be used again."""
 
 
 class StragglerEntry(JournalEntry, frozen=True, kw_only=True, tag="straggler"):
@@ -163,21 +164,21 @@ class StragglerEntry(JournalEntry, frozen=True, kw_only=True, tag="straggler"):
     identified_by = ("device", "step")
 
     device: str
-    """The GPU."""
+    """The GPU that became slow or recovered."""
     step: int
-    """The step in which the change was found."""
+    """The step in which the change in the GPU's speed was detected."""
     slowness: float
     """The GPU's compute time divided by that of its peers, or 1.0 if the GPU has recovered."""
     reason: str
-    """A description, with the hardware's reason if there is one: heat, power cap, clock, PCIe,
-    NVLink or network port."""
+    """A description of the change in speed, with the hardware's reason if there is one: heat, power
+    cap, clock, PCIe, NVLink or network port."""
 
 
 class DeviceSpeedsEntry(JournalEntry, frozen=True, kw_only=True, tag="device_speeds"):
     """The periodic ranking of the slowest GPUs."""
 
     step: int
-    """The step at which the ranking was made."""
+    """The step at which the GPUs were ranked by speed."""
     slowest: Mapping[str, float]
     """The compute time of each of the slowest GPUs divided by that of its peers, slowest first."""
 
@@ -191,11 +192,11 @@ class ForkServerLostEntry(JournalEntry, frozen=True, kw_only=True, tag="fork_ser
     identified_by = ("node", "life", "number")
 
     node: int
-    """The number of the node."""
+    """The number of the node whose fork server ended."""
     life: int
     """The number of times that the node's agent has been started."""
     number: int
-    """The number that tells this loss from the agent's other losses of a fork server."""
+    """A number that distinguishes this fork server's exit from others under the same agent."""
     reason: str
     """A description of how the fork server ended."""
 
@@ -204,16 +205,16 @@ class ForkServerReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="fork_se
     """A node has a new fork server, and can start workers again."""
 
     node: int
-    """The number of the node."""
+    """The number of the node that has a new fork server."""
 
 
 class PodTroubleEntry(JournalEntry, frozen=True, kw_only=True, tag="pod_trouble"):
     """A node has no agent because its Kubernetes pod is not running."""
 
     node: int
-    """The number of the node."""
+    """The number of the node whose pod is not running."""
     reason: str
-    """The reason that Kubernetes gives."""
+    """The reason why the pod is not running, as Kubernetes gives it."""
 
 
 class FaultInjectedEntry(JournalEntry, frozen=True, kw_only=True, tag="fault_injected"):
@@ -222,11 +223,12 @@ class FaultInjectedEntry(JournalEntry, frozen=True, kw_only=True, tag="fault_inj
     identified_by = ("fault", "member", "component")
 
     fault: int
-    """The number of the fault."""
+    """The number of the injected fault."""
     member: str | UnsetType = UNSET
-    """The worker in which the fault fired. Absent for a fault of a component."""
+    """The worker in which the fault fired. Absent if `component` is given."""
     component: str | UnsetType = UNSET
-    """The component of the runtime in which the fault fired. Absent for a fault of a worker."""
+    """The component of everstep, such as a controller, in which the fault fired. Absent if it fired
+    in a worker."""
     step: int
     """The step in which the fault fired."""
     phase: str | UnsetType = UNSET
@@ -239,7 +241,7 @@ class FaultNotInjectedEntry(JournalEntry, frozen=True, kw_only=True, tag="fault_
     """The job ended before a fault of its faults file fired."""
 
     fault: int
-    """The number of the fault."""
+    """The number of the fault that never fired."""
 
 
 class FaultRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="fault_refused"):
@@ -247,13 +249,13 @@ class FaultRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="fault_refu
     with it."""
 
     fault: int
-    """The number of the fault."""
+    """The number of the rejected fault."""
     component: str
-    """The component of the runtime that the fault was meant for."""
+    """The component of everstep, such as a controller, that the fault was meant for."""
 
 
 class FaultHealedEntry(JournalEntry, frozen=True, kw_only=True, tag="fault_healed"):
     """`everstep inject RUN heal` ended an injected fault, so its GPUs may be used again."""
 
     fault: int
-    """The number of the fault."""
+    """The number of the injected fault that was healed."""

@@ -18,7 +18,7 @@ class StartEntry(JournalEntry, frozen=True, kw_only=True, tag="start"):
     workers: int = 0
     """The number of workers when all GPUs are present."""
     booted_at: float | UnsetType = UNSET
-    """The time at which the host that keeps the job's clock booted."""
+    """The boot time of the host whose clock provides the job's timestamps."""
     loop: str | UnsetType = UNSET
     """`megatron` on Megatron's loop. Absent on everstep's loop."""
     settings: Mapping[str, Any] | UnsetType = UNSET
@@ -35,7 +35,7 @@ class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
     workers: int = 0
     """The number of workers when all GPUs are present."""
     booted_at: float | UnsetType = UNSET
-    """The time at which the host that keeps the job's clock booted."""
+    """The boot time of the host whose clock provides the job's timestamps."""
     loop: str | UnsetType = UNSET
     """`megatron` on Megatron's loop. Absent on everstep's loop."""
     committed_steps: int | UnsetType = UNSET
@@ -52,14 +52,14 @@ class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
     """The `id` and `settings` of an earlier `everstep update` that still applies, on Megatron's
     loop."""
     stages: Mapping[str, Any] | UnsetType = UNSET
-    """The record of the run's training stages, on everstep's loop."""
+    """The run's training stages (`train.stages`) as recorded at this start, on everstep's loop."""
 
 
 class WorkersReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="workers_ready"):
     """The set of ready workers on a node changed."""
 
     node: int
-    """The number of the node."""
+    """The number of the node whose ready workers changed."""
     ready: Sequence[str]
     """All workers that are ready on the node."""
     host: str | UnsetType = UNSET
@@ -77,7 +77,7 @@ class TookOverEntry(JournalEntry, frozen=True, kw_only=True, tag="took_over"):
     """Another controller became the leader of the running job."""
 
     generation: int
-    """The job's generation at the time of the takeover."""
+    """The job's plan generation when the new controller took over."""
     step: int
     """The step that was in progress."""
 
@@ -86,7 +86,7 @@ class StoreOutageEntry(JournalEntry, frozen=True, kw_only=True, tag="store_outag
     """The key-value store answers again after an outage, which extended all deadlines."""
 
     seconds: float
-    """The duration of the outage."""
+    """The duration of the store's outage."""
 
 
 class LastCheckpointAwaitedEntry(
@@ -132,7 +132,7 @@ class DamagedFileEntry(JournalEntry, frozen=True, kw_only=True, tag="damaged_fil
     identified_by = ("problem",)
 
     problem: str
-    """The file, the line number and the damage."""
+    """A message that names the file, the line number and the damage."""
 
 
 class WallClockSetEntry(JournalEntry, frozen=True, kw_only=True, tag="wall_clock_set"):
@@ -152,15 +152,16 @@ class ProfileEntry(JournalEntry, frozen=True, kw_only=True, tag="profile"):
     identified_by = ("id", "rank", "state")
 
     id: int
-    """The number of the request."""
+    """The number of the `everstep profile` request."""
     generation: int
-    """The generation in which the trace is recorded."""
+    """The plan generation in which the trace is recorded."""
     member: str
     """The worker that records the trace."""
     rank: int
     """The worker's rank."""
     state: str
-    """`starting`, `recording`, `stopping`, `writing`, `written` or `failed`."""
+    """The phase of the recording: `starting`, `recording`, `stopping`, `writing`, `written` or
+    `failed`."""
     first_step: int
     """The first step of the trace."""
     steps: int
@@ -168,6 +169,6 @@ class ProfileEntry(JournalEntry, frozen=True, kw_only=True, tag="profile"):
     host: str | UnsetType = UNSET
     """The host on which the trace was written."""
     path: str | UnsetType = UNSET
-    """The path of the trace on that host."""
+    """The path of the trace on `host`."""
     problem: str | UnsetType = UNSET
     """The reason why the profile failed, or the data that its trace lacks."""

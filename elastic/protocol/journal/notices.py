@@ -7,13 +7,13 @@ class LauncherNotice(JournalEntry, frozen=True, kw_only=True, tag="launcher"):
     """The launcher has a message for the user."""
 
     says: str
-    """The message."""
+    """The launcher's message for the user."""
 
 
 class FilesWaitNotice(JournalEntry, frozen=True, kw_only=True, tag="files_wait"):
     """The run's files cannot be written, so their lines are buffered in memory."""
 
     problem: str
-    """The error."""
+    """The error that prevents writing the run's files."""
     lines: int
     """The number of buffered lines."""

@@ -13,24 +13,24 @@ class QuiesceEntry(JournalEntry, frozen=True, kw_only=True, tag="quiesce"):
     identified_by = ("generation",)
 
     generation: int
-    """The new generation."""
+    """The generation number of the plan for which the workers will wait."""
     urgent: bool
     """Whether the workers stop at once. Otherwise they finish their step first."""
     lost: Sequence[str]
     """The workers that were lost."""
     awaited: int
-    """The number of workers that must answer."""
+    """The number of workers that must confirm that they have stopped."""
     reason: str
-    """The reason for the new generation."""
+    """The reason why the job needs a new plan."""
 
 
 class AlternativeAction(Struct, frozen=True, kw_only=True):
     """An action that the planner considered and rejected."""
 
     action: str
-    """The name of the action."""
+    """The name of the rejected action, such as `DROP_REPLICA`."""
     throughput: float
-    """The estimated throughput, relative to the job with all its GPUs."""
+    """The estimated throughput with this action, relative to the job with all its GPUs."""
     why_not: str
     """The reason why the action was rejected."""
 
@@ -39,11 +39,11 @@ class PlannedGuest(Struct, frozen=True, kw_only=True):
     """A replica, or a group of replicas, that trains at a reduced TP degree on Megatron's loop."""
 
     replicas: Sequence[int]
-    """The numbers of the guest's replicas."""
+    """The numbers of the replicas that form this reduced-TP guest."""
     degree: int
-    """The guest's TP degree."""
+    """The reduced TP degree at which the guest replica trains."""
     samples: int
-    """The number of samples that the guest computes in each step."""
+    """The number of samples that the reduced-TP guest replica computes in each step."""
     batch: int
     """The global batch size."""
 
@@ -54,21 +54,22 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     identified_by = ("generation",)
 
     generation: int
-    """The plan's generation."""
+    """The plan's generation number, which rises with each reconfiguration of the job."""
     action: str
-    """`CONTINUE`, `REDUCE_TP`, `GROW_TP`, `SWAP_SPARE`, `DROP_REPLICA`, `RESIZE`, `RESTORE` or
-    `HALT`."""
+    """The kind of reconfiguration: `CONTINUE`, `REDUCE_TP`, `GROW_TP`, `SWAP_SPARE`,
+    `DROP_REPLICA`, `RESIZE`, `RESTORE` or `HALT`."""
     reason: str
     """The reason why the planner chose this plan."""
     resume_step: int
-    """The first step of the generation."""
+    """The first step that runs under this plan."""
     applies_vote: bool
-    """Whether some workers must first apply the update of a step that others have committed."""
+    """Whether some workers must first apply the optimizer update of a step that others have
+    committed."""
     redone: bool
     """Whether a step was interrupted and is run again."""
     kept_samples: int
-    """The number of samples of the interrupted step whose gradients are kept, on everstep's
-    loop."""
+    """The number of samples of the interrupted step whose gradients are reused instead of computed
+    again, on everstep's loop."""
     redone_samples: int
     """The number of samples of the interrupted step that are computed again."""
     lost_steps: int
@@ -79,8 +80,8 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     """The local batch size of each replica. With training stages, it is given for the largest
     global batch of all stages, and smaller batches are split in the same proportions."""
     first_sample: int | UnsetType | None = UNSET
-    """The index of the generation's first sample if steps may defer samples, or null if every
-    step has its exact batch."""
+    """The index of the first sample under this plan if steps may defer samples to later steps, or
+    null if every step has its exact batch."""
     kept_replicas: Sequence[int]
     """The replicas that keep their process groups."""
     moves: int
@@ -101,16 +102,16 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     holders: Sequence[Sequence[int]] | UnsetType = UNSET
     """The replicas that hold each shard of the distributed optimizer, with the owner first."""
     ep_groups: Sequence[int] | UnsetType = field(default=UNSET, name="teams")
-    """The number of active slots of each expert-parallel group in one pipeline stage."""
+    """The number of active GPUs of each expert-parallel group in one pipeline stage."""
     ep_group_slots: int | UnsetType = field(default=UNSET, name="team_slots")
-    """The number of slots of a full expert-parallel group."""
+    """The number of GPUs per pipeline stage of an expert-parallel group that has lost none."""
     state_source: str | UnsetType = UNSET
-    """On Megatron's loop, the source of the training state: `initialize`, `peers` or
+    """On Megatron's loop, the source of the training state: `initialize`, `peers` (a snapshot) or
     `checkpoint`."""
     snapshot: int | UnsetType | None = UNSET
     """On Megatron's loop, the step of the snapshot that the ranks load, or null."""
     snapshot_folder: str | UnsetType | None = UNSET
-    """On Megatron's loop, the directory of that snapshot if it is loaded from disk, or null."""
+    """On Megatron's loop, the directory of the snapshot if the ranks load it from disk, or null."""
     snapshot_copies: int | UnsetType = UNSET
     """On Megatron's loop, the number of nodes that keep each snapshot."""
     saves_first: bool | UnsetType = UNSET
@@ -129,9 +130,9 @@ class GroupsNotKeptEntry(JournalEntry, frozen=True, kw_only=True, tag="groups_no
     identified_by = ("generation",)
 
     generation: int
-    """The generation that creates the groups."""
+    """The plan generation that creates the process groups again."""
     workers: Sequence[str]
-    """Some workers whose groups were broken, each with the point at which it stopped."""
+    """Some workers whose process groups were broken, each with the point at which it stopped."""
 
 
 class PhaseDoneEntry(JournalEntry, frozen=True, kw_only=True, tag="phase_done"):
@@ -140,9 +141,10 @@ class PhaseDoneEntry(JournalEntry, frozen=True, kw_only=True, tag="phase_done"):
     identified_by = ("generation", "phase")
 
     generation: int
-    """The generation that is starting."""
+    """The plan generation that is starting."""
     phase: str
-    """`quiesce`, `rebuild`, `reshard` or `resume`."""
+    """The finished phase of the recovery: `quiesce` (stopping the workers), `rebuild`, `reshard` or
+    `resume`."""
     done_at: float
     """The time at which the last worker finished the phase."""
 
@@ -153,7 +155,7 @@ class RunningEntry(JournalEntry, frozen=True, kw_only=True, tag="running"):
     identified_by = ("generation",)
 
     generation: int
-    """The generation."""
+    """The generation number of the plan under which the workers train."""
 
 
 class ResumedEntry(JournalEntry, frozen=True, kw_only=True, tag="resumed"):
@@ -162,9 +164,9 @@ class ResumedEntry(JournalEntry, frozen=True, kw_only=True, tag="resumed"):
     identified_by = ("generation",)
 
     generation: int
-    """The generation."""
+    """The generation number of the new plan."""
     step: int
-    """The step that was committed."""
+    """The first step that was committed under the new plan."""
 
 
 class RestoredEntry(JournalEntry, frozen=True, kw_only=True, tag="restored"):
@@ -174,11 +176,12 @@ class RestoredEntry(JournalEntry, frozen=True, kw_only=True, tag="restored"):
     identified_by = ("generation",)
 
     generation: int
-    """The generation that loaded the state."""
+    """The plan generation that loaded the training state."""
     step: int
     """The first step after the loaded state."""
     checkpoint: str | None
-    """The directory name of the checkpoint or snapshot, or null if training began again."""
+    """The directory name of the checkpoint or snapshot, or null if training restarted from the
+    beginning."""
     tier: str | UnsetType = UNSET
     """`shared` or `local` for a checkpoint, `memory` for a snapshot in memory, or `initial` for
     the beginning of training."""
@@ -193,7 +196,7 @@ class TakenBackEntry(JournalEntry, frozen=True, kw_only=True, tag="taken_back"):
     identified_by = ("generation", "step")
 
     generation: int
-    """The generation that repeats the steps."""
+    """The plan generation that repeats the discarded steps."""
     step: int
     """The first step that is repeated."""
     steps: int
@@ -211,10 +214,10 @@ class CalibratedEntry(JournalEntry, frozen=True, kw_only=True, tag="calibrated")
     """
 
     generation: int
-    """The generation that was measured."""
+    """The plan generation whose step times were measured."""
     paces: Mapping[str, float]
-    """The measured time per sample divided by the estimate, by TP degree (such as `TP3`) or for
-    `guests`."""
+    """The measured time per sample divided by the estimate, by TP degree (such as `TP3`) or under
+    the key `guests` for the reduced-TP replicas of Megatron's loop."""
     throughput: float | UnsetType = UNSET
     """On everstep's loop, the corrected throughput of the running plan."""
     step_seconds: float | UnsetType = UNSET
@@ -222,7 +225,7 @@ class CalibratedEntry(JournalEntry, frozen=True, kw_only=True, tag="calibrated")
     expected_seconds: float | UnsetType = UNSET
     """On Megatron's loop, the estimated time of a step."""
     reason: str | UnsetType = UNSET
-    """On Megatron's loop, a description of the correction."""
+    """On Megatron's loop, a description of how the speed estimate was corrected."""
 
 
 class GuestsRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="guests_refused"):
@@ -232,11 +235,11 @@ class GuestsRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="guests_re
     identified_by = ("generation", "reason")
 
     generation: int
-    """The generation in which this was found."""
+    """The plan generation in which reduced-TP guest replicas turned out to be impossible."""
     member: str | None
-    """The worker that reported it, or null."""
+    """The worker that reported the problem, or null."""
     reason: str
-    """The reason why guests cannot run."""
+    """The reason why reduced-TP guest replicas cannot run."""
 
 
 class ReplacementAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="replacement_awaited"):
@@ -246,18 +249,18 @@ class ReplacementAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="repl
     devices: Sequence[str]
     """Some of the GPUs on which workers are starting."""
     seconds: float
-    """The longest time that the controller waits."""
+    """The longest time that the controller waits for the starting workers."""
 
 
 class WaitingForDevicesEntry(JournalEntry, frozen=True, kw_only=True, tag="waiting_for_devices"):
     """A job on Megatron's loop can neither shrink nor find a spare, and waits for GPUs."""
 
     step: int
-    """The step whose state the job keeps."""
+    """The step whose training state the job keeps while it waits."""
     reason: str
     """The reason why the remaining GPUs are not enough."""
     seconds: float
-    """The longest time that the job waits."""
+    """The longest time that the job waits for GPUs."""
 
 
 class DisksAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="disks_awaited"):
@@ -268,4 +271,4 @@ class DisksAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="disks_awai
     resume_step: int
     """The step at which the job resumes if the node does not return."""
     seconds: float
-    """The longest time that the job waits."""
+    """The longest time that the job waits for the missing node."""

@@ -12,7 +12,7 @@ class UpdateRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_
     identified_by = ("id",)
 
     id: str
-    """The identifier of the request."""
+    """The identifier of the `everstep update` request."""
     arguments: Sequence[str]
     """The new flags of the script."""
     replaces_all: bool
@@ -22,14 +22,14 @@ class UpdateRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_
     keeps_code: bool
     """Whether the job keeps its code instead of reading the user's files again."""
     is_dry_run: bool
-    """Whether the request is only checked."""
+    """Whether the request is only checked, and not applied."""
 
 
 class UpdateCheckedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_checked"):
     """A worker checked a request of `everstep update`, and found what it changes."""
 
     id: str
-    """The identifier of the request."""
+    """The identifier of the `everstep update` request."""
     changes: Sequence[str]
     """A line for each flag, setting and file that changes."""
     diff: str
@@ -42,11 +42,11 @@ class UpdateAppliedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_ap
     identified_by = ("id",)
 
     id: str
-    """The identifier of the request."""
+    """The identifier of the `everstep update` request."""
     generation: int
-    """The first generation with the update."""
+    """The first plan generation that runs with the requested change."""
     step: int
-    """The first step with the update."""
+    """The first step that runs with the requested change."""
     loop: str
     """The job's training loop: `megatron` or `everstep`."""
     settings: Mapping[str, Any]
@@ -59,15 +59,15 @@ class UpdateRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_r
     identified_by = ("id",)
 
     id: str
-    """The identifier of the request."""
+    """The identifier of the `everstep update` request."""
     generation: int
-    """The generation that tried the update."""
+    """The plan generation that tried the requested change."""
     step: int
-    """The step at which the job continues without the update."""
+    """The step at which the job continues without the requested change."""
     loop: str
     """The job's training loop: `megatron` or `everstep`."""
     reason: str
-    """The reason why the update failed."""
+    """The reason why the job failed with the requested change."""
     traceback: str
     """The traceback of the exception, or an empty string."""
 
@@ -78,9 +78,9 @@ class UpdateRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_re
     identified_by = ("id",)
 
     id: str
-    """The identifier of the request."""
+    """The identifier of the `everstep update` request."""
     reason: str
-    """The reason why the update was rejected."""
+    """The reason why the requested change was rejected."""
 
 
 class UpdateSkippedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_skipped"):
@@ -89,9 +89,9 @@ class UpdateSkippedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_sk
     identified_by = ("id",)
 
     id: str
-    """The identifier of the request."""
+    """The identifier of the `everstep update` request."""
     reason: str
-    """The reason why the update was not applied."""
+    """The reason why the requested change was not applied."""
 
 
 class ScaleRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_requested"):
@@ -103,11 +103,11 @@ class ScaleRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_re
     identified_by = ("request",)
 
     request: str
-    """The identifier of the request."""
+    """The identifier of the scaling request."""
     wanted: int
-    """The requested number of replicas, or 0 for as many as the job's nodes hold."""
+    """The requested number of replicas, or 0 for as many as fit on the job's nodes."""
     reason: str
-    """The reason that the user gave."""
+    """The reason that the user gave for scaling the job."""
 
 
 class ScaleRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_refused"):
@@ -116,9 +116,9 @@ class ScaleRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_refu
     identified_by = ("request",)
 
     request: str
-    """The identifier of the request."""
+    """The identifier of the scaling request."""
     reason: str
-    """The reason why the request was rejected."""
+    """The reason why the scaling request was rejected."""
 
 
 class ScaleRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_reverted"):
@@ -127,13 +127,13 @@ class ScaleRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_rev
     identified_by = ("generation",)
 
     request: str
-    """The identifier of the latest request."""
+    """The identifier of the latest scaling request."""
     wanted: int
     """The number of replicas that the job returns to."""
     reason: str
     """The reason why the job could not train at the new size."""
     generation: int
-    """The generation that returns to the previous size."""
+    """The plan generation that returns to the previous size."""
 
 
 class ScaledEntry(JournalEntry, frozen=True, kw_only=True, tag="scaled"):
@@ -142,13 +142,13 @@ class ScaledEntry(JournalEntry, frozen=True, kw_only=True, tag="scaled"):
     identified_by = ("request", "generation")
 
     request: str
-    """The identifier of the latest request."""
+    """The identifier of the latest scaling request."""
     wanted: int
-    """The requested number of replicas, or 0 for as many as the job's nodes hold."""
+    """The requested number of replicas, or 0 for as many as fit on the job's nodes."""
     reason: str
-    """The reason for the request."""
+    """The reason for the scaling request."""
     generation: int
-    """The first generation at the new size."""
+    """The first plan generation at the new size."""
     replicas: int
     """The number of replicas that the job has reached."""
     free: Sequence[int]
@@ -159,16 +159,16 @@ class DrainRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="drain_re
     """A node was asked to hand its work over to other nodes, or that request was withdrawn."""
 
     node: int
-    """The number of the node."""
+    """The number of the node to drain."""
     reason: str
-    """The reason for the request, or an empty string if the request was withdrawn."""
+    """The reason for draining the node, or an empty string if the request was withdrawn."""
 
 
 class DrainWaitsEntry(JournalEntry, frozen=True, kw_only=True, tag="drain_waits"):
     """Nodes that are being drained keep working, because the job cannot continue without them."""
 
     nodes: Sequence[int]
-    """The numbers of the nodes."""
+    """The numbers of the nodes that cannot be drained yet."""
     reason: str
     """The reason why the job needs the nodes."""
 
@@ -179,6 +179,6 @@ class DrainedEntry(JournalEntry, frozen=True, kw_only=True, tag="drained"):
     identified_by = ("node", "life")
 
     node: int
-    """The number of the node."""
+    """The number of the drained node."""
     life: int
     """The number of times that the node's agent has been started."""

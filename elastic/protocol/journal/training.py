@@ -15,15 +15,17 @@ class AnomalyEntry(JournalEntry, frozen=True, kw_only=True, tag="anomaly"):
     step: int
     """The step that had the anomaly."""
     generation: int
-    """The generation that ran the step."""
+    """The plan generation that ran the step."""
     kind: str
-    """`nan`, `inf`, `spike` (of the loss), `grad_norm`, `grad_sum`, `weights`, or `user_code`
-    for an exception in a data set, a loss function or a callback."""
+    """The kind of anomaly: `nan`, `inf`, `spike` (of the loss), `grad_norm`, `grad_sum`, `weights`,
+    or `user_code` for an exception in a data set, a loss function or a callback."""
     diagnosis: str
     """`transient` (a GPU erred once), `persistent` (a GPU keeps erring), `correct` (the data or
     the model is the cause) or `undecided`."""
     action: str
-    """`redo`, `fence`, `skip`, `continue`, `repair`, `rollback` or `halt`."""
+    """The job's response: `redo` (use the rerun's result), `fence` (exclude the GPU), `skip` (the
+    optimizer update), `continue`, `repair` (copy the state from other replicas), `rollback` or
+    `halt`."""
     device: str | None
     """The suspected GPU, or null unless exactly one GPU is suspected."""
     began_at: float
@@ -40,9 +42,9 @@ class NonFiniteEntry(JournalEntry, frozen=True, kw_only=True, tag="non_finite"):
     identified_by = ("step",)
 
     step: int
-    """The step."""
+    """The step whose loss or gradients were not finite."""
     update: str = "skipped"
-    """Always `skipped`."""
+    """The outcome of the step's optimizer update, which is always `skipped`."""
 
 
 class ReplicasDifferEntry(JournalEntry, frozen=True, kw_only=True, tag="replicas_differ"):
@@ -51,7 +53,7 @@ class ReplicasDifferEntry(JournalEntry, frozen=True, kw_only=True, tag="replicas
     identified_by = ("step",)
 
     step: int
-    """The step."""
+    """The step after which the replicas' weights differed."""
     digests: Mapping[str, str]
     """The digest of each replica's weights, by the replica's number."""
 
@@ -62,20 +64,21 @@ class RunsComparedEntry(JournalEntry, frozen=True, kw_only=True, tag="runs_compa
     identified_by = ("step",)
 
     step: int
-    """The step."""
+    """The step that was run twice."""
     difference: float | None
-    """The relative difference between the two results, or null if it is not finite."""
+    """The relative difference between the results of the step's two runs, or null if it is not
+    finite."""
 
 
 class RollbackEntry(JournalEntry, frozen=True, kw_only=True, tag="rollback"):
     """The job rolls back to a checkpoint, and skips the data that caused a numerical fault."""
 
     generation: int
-    """The generation that had the anomaly."""
+    """The plan generation in which the numerical fault occurred."""
     step: int
-    """The step that had the anomaly."""
+    """The step that had the numerical fault."""
     data: tuple[int, int]
-    """The first and the last global batch of the data order that are skipped."""
+    """The indices of the first and the last global batch that are skipped."""
     resume_step: int
     """The step at which training resumes."""
 
@@ -89,7 +92,7 @@ class StepsCorruptEntry(JournalEntry, frozen=True, kw_only=True, tag="steps_corr
     identified_by = ("generation", "step", "last_step")
 
     generation: int
-    """The generation in which the corruption was found."""
+    """The plan generation in which the corruption was found."""
     step: int
     """The first corrupt step."""
     last_step: int
@@ -107,7 +110,7 @@ class ScriptErrorEntry(JournalEntry, frozen=True, kw_only=True, tag="script_erro
     step: int
     """The step that was in progress."""
     generation: int
-    """The generation that ran the step."""
+    """The plan generation that ran the step."""
     member: str
     """The worker that raised the exception."""
     error: str
@@ -120,9 +123,9 @@ class UserCodeSlowEntry(JournalEntry, frozen=True, kw_only=True, tag="user_code_
     """A data set or a callback has kept a worker waiting for 10 s."""
 
     step: int
-    """The step that waits."""
+    """The step that is waiting for the data set or the callback."""
     activity: str
-    """`waiting_for_data` or `running_callback`."""
+    """The cause of the wait: `waiting_for_data` or `running_callback`."""
     began_at: float
     """The time at which the wait began."""
     limit_seconds: float
@@ -135,7 +138,7 @@ class UserCodeReturnedEntry(JournalEntry, frozen=True, kw_only=True, tag="user_c
     """The slow data set or callback of the last `user_code_slow` entry has returned."""
 
     step: int
-    """The step that waited."""
+    """The step that waited for the data set or the callback."""
     ended_at: float
     """The time at which a worker last reported that it was waiting."""
 
@@ -146,4 +149,4 @@ class CallbackOutputEntry(JournalEntry, frozen=True, kw_only=True, tag="callback
     step: int
     """The step after which the callback ran."""
     text: str
-    """The output, up to 4,096 bytes per call. The worker's log has the rest."""
+    """The callback's output, up to 4,096 bytes per call. The worker's log has the rest."""

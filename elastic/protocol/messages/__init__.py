@@ -206,5 +206,6 @@ Reported = AgentRecord | Failed | ComponentFault | NodeAlive | NodeReport | Node
 Requested = StopRequested | DrainRequested | ScaleRequested | UpdateRequested | HealRequested
 """The requests that users and other processes send to the controller."""
 HandedIn = Requested | ProfileRequested
-"""The requests that a command may leave in the run directory for the leader to put in the store."""
+"""The requests that a command may leave in the run directory for the leading controller to put in
+the store."""
 StoreMessage = Order | FaultFiredNotice | NewFault | HandedIn | Reported

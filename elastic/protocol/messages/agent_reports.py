@@ -125,17 +125,20 @@ class AgentRecord(msgspec.Struct, frozen=True, tag="AgentRecord", array_like=Tru
 
     node: int
     life: int
-    """The number of the agent's life. An agent that lost its record starts a new life."""
+    """The agent's start count (life). An agent that lost its registration in the store starts a new
+    life."""
     devices: tuple[DeviceId, ...]
     ready: tuple[Member, ...]
     rendezvous: str
     """The host:port of the node's rendezvous store, through which ranks build communicators."""
     draining: bool = False
-    """Whether the node is leaving and must get no work. It stays true for the rest of the life."""
+    """Whether the node is leaving and must get no work. It stays true until the agent joins the job
+    again."""
     starting: bool = False
-    """Whether at least one more worker is starting."""
+    """Whether at least one worker on the node is still starting."""
     files: str = ""
-    """The address at which the agent serves `parts` (`elastic.checkpoint.served_files`)."""
+    """The address at which the agent serves its node-local checkpoints
+    (`elastic.checkpoint.served_files`)."""
     parts: tuple[LocalCheckpoint, ...] = ()
     """The node-local checkpoints on the node's disk."""
     degraded: tuple[DeviceId, ...] = ()
@@ -209,21 +212,21 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     member: Member
     generation: int
     phases: tuple[RecoveryPhase, ...]
-    """The phases of the recovery into `generation` that the worker has finished."""
+    """The recovery phases that the worker has finished for the plan `generation`."""
     broken: bool
-    """Whether the worker has lost a connection in `generation`."""
+    """Whether the worker has lost a connection under the plan `generation`."""
     committed: int
-    """The last step that the worker reported, or -1."""
+    """The last step that the worker reported as committed, or -1."""
     committed_in: int = 0
-    """The generation of that step."""
+    """The plan generation in which the step `committed` ran."""
     written: tuple[ShardWritten, ...] = ()
-    """The worker's latest shard in each checkpoint tier."""
+    """The latest checkpoint shard that the worker wrote to each storage tier (local or shared)."""
     refused: CheckpointRefused | None = None
     """The latest checkpoint from which the worker could not resume."""
     anomaly: Anomaly | None = None
-    """The latest anomaly because of which the worker abandoned a step."""
+    """The latest anomaly, such as a NaN, that made the worker abandon a step."""
     script: ScriptEnded | ScriptRaised | None = None
-    """On Megatron's loop, the most recent end of the worker's script."""
+    """On Megatron's loop, the report of how the worker's training script last ended."""
     finalized: Finalized | None = None
     """On Megatron's loop, the worker's latest checkpoint."""
     guests_refused: GuestsRefused | None = None
@@ -247,8 +250,8 @@ class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=T
         ...,
     ]
     statuses: tuple[WorkerStatus, ...] = ()
-    """A summary of all reports so far, for a controller that missed some."""
+    """A summary of all worker reports so far, for a controller that missed some."""
     stall: Stalled | None = None
-    """The node's stall if none of its workers can continue, and otherwise None."""
+    """A report that none of the node's workers can continue, or None if some can."""
     throttle_reasons: tuple[tuple[DeviceId, str], ...] = ()
     """The reasons why the node's devices may be slow."""

@@ -29,7 +29,8 @@ class Quiesce(msgspec.Struct, frozen=True, tag="Quiesce", array_like=True):
     abort_all: bool = False
     """Whether to abort all process groups, because any group may be the one that hangs."""
     cause: str = ""
-    """The event that led to this order: `reason` without the instruction how to stop."""
+    """The event that led to this order to stop the workers. It is `reason` without the part that
+    says how to stop."""
 
 
 class Adopt(msgspec.Struct, frozen=True, tag="Adopt", array_like=True):
@@ -91,11 +92,13 @@ class SaveRequested(msgspec.Struct, frozen=True, tag="SaveRequested", array_like
     reason: str
     last: bool = False
     """Whether the job ends with this checkpoint, so that all workers stop after the saved step. If
-    the job's last step is already committed, they save that step at once, without a vote."""
+    the job's last step is already committed, they save that step at once, without first agreeing on
+    a step."""
     at: float = 0.0
     tier: Tier = Tier.SHARED
     outcome: str = "interrupted"
-    """On Megatron's loop, tells the next leader the job's outcome, unless the job ends as saved."""
+    """On Megatron's loop, the outcome with which the job ends, unless that is `saved`. A controller
+    that takes over reads it."""
 
 
 class Finalize(msgspec.Struct, frozen=True, tag="Seal", array_like=True):
@@ -110,11 +113,12 @@ class Finalize(msgspec.Struct, frozen=True, tag="Seal", array_like=True):
     """The sum of the weights digests of all shards, modulo 2**64."""
     tier: Tier = Tier.SHARED
     left_out: tuple[Range, ...] = ()
-    """The skipped data steps."""
+    """The indices of the global batches that training skips."""
     pending_rerun: PendingRerunRecord | None = None
-    """The pending rerun because of which the job ends with this checkpoint, if there is one."""
+    """The step with a suspicious result that must be rerun on other GPUs, if the job ends with this
+    checkpoint for that reason."""
     next_sample: int | None = None
-    """The first sample of the next step, as in `Plan.first_sample`."""
+    """The index of the first sample of the next step, as in `Plan.first_sample`."""
 
 
 class RemoveOld(msgspec.Struct, frozen=True, tag="RemoveOld", array_like=True):
@@ -145,18 +149,20 @@ class ScaleState(msgspec.Struct, frozen=True, tag="ScaleState", array_like=True)
     request: str = ""
     """The id of the latest `ScaleRequested`."""
     wanted: int = 0
-    """The number of replicas that was requested for `reason`."""
+    """The requested number of replicas. `reason` says why it was requested."""
     reason: str = ""
     replicas: int = 0
     """The number of replicas that the job reached most recently."""
     generation: int = 0
-    """The generation in which the job reached `replicas`, or 0 if that was before the request."""
+    """The plan generation in which the job reached `replicas`, or 0 if that was before the request.
+    """
     free: tuple[int, ...] = ()
-    """The nodes that the job did not need at that size."""
+    """The nodes that the job did not need with `replicas` replicas."""
     refused: str = ""
-    """The reason why the latest request was rejected, if it was."""
+    """The reason why the latest scaling request was rejected, if it was."""
     returns_in: int = 0
-    """The generation that returns to `replicas`, if the job could not train at another size."""
+    """The plan generation that returns to `replicas`, if the job could not train at another size.
+    """
 
 
 class FaultFiredNotice(msgspec.Struct, frozen=True, tag="Struck", array_like=True):

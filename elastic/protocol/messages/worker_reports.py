@@ -98,11 +98,12 @@ class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
     learning_rate: float | None = None
     """The learning rate, which workers of earlier versions do not report."""
     samples: int | None = None
-    """The global batch size, if the batch size grows or once steps have deferred samples."""
+    """The global batch size, if the batch size ramps up or any step has deferred samples to a later
+    one."""
     metrics: tuple[tuple[str, float], ...] = ()
     """The script's own metrics, by name."""
     first_sample: int | None = None
-    """The index of the step's first sample, once steps have deferred samples."""
+    """The index of the step's first sample, once any step has deferred samples to a later one."""
     stage: int | None = None
     """The training stage, in a job with train.stages."""
     flops: float | None = None
@@ -127,17 +128,19 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     step: int
     step_metrics: StepMetrics
     sharded_digest: int | None
-    """The rank's term of its replica's weights digest, modulo 2**64, or None in a step without
-    digests. With the distributed optimizer it covers the rank's own shard, and is 0 for a guest."""
+    """This rank's contribution to the sum that is its replica's weights digest, modulo 2**64, or
+    None in a step without digests. With the distributed optimizer it covers the rank's own shard,
+    and is 0 in a guest replica, which has no optimizer shard."""
     replicated_digest: int | None
-    """The corresponding term for the replicated weights."""
+    """This rank's contribution to the digest of the replicated weights, like `sharded_digest`."""
     started_at: float
     """The time at which this attempt at the step began."""
     compute_seconds: float
     """The duration of the forward and backward passes, up to gradient sync."""
     at: float
     awaited: bool = False
-    """Whether the report is sent at once. Others may be delayed (`elastic.agent.progress`)."""
+    """Whether this step report is sent to the controller at once. Other step reports may be delayed
+    (`elastic.agent.progress`)."""
     difference: float | None = None
     """The relative difference between the two runs of the step, if every step runs twice."""
     data_seconds: float = 0.0
@@ -149,13 +152,15 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     own_seconds: float = 0.0
     """The time in the forward and backward passes that was not spent waiting for other ranks."""
     expert_digests: tuple[int, ...] = ()
-    """With expert parallelism, the digests of the rank's own experts and of each mirror."""
+    """With expert parallelism, the digests of the rank's own experts and of each backup copy
+    (mirror) that it holds."""
     printed: str = ""
     """The text that a script's callback wrote to stdout and stderr."""
     save_seconds: float = 0.0
     """On Megatron's loop, the time that training paused before the step to save a checkpoint."""
     is_saved: bool = False
-    """Whether the step is committed by its own complete checkpoint, ahead of `Finalized`."""
+    """Whether the step counts as committed because its checkpoint is complete, which the worker has
+    yet to report with `Finalized`."""
     peak_memory_bytes: int | None = None
     """The rank's peak allocated GPU memory, or None on a CPU."""
 
@@ -326,18 +331,19 @@ class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
     member: Member
     step: int
     number: int
-    """The number of this anomaly among those of the same step and generation."""
+    """The number of this anomaly among those of the same step and plan generation."""
     kind: AnomalyKind
     diagnosis: Diagnosis
     remedy: Remedy
     suspects: tuple[Member, ...]
-    """The workers of which at least one computed a wrong result. Empty if no device is at fault."""
+    """The suspected workers, at least one of which computed a wrong result. Empty if no device is
+    at fault."""
     reason: str
     began_at: float
     """The time at which the step began. `at` is the time of the diagnosis."""
     at: float
     sound_before: int = 0
-    """A rollback must use the checkpoint of a step before this one."""
+    """The first step that may be corrupt. A rollback must use the checkpoint of an earlier step."""
     has_stopped: bool = False
     """On Megatron's loop, whether the ranks are waiting to be killed, whatever the remedy is."""
 
