@@ -58,8 +58,8 @@ class ClusterConfig(Settings):
     spares can replace the missing GPUs."""
     return_timeout_seconds: Seconds | None = None
     """Seconds that a job which cannot continue waits for nodes to return. The job then resumes from
-    its newest checkpoint. If null, the job waits health.spawn_timeout_seconds for lost nodes. If a
-    node that it needs is drained instead, it saves a checkpoint and exits to be restarted.
+    its newest checkpoint. If null, the job waits health.spawn_timeout_seconds for lost nodes. With
+    null, a job that needs a draining node saves a checkpoint and exits to be restarted.
 
     On Megatron's loop, a job that can neither shrink nor find a spare writes its snapshot to
     `--save` and waits this long for GPUs. It resumes if they arrive, and otherwise exits with its

@@ -18,8 +18,8 @@ from everstep.elastic.run_files.summary import summarize_failures
 from everstep.elastic.run_files.time_breakdown import goodput
 
 SILENT_SECONDS, SILENT_STEPS = 60.0, 10
-"""The seconds and step times without a committed step after both of which a job counts as
-silent."""
+"""A job counts as silent once it has committed no step for both this many seconds and this many
+step times."""
 LONGEST_RECOVERY = 900.0
 """The seconds without a journal entry after which a starting or recovering job counts as silent."""
 SHOWN_FAILURES = 5
