@@ -81,7 +81,7 @@ class Tuning:
         factors = {f"TP{degree}": round(factor, 3) for degree, factor in shape.calibration}
         effects: list[Effect] = (
             []
-            if shape is before
+            if shape.calibration == before.calibration
             else [
                 CalibratedEntry(
                     generation=plan.generation, paces=factors, throughput=round(kept, 4)

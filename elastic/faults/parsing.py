@@ -199,6 +199,14 @@ def _check_partition(fault: Fault) -> None:
         )
 
 
+_STORAGE_FAULTS: Final = (
+    FaultInjection.DISK_FULL,
+    FaultInjection.DISK_SLOW,
+    FaultInjection.TORN_FILE,
+    FaultInjection.BITFLIP,
+)
+
+
 def _check_bytes(fault: Fault) -> None:
     if fault.fills_local_disk:
         return
@@ -211,7 +219,7 @@ def _check_bytes(fault: Fault) -> None:
 
 
 def _check_writer_fault(fault: Fault) -> None:
-    allowed = (*COMPONENT_KINDS, *(kind for kind in KINDS if KINDS[kind].check is _check_bytes))
+    allowed = (*COMPONENT_KINDS, *_STORAGE_FAULTS)
     if fault.kind not in allowed:
         raise FaultsError(
             f"kind: The kind {fault.kind} cannot target the writer. Use one of "
@@ -302,7 +310,7 @@ def _arguments_of(fault: Fault) -> tuple[str, ...]:
             return "state", "bit"
         case kind, SampleTarget() if kind in NUMERICAL_FAULTS:
             return tuple(name for name in row.arguments if name != "persistent")
-        case _ if fault.targets_writer and row.check not in (_check_bytes, _check_numerical_faults):
+        case _ if fault.targets_writer and fault.kind not in (*_STORAGE_FAULTS, *NUMERICAL_FAULTS):
             return ("during",)
         case (FaultInjection.SIGSTOP, ComponentTarget()) | (
             FaultInjection.SIGKILL,

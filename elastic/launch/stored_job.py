@@ -207,8 +207,9 @@ async def request_stop(store: Store, job: str, request: StopRequested) -> None:
 
 async def is_stopped_by_user(store: Store, job: str) -> bool:
     """Return whether the latest request to end `job` came from `everstep stop`."""
-    requests = [StopRequested(ASKED, save=save) for save in (False, True)]
-    return await store.get(key_of(job, requests[0])) in [encode(request) for request in requests]
+    key = key_of(job, StopRequested(ASKED))
+    request = decode(job, key, value) if (value := await store.get(key)) else None
+    return isinstance(request, StopRequested) and request.by_user
 
 
 async def request_drain(store: Store, job: str, node: int, reason: str) -> None:
@@ -252,7 +253,7 @@ async def end_job(
     if stored.is_held:
         if stored.stop is None:
             save = save_seconds is not None
-            await request_stop(store, job, StopRequested(ASKED, save=save))
+            await request_stop(store, job, StopRequested(ASKED, save=save, by_user=True))
         notify(f"Asked job {job} to end ({stored}).")
         if not wait:
             return

@@ -16,7 +16,7 @@ With one pipeline stage, the stage and pipeline groups are omitted. So is any da
 with a single member.
 
 A *donor* is a worker that has no position in the new layout but holds state that others need.
-Donors are ranked after the world. They are only in the reshard group (MEETING), which contains
+Donors are ranked after the world. They are only in the reshard group (RESHARD), which contains
 everyone who takes part in the layout change. Without donors, the world serves as the reshard group.
 
 World ranks are ordered by replica, then stage, then slot. Within a stage, a rank is an index into
@@ -37,7 +37,7 @@ from everstep.ntp.layout.roles import Holders, Roles
 
 
 class GroupAxis(StrEnum):
-    """The kind of a process group. MEETING is for resharding, and HOME is data-parallel."""
+    """The kind of a process group. RESHARD is for resharding, and HOME is data-parallel."""
 
     WORLD = "world"
     RESHARD = "meeting"
@@ -60,7 +60,7 @@ class GroupSpec:
 
     axis: GroupAxis
     index: tuple[int, ...]
-    """The index among groups of the same kind: () for WORLD and MEETING (the reshard group),
+    """The index among groups of the same kind: () for WORLD and RESHARD (the reshard group),
     (stage,) for STAGE, (replica, stage) for TENSOR, (replica, TP slot) for PIPELINE, (EP group,
     stage) for EP_GROUP, and (stage, TP slot, first replica) for the data-parallel groups."""
     ranks: tuple[int, ...]

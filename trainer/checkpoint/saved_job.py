@@ -102,7 +102,7 @@ class SavedJob:
         is_split = any(spec.pieces > 1 for spec in sharded(config).tensors)
         return config.model.is_plain and not is_split and not config.train.shard_optimizer
 
-    def share_of(
+    def shard_of(
         self, layout: ParallelLayout, place: Coordinate, states: Sequence[SlotState]
     ) -> tuple[CheckpointShard, tuple[StateChunk, ...]]:
         """Return the checkpoint shard of the rank at `place`, and views of it in `states`."""

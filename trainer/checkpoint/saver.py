@@ -235,7 +235,7 @@ class Saver:
                 self._staging.close()
             self._staging, self._problem = None, None
             try:
-                staging = Staging(self._writer.memory, *self._job.share_of(layout, place, states))
+                staging = Staging(self._writer.memory, *self._job.shard_of(layout, place, states))
             except Exception as error:
                 self._problem = f"the state cannot be copied to host memory: {error}"
                 return

@@ -166,9 +166,9 @@ def _check_node(config: RunConfig, node: int) -> None:
 def _check_endpoints(config: RunConfig, command: str) -> None:
     if config.store.kind != "etcd" or not config.store.endpoints:
         raise ValueError(
+            "This job is local: it starts with `everstep run`, and stops with Ctrl-C or SIGTERM. "
             f"`everstep {command}` works only for a job that uses a shared etcd. Set store.kind: "
-            "etcd and store.endpoints: [host:port, ...]. A job on one machine starts with "
-            "`everstep run`, and stops with Ctrl-C or SIGTERM."
+            "etcd and store.endpoints: [host:port, ...]."
         )
 
 

@@ -84,4 +84,5 @@ def read_fitted(launch: Launch, allocation: Allocation) -> tuple[RunConfig, tupl
 
 def with_arguments(refusal: str) -> str:
     """Return an error message with the matching Megatron flag added after each setting it names."""
-    return re.sub("|".join(ARGUMENTS), lambda name: f"{name[0]} ({ARGUMENTS[name[0]]})", refusal)
+    names = "|".join(rf"\b{re.escape(name)}\b" for name in ARGUMENTS)
+    return re.sub(names, lambda name: f"{name[0]} ({ARGUMENTS[name[0]]})", refusal)

@@ -68,7 +68,7 @@ TABLE: Final = (
         "Attention is causal over the whole sequence.",
     ),
     (REFUSED, "fim_*", "Fill-in-the-middle samples depend on which samples were read before."),
-    (REFUSED, "iterations_to_skip", "Use data.leave_out to skip batches."),
+    (REFUSED, "iterations_to_skip", "Use data.skip_batches to skip batches."),
     (REFUSED, "ckpt_step", "Use checkpoint.from_step to resume from an earlier step."),
     (REFUSED, "use_checkpoint_args", "Give the model's arguments on the command line."),
     (

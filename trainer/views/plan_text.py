@@ -216,7 +216,7 @@ def _rows(forecast: Forecast, element: ElementBytes) -> Iterator[tuple[str, str]
     yield "batch split", " + ".join(map(str, split)) if few else f"{min(split)} to {max(split)}"
     throughput = forecast.throughput
     yield "throughput", f"{throughput.planned:.1%} of full speed"
-    if forecast.consolidated is not forecast.after:
+    if forecast.consolidated != forecast.after:
         yield "  after consolidating failures", f"{forecast.consolidated.throughput:.1%}"
     yield "  with an equal batch split", f"{throughput.equal_split:.1%}"
     left = "" if throughput.without_reduced else " (no full replica is left)"

@@ -14,6 +14,8 @@ class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like
     reason: str
     outcome: str = "interrupted"
     save: bool = False
+    by_user: bool = False
+    """Whether the request comes from `everstep stop`, after which the job must not be restarted."""
 
 
 class DrainRequested(msgspec.Struct, frozen=True, tag="DrainRequested", array_like=True):

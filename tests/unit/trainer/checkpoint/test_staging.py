@@ -74,7 +74,7 @@ def test_the_writer_finds_each_share_and_their_digests_add_up_to_the_models(
     total = 0
     for stage, ref, state, _ in slots(shape, layout, stages, 1):
         fill(state, shape)
-        share, chunks = job.share_of(
+        share, chunks = job.shard_of(
             layout,
             Coordinate(ref.replica, stage, ref.slot),
             [SlotState(state.shards, state.persistent)],
@@ -99,7 +99,7 @@ def test_the_state_is_copied_in_parts_each_element_once(monkeypatch: pytest.Monk
     shape = shape_of(job.config)
     layout = full_layout(atom_counts(shape), 4, 2)
     _, ref, state, _ = next(slots(shape, layout, 1, 1))
-    share, chunks = job.share_of(
+    share, chunks = job.shard_of(
         layout, Coordinate(ref.replica, 0, ref.slot), [SlotState(state.shards, state.persistent)]
     )
     with memory() as shared:
