@@ -48,10 +48,10 @@ from everstep.elastic.protocol.messages import (
     ProbeChanged,
     Quiesce,
 )
-from everstep.elastic.protocol.plan import Plan, changed_places
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.session import StepProgress
-from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.topology import Member, changed_places
 from everstep.health.events import FailureEvent, FaultKind
 from everstep.health.hangs import Hang
 from everstep.ntp.layout.atoms import AtomSizes

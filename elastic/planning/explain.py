@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from everstep.elastic.planning.placement import Row
-from everstep.elastic.protocol.plan import Action, changed_places
-from everstep.elastic.protocol.topology import Assignment
+from everstep.elastic.protocol.plan import Action
+from everstep.elastic.protocol.topology import Assignment, changed_places
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef

@@ -12,7 +12,7 @@ previous plan (`elastic.protocol.plan_delta`).
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
@@ -553,31 +553,6 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     def degrees(self) -> tuple[tuple[int, ...], ...]:
         """Return the TP degree of each replica in each pipeline stage."""
         return tuple((replica.degree,) * self.stages for replica in self.layout.replicas)
-
-
-Places = Mapping[Coordinate, Member]
-"""The worker at each position (replica, pipeline stage, TP slot)."""
-
-
-def changed_places(
-    before: Mapping[int, Sequence[Assignment]], after: Mapping[int, Sequence[Assignment]]
-) -> tuple[Places, Places]:
-    """Return the old and the new worker of each coordinate whose worker differs in two plans."""
-    old: dict[Coordinate, Member] = {}
-    new: dict[Coordinate, Member] = {}
-    for replica in {**before, **after}:
-        row, now = before.get(replica, ()), after.get(replica, ())
-        if row != now:
-            # An unchanged assignment is usually the same object, and identity is faster to compare.
-            after_ids = set(map(id, now))
-            were = dict([assignment for assignment in row if id(assignment) not in after_ids])
-            are: Places = {}
-            if len(now) > len(row) - len(were):
-                before_ids = set(map(id, row))
-                are = dict([assignment for assignment in now if id(assignment) not in before_ids])
-            old |= {place: member for place, member in were.items() if are.get(place) != member}
-            new |= {place: member for place, member in are.items() if were.get(place) != member}
-    return old, new
 
 
 def _brief(layout: ParallelLayout | None, known: ParallelLayout | None = None) -> object:

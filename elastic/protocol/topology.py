@@ -6,6 +6,7 @@ of them.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from everstep.health.events import DeviceId
@@ -44,3 +45,28 @@ class Assignment(NamedTuple):
 
     coordinate: Coordinate
     member: Member
+
+
+Places = Mapping[Coordinate, Member]
+"""The worker at each position (replica, pipeline stage, TP slot)."""
+
+
+def changed_places(
+    before: Mapping[int, Sequence[Assignment]], after: Mapping[int, Sequence[Assignment]]
+) -> tuple[Places, Places]:
+    """Return the old and the new worker of each coordinate whose worker differs in two plans."""
+    old: dict[Coordinate, Member] = {}
+    new: dict[Coordinate, Member] = {}
+    for replica in {**before, **after}:
+        row, now = before.get(replica, ()), after.get(replica, ())
+        if row != now:
+            # An unchanged assignment is usually the same object, and identity is faster to compare.
+            after_ids = set(map(id, now))
+            were = dict([assignment for assignment in row if id(assignment) not in after_ids])
+            are: Places = {}
+            if len(now) > len(row) - len(were):
+                before_ids = set(map(id, row))
+                are = dict([assignment for assignment in now if id(assignment) not in before_ids])
+            old |= {place: member for place, member in were.items() if are.get(place) != member}
+            new |= {place: member for place, member in are.items() if were.get(place) != member}
+    return old, new
