@@ -65,11 +65,11 @@ class RankSaver:
             raise BenchmarkError(str(report))
 
 
-def share_of(
+def shard_of(
     config: RunConfig, layout: ParallelLayout, slot: SlotRef, state: SlotState
 ) -> tuple[StateChunk, ...]:
     """Return the chunks of its state that a slot writes."""
-    _, chunks = _job(config).share_of(layout, _place(slot), [state])
+    _, chunks = _job(config).shard_of(layout, _place(slot), [state])
     return chunks
 
 

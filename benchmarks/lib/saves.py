@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.lib.common import BenchmarkError
-from benchmarks.lib.rank_saver import WRITER_SECONDS, RankSaver, share_of
+from benchmarks.lib.rank_saver import WRITER_SECONDS, RankSaver, shard_of
 from benchmarks.lib.ranks import give
 from benchmarks.lib.ways_to_save import EVERSTEP, OTHERS, Everstep, Way
 from everstep.elastic.checkpoint.folder import Checkpoint, read_manifest
@@ -90,7 +90,7 @@ def save_thrice(
         for placement in state.shards.placements:
             state.shards.tensor(flat, placement).normal_()
     held = SlotState(state.shards, state.persistent)
-    share = share_of(config, layout, slot, held)
+    share = shard_of(config, layout, slot, held)
     if writer is not None:
         way: Way = Everstep(RankSaver(config, layout, slot, held, writer))
     else:

@@ -28,7 +28,7 @@ import torch.distributed as dist
 from xxhash import xxh3_64
 
 from benchmarks.lib.bare_model import BareModel, layout_of, new_groups
-from benchmarks.lib.rank_saver import WRITER_SECONDS, RankSaver, share_of
+from benchmarks.lib.rank_saver import WRITER_SECONDS, RankSaver, shard_of
 from benchmarks.lib.ranks import give
 from benchmarks.lib.turns import processor_seconds
 from everstep.elastic.protocol.messages import Finalized, ShardWritten
@@ -100,7 +100,7 @@ def step_beside_saves(
         measured = [training.measure(1)]
         while len(measured) < rounds and training.all_find(time.monotonic() < deadline):
             measured.append(training.measure(len(measured) + 1))
-    share = share_of(config, layout, slot, state)
+    share = shard_of(config, layout, slot, state)
     least = _least_seconds(share, Path(config.checkpoint.location) / f"least{rank}")
     give(connection, Rounds(measured, least))
 
