@@ -136,6 +136,8 @@ def test_a_release_of_the_chart_before_is_upgraded(
             "-n", NAMESPACE, "get", "service", service, "-o", "jsonpath={.spec.clusterIP}"
         )
 
+    # The released chart knows this value only by its first name, which must keep working.
+    values["agent"]["apart"] = values["agent"].pop("antiAffinity")
     config.install(str(packed), "old", values)
     before = address("old-etcd")
     config.upgrade(str(CHART), "old", values)
