@@ -1,15 +1,16 @@
 """The distributed optimizer's parameter all-gather, overlapped with the forward pass.
 
-All buckets start at the beginning of a step, in forward order, and each layer waits for its own
-buckets. Replicas without optimizer state (guests) receive their parameters from the ranks that
-updated them. A rank holds only copies of the other optimizer shards' parameters, so an interrupted
-all-gather is simply repeated under the next plan. Frozen parameters are gathered once, in the first
-step of a plan.
+The all-gathers of all buckets start at the beginning of a step, in forward order, and each layer
+waits for its own buckets. Replicas without optimizer state receive their parameters from the ranks
+that updated them. The all-gather overwrites only copies of parameters that other ranks own, so it
+is simply repeated after a failure. Frozen parameters are gathered only in the first step after the
+job starts or is reconfigured.
 
 An aborted NCCL operation raises no error, and may pass corrupt values to ranks that have not been
-aborted yet. Gradients computed from such values must not be kept for the next plan generation. Each
-rank therefore contributes to an ack once it has seen its all-gather finish before any abort. A rank
-keeps its gradients only if all ranks did so. No rank waits for the ack unless it is told to stop.
+aborted yet. Gradients computed from such values must not be reused after the recovery. Each rank
+therefore reports in a small all-reduce whether its all-gather finished before any abort. A rank
+keeps its gradients only if that is true for all ranks. A rank waits for this all-reduce only when
+it is told to stop.
 """
 
 from __future__ import annotations
@@ -55,8 +56,8 @@ class ParameterSync:
     def start(self) -> None:
         """Start a step's parameter all-gather.
 
-        Call this only after a commit vote has shown that all ranks finished the previous
-        all-gather.
+        All ranks must have finished the previous all-gather. The all-reduce that ends a step (the
+        commit vote) proves that they have.
         """
         while self._sent:
             self._sent.pop().send()

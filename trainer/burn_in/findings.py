@@ -26,9 +26,10 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of a burn-in check of `device`. `detail` has the unit of `speed`.
+    """The result of one burn-in check of one device.
 
-    The speed serves to compare devices.
+    `speed` is used to compare devices. `detail` is text for the user, which includes the unit of
+    `speed`.
     """
 
     check: str

@@ -1,14 +1,15 @@
-"""Digests of chunks of a model's weights, which add up to the digest of the whole model.
+"""Hashes a model's weights in chunks, with a result that does not depend on the sharding.
 
-The bits of each element are multiplied by odd pseudo-random numbers, one for each of its indexes in
-the *global* tensor, and the results are added modulo 2**64 (multilinear hashing; Lemire and Kaser
-2014, "Strongly universal string hashing is fast", with products in place of single numbers). The
-sum does not depend on which rank holds which element. So the chunks of a checkpoint have the same
-digest as the TP slots of a replica (`trainer.step.weights_digest`), at any layout.
+Each index of each dimension of an *unsharded* tensor has an odd pseudo-random multiplier (a hash
+key). The bits of an element are multiplied by the keys of its indexes, and all results are added
+modulo 2**64. This is multilinear hashing (Lemire and Kaser 2014, "Strongly universal string hashing
+is fast"), with products of keys in place of single keys. The digests of a checkpoint's chunks
+therefore add up to the same value as those of a replica's TP shards
+(`trainer.step.weights_digest`), at any parallel layout.
 
 A change in one 32-bit word always changes the sum. Changes in several words cancel out with a
-probability of at most about 2**-27. The worst case is a change of signs at the corners of a
-rectangle.
+probability of at most about 2**-27. The worst case is that four elements change sign, at the
+crossings of two rows and two columns.
 """
 
 from __future__ import annotations
@@ -46,11 +47,12 @@ the key of its row and the key of its column."""
 def chunk_keys(
     spec: TensorSpec, owned: Sequence[Range], values: torch.Tensor, first: int = 0
 ) -> list[Table]:
-    """Return the multipliers (hash keys) for the digest of `values`, in float32 or float64.
+    """Return the pseudo-random multipliers with which `chunk_digest` hashes `values`.
 
-    `values` are a TP rank's flattened local tensor from element `first` on. That tensor consists of
-    the sharding units `owned`, in this order. One table spans all their ranges, so that a
-    reduced-TP replica launches no more kernels than a replica at full TP.
+    `values` are float32 or float64 elements of a TP rank's flattened shard, from element `first`
+    on. `owned` lists the ranges of heads, columns or other units that make up the shard, in order.
+    One table of multipliers covers all these ranges, so that a replica that lost a GPU launches no
+    more kernels than any other.
     """
     dim, words = spec.atom_dim, values.itemsize // torch.int32.itemsize
     keys_along = cache(partial(_keys_along, spec.name, len(spec.shape), words))
@@ -81,9 +83,9 @@ def box_digest(name: str, box: Box, values: torch.Tensor) -> int:
 
 
 def _keys_along(name: str, dims: int, words: int, dim: int, ranges: tuple[Range, ...]) -> Numbers:
-    """Return the hash keys of `ranges` in one tensor dimension.
+    """Return the hash's multipliers for the indexes in `ranges` of a tensor's dimension `dim`.
 
-    The last dimension has `words` keys per index.
+    In the last dimension, each index has one multiplier for each of an element's 32-bit `words`.
     """
     per_index = words if dim == dims - 1 else 1
     indexes = [
@@ -93,7 +95,10 @@ def _keys_along(name: str, dims: int, words: int, dim: int, ranges: tuple[Range,
 
 
 def _table(along: Sequence[Numbers], device: torch.device) -> Table:
-    """Combine the hash keys `along` each tensor dimension into row keys and column keys."""
+    """Return the row and column multipliers for hashing a tensor that is viewed as a matrix.
+
+    `along` has the multipliers for each of the tensor's dimensions.
+    """
     rows, columns = np.ones(1, np.uint64), along[-1]
     for keys in reversed(along[:-1]):
         if len(columns) < LEAST_COLUMNS:

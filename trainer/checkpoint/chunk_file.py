@@ -1,13 +1,13 @@
-"""Writes a TP slot's state to checkpoint files, and reads it back.
+"""Writes a TP rank's weights and optimizer state to checkpoint files, and reads them back.
 
-A checkpoint shard is one file of consecutive chunks of global tensors. Each chunk has torch.save's
-format without the zip container, so `torch.distributed.checkpoint` can read it. A chunk has at most
-`CHUNK_BYTES` (unless it lies within one sharding unit), and is read whole and verified before it is
-used. This bounds the memory for writing and reading, and the wasted reads when a slot needs only
-part of a chunk. A chunk may be any box of its tensor, since an optimizer shard may end within a
-row.
+A checkpoint shard is one file of consecutive chunks. A chunk is any rectangular slice of an
+unsharded tensor, since an optimizer shard may end within a row. Each chunk has torch.save's format
+without the zip container, so `torch.distributed.checkpoint` can read it. The container's CRC32
+would double the CPU time of writing, and reading does not need it.
 
-The zip container's CRC32 would double the CPU time of writing, and reading does not need it.
+A chunk is read whole and verified before it is used. It has at most `CHUNK_BYTES`, unless it lies
+within one unit of sharding, such as an expert. This limit bounds the memory for writing and
+reading, and the wasted reads when a rank needs only part of a chunk.
 """
 
 from __future__ import annotations
@@ -57,17 +57,17 @@ class StateChunk(NamedTuple):
 
 
 def held_chunks(shards: LocalShards, persistent: Sequence[torch.Tensor]) -> list[StateChunk]:
-    """Return views of a TP slot's whole state, which it must read to resume from a checkpoint."""
+    """Return views of a TP rank's master weights and Adam moments, to load a checkpoint into."""
     return of_each_kind(list(as_saved(shards.blocks(persistent[0]))), shards, persistent)
 
 
 def of_each_kind(
     blocks: Sequence[StateBlock], shards: LocalShards, persistent: Sequence[torch.Tensor]
 ) -> list[StateChunk]:
-    """Return checkpoint chunks for these blocks of the master weights, then of each Adam moment.
+    """Return the checkpoint chunks of the master weights in `blocks`, then of their Adam moments.
 
-    Frozen blocks have no moments. `persistent` are the flat tensors of a `ShardState`, and `shards`
-    is their map.
+    Frozen weights have no moments. `persistent` are the flat tensors of a `ShardState`, and
+    `shards` says where each parameter lies in them.
     """
     chunks, starts = [], []
     for kind, of_kind, flat in zip(StateKind, shards.kinds, persistent, strict=True):
@@ -81,10 +81,11 @@ def of_each_kind(
 
 
 def as_saved(blocks: Iterable[StateBlock], is_bounded: bool = False) -> Iterator[StateBlock]:
-    """Convert local blocks to blocks of the saved tensors, which have whole KV groups and experts.
+    """Convert slices of this rank's tensors to slices of the tensors that a checkpoint stores.
 
-    With `is_bounded`, each block has at most `CHUNK_BYTES`, or lies within one sharding unit
-    (atom).
+    A rank may hold a KV group or an expert in several parts, but a checkpoint's tensors have them
+    whole. With `is_bounded`, each slice has at most `CHUNK_BYTES`, unless it lies within one unit
+    of sharding.
     """
     for block in blocks:
         spec, box, values = block

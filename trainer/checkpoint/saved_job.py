@@ -38,10 +38,11 @@ PLAIN_SCALE_FIELDS = 3
 
 
 class SlotState(NamedTuple):
-    """A TP rank's master weights and Adam moments as flat tensors, with a map of their elements.
+    """A TP rank's master weights and Adam moments, stored in the flat tensors `persistent`.
 
-    For an optimizer shard, `holders` lists the replicas that hold each shard. For experts,
-    `ep_group` is the layout of the expert-parallel groups and this rank's position in it.
+    `shards` says where each parameter lies in these tensors. With the distributed optimizer,
+    `holders` lists the replicas that hold each optimizer shard. If the weights belong to experts,
+    `ep_group` has the layout of the expert-parallel groups and this rank's position in that layout.
     """
 
     shards: LocalShards
@@ -52,7 +53,7 @@ class SlotState(NamedTuple):
     def written(
         self, layout: ParallelLayout, slot: SlotRef, copies: frozenset[str]
     ) -> list[StateChunk]:
-        """Return the checkpoint chunks that the TP `slot` writes.
+        """Return the tensor chunks that the TP rank `slot` writes to a checkpoint.
 
         The tied weights in `copies` are skipped, because an earlier pipeline stage writes them.
         """
@@ -93,10 +94,11 @@ class SavedJob:
 
     @property
     def fits_plain_format(self) -> bool:
-        """Whether the job's model and chunks fit checkpoint format 2.
+        """Whether the job's checkpoints can be written in version 2 of everstep's format.
 
-        Readers of that format expect a plain GPT in whole KV groups and experts. A chunk may hold
-        less if the tensor has a split factor, or belongs to an optimizer shard.
+        Readers of that version expect a standard GPT, and chunks that contain whole KV groups and
+        experts. A job that splits those across ranks, or uses the distributed optimizer, may write
+        smaller chunks.
         """
         config = self.config
         is_split = any(spec.pieces > 1 for spec in sharded(config).tensors)
@@ -105,7 +107,10 @@ class SavedJob:
     def shard_of(
         self, layout: ParallelLayout, place: Coordinate, states: Sequence[SlotState]
     ) -> tuple[CheckpointShard, tuple[StateChunk, ...]]:
-        """Return the checkpoint shard of the rank at `place`, and views of it in `states`."""
+        """Return the description of a rank's checkpoint shard, and the tensor chunks to write.
+
+        `place` is the rank's position in `layout`. The chunks are views of the tensors in `states`.
+        """
         model, parallel = model_metadata(self.config), self.config.parallel
         model_chunks = stage_chunks(
             model.layers, parallel.pipeline, place.stage, parallel.virtual_pipeline

@@ -1,23 +1,25 @@
 """Saves one worker's checkpoint shards asynchronously, while training continues.
 
-Three threads work for the training thread. The copy thread prepares staging memory for a layout,
-and copies the state into it. The state changes only in the next optimizer step, so the copy can
-overlap with forward and backward. The training thread itself does any copying that has not started
-by then. The order thread sends orders to the writer process (`trainer.checkpoint.writer`) and
-reports their results. So whatever happens to the writer or the storage, training waits only for a
-copy in memory.
+Three background threads do the work:
 
-Staging memory is prepared during the second step of a layout, because the first step ends a
-recovery and must be fast.
+- One copies the training state into a staging buffer in host memory. The state changes only in the
+  next optimizer step, so the copy overlaps with the forward and backward passes. The training
+  thread itself does any copying that has not started by then.
+- One sends requests to the process that writes the files (`trainer.checkpoint.writer`), and reports
+  the results. Training therefore waits only for a copy in memory, whatever happens to that process
+  or the storage.
+- One finalizes checkpoints.
+
+The buffer is allocated in the second step after the parallel layout changes, because the first step
+ends a recovery and must be fast.
 
 With node-local checkpoints, each shard is written to the node's disk first, and copied from there
-to the checkpoint location when a shared checkpoint is due. If the local disk fails or loses the
-shard, the location still gets it. The finalize thread completes the node-local checkpoint without
-waiting for the location. The next save does wait, because the writer needs the staging memory until
-it has copied the shard.
+to shared storage when a shared checkpoint is due. If the local disk fails or loses the shard,
+shared storage still gets it. The node-local checkpoint is finalized without waiting for shared
+storage. The next save does wait, because the writer needs the buffer until it has copied the shard.
 
-Saves are numbered, and dropping a save drops all saves up to its number. The copy thread and the
-writer check for this between two pieces of their work.
+Saves are numbered, and canceling a save also cancels all earlier ones. The copying thread and the
+writer check for a cancellation between pieces of their work.
 """
 
 from __future__ import annotations
@@ -66,9 +68,11 @@ SHARED = frozenset({Tier.SHARED})
 
 @dataclass(slots=True)
 class _Save:
-    """One checkpoint save to the storage `tiers`, which has blocked training for `stall_seconds`.
+    """A checkpoint save in progress.
 
-    On a GPU, the copy waits for the CUDA event `after`.
+    `tiers` says whether it goes to the node's disk, shared storage or both. `stall_seconds` is how
+    long it has blocked training. On a GPU, the copy to host memory waits for the CUDA event
+    `after`.
     """
 
     checkpoint: CheckpointId
@@ -159,9 +163,10 @@ class Saver:
     def prepare(
         self, layout: ParallelLayout, place: Coordinate, states: Sequence[SlotState]
     ) -> None:
-        """Prepare to save the training `states` of the rank at `place` in `layout`, until `drop`.
+        """Start to allocate the staging buffer for saving this rank's training `states`.
 
-        Further calls before that `drop` do nothing.
+        `place` is the rank's position in the parallel `layout`. Further calls do nothing until
+        `drop` is called.
         """
         if not self._is_prepared:
             self._is_prepared = True
@@ -192,7 +197,7 @@ class Saver:
             save.stall_seconds += time.perf_counter() - began
 
     def drop(self) -> None:
-        """Abandon any save in progress, and forget the layout. The state may change afterwards."""
+        """Cancel any save in progress and undo `prepare`, so that the training state may change."""
         self._newest, self._is_prepared = None, False
         with self._copying:
             self._dropped = self._number

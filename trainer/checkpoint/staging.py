@@ -1,12 +1,12 @@
-"""The staging memory that a worker shares with its checkpoint writer, and copies its state to.
+"""The shared memory through which a worker passes its state to the checkpoint writer process.
 
 The memory is an anonymous file (memfd) that both processes have from the start, so nothing is left
-behind when they are killed. Its first page holds the number of the last dropped save. The worker's
+behind when they are killed. Its first page holds the number of the last canceled save. The worker's
 checkpoint shard follows.
 
-For each layout, the memory is allocated, mapped and touched before the first save. That save would
-otherwise wait for the kernel to allocate and zero pages, which takes several times as long as the
-copy.
+Whenever the parallel layout changes, the memory is allocated, mapped and touched ahead of the next
+save. That save would otherwise wait for the kernel to allocate and zero pages, which takes several
+times as long as copying the state.
 """
 
 from __future__ import annotations

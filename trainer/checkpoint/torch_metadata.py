@@ -45,11 +45,13 @@ from everstep.elastic.checkpoint.manifest import (
 
 
 def finalize(folder: str, manifest: Manifest) -> Manifest:
-    """Turn a directory with the shards of all TP slots into a checkpoint, and return its manifest.
+    """Complete a checkpoint by writing its metadata and manifest, and return the manifest.
 
-    `manifest` describes what was saved, and its files and versions are filled in here. Only the
-    indexes of the shards are read. Raises DamagedCheckpoint unless the shards hold each element of
-    the model exactly once, and OSError. After an error, the directory is not a checkpoint.
+    `folder` must have the shards of all ranks. Only their indexes are read. The result is
+    `manifest` with the list of files and the package versions filled in.
+
+    Raises OSError, or DamagedCheckpoint if the shards do not hold each element of the model exactly
+    once. After an error, the directory is not a valid checkpoint.
     """
     files: list[FileRecord] = []
     indexes: dict[str, ShardIndex] = {}

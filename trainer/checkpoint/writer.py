@@ -49,10 +49,10 @@ it."""
 
 @dataclass(frozen=True, slots=True)
 class WriteShard:
-    """An order to write a checkpoint shard from staging memory to `folder`.
+    """A request to write a checkpoint shard from the staging buffer to `folder`.
 
-    The order is void if the worker abandons save `number`. An injected `fault` fires halfway
-    through.
+    The write stops if the worker cancels the save with this `number`. An injected `fault` fires
+    halfway through the write.
     """
 
     number: int
@@ -84,11 +84,11 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class CopyShard:
-    """An order to copy a shard and its index from `source` to `folder`.
+    """A request to copy a checkpoint shard and its index from `source` to `folder`.
 
     `written` is the result of writing the shard to `source`. If the shard cannot be read there, it
-    is written from staging memory instead. The copy stops if save `number` is dropped. An injected
-    `fault` fires between the two files.
+    is written from the staging buffer instead. The copy stops if the worker cancels the save with
+    this `number`. An injected `fault` fires after the shard is copied, before the index.
     """
 
     number: int
@@ -141,7 +141,10 @@ class Writer:
         theirs.close()
 
     def carry_out(self, order: Order, timeout_seconds: float) -> Written | NotWritten:
-        """Send the writer process an order, and await its result. Abandoned saves are skipped."""
+        """Send a request to the checkpoint writer process, and wait for its reply.
+
+        The writer skips a request whose save has been canceled.
+        """
         if self.pid is not None and os.waitpid(self.pid, os.WNOHANG)[0]:
             self.pid = None
         try:

@@ -1,9 +1,9 @@
-"""Compares the training stages of two jobs, and switches from one job's to the other's at a step.
+"""Compares the training settings of two jobs, and switches a run to new settings at a given step.
 
-Jobs are compared by the values that each step has. So a batch ramp equals the stages that give the
-same batch sizes, and a longer WSD schedule equals a shorter one until the shorter one decays.
-`left_out` always holds the skipped data steps, which are the numbers of global batches in the data
-order (`elastic.protocol.data_order`). All functions are pure.
+Jobs are compared by the values in effect at each step. A batch size ramp therefore equals a list of
+training stages with the same batch sizes, and a longer WSD schedule equals a shorter one until the
+shorter one decays. In all functions, `left_out` has the indexes of the global batches that the run
+skips (`elastic.protocol.data_order`). All functions are pure.
 """
 
 from __future__ import annotations
@@ -96,10 +96,11 @@ def paths_of(config: RunConfig, steps: int = MOST_STEPS + 1) -> list[str]:
 
 
 def resizes(trained: TrainConfig, new: TrainConfig) -> bool:
-    """Return whether `new` changes the batch size or sequence length of `trained`.
+    """Return whether the settings `new` change the batch size or sequence length of `trained`.
 
-    A run that has deferred samples to later steps cannot take such a change, because the
-    controller's plans advance through the data by the same number of samples in every step.
+    Such a change is impossible once a run has shrunk a batch and deferred its remaining samples to
+    later steps. The controller tracks those samples on the assumption that all global batches have
+    the same size.
     """
     has_stage = any(stage.seq_length or stage.global_batch_size for stage in new.stages)
     return has_stage or largest_batch(new) != largest_batch(trained)
@@ -111,9 +112,10 @@ def tokens_before(train: TrainConfig, step: int) -> int:
 
 
 def first_step_in(stage: StageConfig, trained: TrainConfig, step: int) -> int:
-    """Return the step at which a training stage would have begun, had the run so far included it.
+    """Return the first step of a training stage, which may be given as a token count.
 
-    The result is at least `step` if the stage would not have begun yet.
+    Tokens are counted with the settings `trained`, which the run used before `step`. If the stage's
+    start has not been reached yet, the result is at least `step`.
     """
     if stage.from_tokens is None:
         return stage.from_step or step
@@ -224,7 +226,7 @@ def _by_data_steps(config: RunConfig, left_out: LeftOut) -> RunConfig:
 
 
 def _step_of(number: int, left_out: LeftOut) -> int:
-    """Return the first step that trains on batch `number` of the data order, or a later one."""
+    """Return the step that trains on global batch `number`, or on the next one not skipped."""
     return number - sum(max(0, min(skipped.stop, number) - skipped.start) for skipped in left_out)
 
 
@@ -328,7 +330,11 @@ def _explicit(train: TrainConfig, unit: float = 1) -> dict[int, dict[str, Any]]:
 
 
 def _counting_tokens_of(trained: TrainConfig, wanted: RunConfig, step: int) -> RunConfig:
-    """Return `wanted` with each from_tokens adjusted to the tokens trained before `step`."""
+    """Adjust the stages of `wanted` that begin at a token count to the run's actual token count.
+
+    The steps before `step` ran with the settings `trained`, so they may have consumed more or fewer
+    tokens than `wanted` would have.
+    """
 
     def with_stages(stages: list[StageConfig]) -> TrainConfig:
         return wanted.train.model_copy(update={"stages": tuple(stages)})
@@ -366,10 +372,10 @@ def _new_stage(past: RunConfig, wanted: RunConfig, step: int, unit: float) -> di
 def _remaining_ramp(
     past: TrainConfig, wanted: TrainConfig, step: int, left_out: LeftOut
 ) -> Iterator[tuple[int, int]]:
-    """Yield the first step and the batch size of each remaining segment of `wanted`'s batch ramp.
+    """Yield (first step, batch size) for the rest of the batch size ramp in the settings `wanted`.
 
-    The ramp ends at the first training stage of `wanted` that sets a batch size. Nothing is yielded
-    if `past` continues with the same batch sizes.
+    The ramp ends at the first training stage that sets a batch size. Nothing is yielded if the old
+    settings `past` give the same batch sizes from `step` on.
     """
     old, new = stage_at(past, step).train, stage_at(wanted, step).train
     later = (stage for stage in stages_of(wanted) if stage.first_step > step)

@@ -181,7 +181,8 @@ class ModelConfig(Settings):
     def is_plain(self) -> bool:
         """Whether the model is a standard GPT.
 
-        Such a model needs no test of uneven TP shards (model.check), and uses checkpoint format 2.
+        A standard GPT is known to train correctly with uneven TP shards, so the test that
+        model.check enables is not needed. Its checkpoints can use version 2 of everstep's format.
         """
         is_usual = self.activation in ("silu", "gelu") and all(map(is_for_speed, self.megatron))
         return (

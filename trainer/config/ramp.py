@@ -1,10 +1,9 @@
-"""The global batch size of each step, and the number of samples that earlier steps deferred.
+"""Computes each step's global batch size, and the number of samples deferred to later steps.
 
-The controller's plans always split the job's largest global batch among the replicas. A position is
-an index into that batch. The samples of a smaller batch, in a ramp or a training stage, are spread
-evenly over these positions. So any split of the positions still covers each sample once, and the
-replicas keep their proportions, although a replica may get no sample. With fixed microbatches, each
-microbatch goes entirely to the replica that has its last sample.
+The controller always divides the job's largest global batch among the replicas. In a step with a
+smaller batch, such as during a ramp, each replica's range of samples is scaled down in proportion.
+Every sample still goes to exactly one replica, although a replica may get none. With
+train.fixed_microbatches, each microbatch goes entirely to the replica that has its last sample.
 """
 
 from __future__ import annotations
@@ -33,9 +32,10 @@ def deferred_samples(train: TrainConfig, plan: Plan, step: int) -> int:
 
 
 def thinned(share: LocalBatch, train: TrainConfig, step: int, places: int = 0) -> LocalBatch:
-    """Scale a replica's part of the job's largest global batch down to the batch size of `step`.
+    """Return a replica's local batch for `step`, whose global batch may be smaller than usual.
 
-    `places` is the size of the largest batch. 0 means `train.global_batch_size`.
+    `share` is the replica's part of the job's largest global batch, and is scaled down in
+    proportion. That batch has `places` samples, or `train.global_batch_size` if `places` is 0.
     """
     size, full = batch_size(train, step), places or train.global_batch_size
     # With a tolerance a step may end anywhere, and a failure may change its loss anyway.

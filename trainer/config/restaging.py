@@ -40,10 +40,11 @@ accepts 1.5 MB."""
 def restaged(
     started: RunConfig, order: CheckUpdate, checked: Update | None = None
 ) -> UpdateChecked:
-    """Compute the new training stages for the `everstep update` request in `order`.
+    """Compute the job's training stages after the `everstep update` request in `order`.
 
-    `started` has the settings that the job began with. No data is opened. The data fingerprints are
-    taken from `checked`, the result of a worker's check of the same request.
+    `started` has the settings that the job began with. This function opens no data set. It takes
+    the data sets' fingerprints from `checked`, which a worker produced when it validated the
+    request.
     """
     id, step = order.request.id, order.step
     trained = with_update(started, order.current)
@@ -114,9 +115,10 @@ def _wanted(trained: RunConfig, request: UpdateRequested, step: int) -> RunConfi
 
 
 def _is_pinned(schedules: list[dict[str, Any]]) -> bool:
-    """Return whether min_learning_rate is only a default that an earlier change made explicit.
+    """Return whether min_learning_rate was filled in by an earlier change, and not by the user.
 
-    That default is a tenth of the peak learning rate.
+    This is assumed if the job began without the setting, and its value equals the default, a tenth
+    of the peak learning rate.
     """
     peak, least = (schedules[-1][name] for name in ("learning_rate", "min_learning_rate"))
     is_default = schedules[0]["min_learning_rate"] is None
@@ -124,7 +126,7 @@ def _is_pinned(schedules: list[dict[str, Any]]) -> bool:
 
 
 def _with_later_stages(trained: RunConfig, given: Any, step: int) -> RunConfig:
-    """Return the job with the `given` training stages in place of those that have not begun."""
+    """Replace the job's training stages that have not begun by `step` with the `given` ones."""
     tree = trained.model_dump(mode="json")
     train = tree["train"]
     begun = trained.train.stages[: stage_at(trained.train, step - 1).number]

@@ -112,10 +112,10 @@ class StageSchedule(NamedTuple):
 
 
 def rates_of(train: TrainConfig, step: int, lag: int = 0) -> list[float]:
-    """Return the learning rate of a step, followed by that of each parameter group.
+    """Return the base learning rate of a step, followed by the rate of each parameter group.
 
-    `lag` is the number of samples that the schedule has not counted, because earlier steps deferred
-    them or were skipped after a gradient overflow.
+    The schedule runs `lag` samples behind the step count. These are samples that were deferred to
+    later steps, or whose step was skipped after a gradient overflow.
     """
     return _rates(schedule_at(train, step), train, step, lag)
 

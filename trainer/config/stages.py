@@ -78,7 +78,11 @@ def largest_batch(train: TrainConfig) -> int:
 
 
 def data_order(train: TrainConfig) -> list[object]:
-    """Return the settings that decide each step's samples and that `everstep update` can change."""
+    """Return a value for detecting whether an update changes which samples a step reads.
+
+    It lists the data blend, sequence length, batch size and batch size ramp at each step where one
+    of them changes.
+    """
     stages = ((e.first_step, e.blend, e.train) for e in stages_of(train))
     found = [
         (n, (blend, e.seq_length, e.global_batch_size, e.batch_ramp)) for n, blend, e in stages
@@ -87,11 +91,11 @@ def data_order(train: TrainConfig) -> list[object]:
 
 
 def in_data_steps(train: TrainConfig, left_out: tuple[Range, ...]) -> TrainConfig:
-    """Return `train` with each stage's first step converted to a batch number in the data order.
+    """Return `train` with the start of each training stage given as a global batch index.
 
-    The two differ once batches have been skipped (`protocol.data_order`). A stage begins at the
-    step that the user named, however many batches were skipped before it. Batches that are skipped
-    right at a stage's start belong to that stage.
+    A step's number and the index of its batch differ once batches have been skipped
+    (`protocol.data_order`). A stage still begins at the step that the user named. Batches that are
+    skipped right at a stage's start belong to that stage.
     """
     if not (train.stages and left_out):
         return train

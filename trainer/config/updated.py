@@ -84,7 +84,10 @@ def sources_of(update: Update | None) -> dict[str, str]:
 
 
 def train_under(train: TrainConfig, plan: Plan) -> TrainConfig:
-    """Return the initial `train` settings with the plan's `everstep update` applied, if any."""
+    """Return the `train` settings in effect, given the initial ones and the controller's `plan`.
+
+    They differ from the initial ones if `plan` carries a change from `everstep update`.
+    """
     return train_after(train, plan.trial or plan.update)
 
 

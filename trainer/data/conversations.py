@@ -56,10 +56,10 @@ def open_marks(file: TokenFile) -> TokenFile | None:
 
 @dataclass(frozen=True, slots=True)
 class _Epoch:
-    """The packed samples of one epoch, shuffled by `key`.
+    """The conversations of one epoch, packed into samples and shuffled with the seed `key`.
 
-    `ranks` maps the items of the packing to positions in the list of conversations sorted by
-    length. It is None if the packing has all conversations.
+    If only some conversations are packed, `ranks` has their positions in the list of all
+    conversations sorted by length. Otherwise it is None.
     """
 
     number: int
@@ -133,7 +133,10 @@ class Conversations:
         return _Epoch(epoch, key_of(self._key, epoch), self._packing)
 
     def _place(self, number: int) -> tuple[_Epoch, int]:
-        """Return the epoch of a sample, and its index among this object's samples in that epoch."""
+        """Convert a sample's number to its epoch and its index within that epoch.
+
+        The first epoch counts only the samples that remain after a change of sequence length.
+        """
         if number < self._first.packing.samples:
             return self._first, number
         later, place = divmod(number - self._first.packing.samples, self._packing.samples)

@@ -48,8 +48,8 @@ a third row has the offset of each segment in its document."""
 class Rest:
     """The tokens of an epoch that were still unused when the sequence length changed.
 
-    `tokens` is their number, `key` seeds the order of their samples, and `table` computes their
-    index.
+    `tokens` is the number of unused tokens, and `table` builds the document index that locates
+    them. `key` seeds the shuffle of the samples that are cut from them.
     """
 
     epoch: int
@@ -59,13 +59,14 @@ class Rest:
 
 
 class Documents:
-    """The samples of a data set of documents, each of `seq_length` + 1 tokens.
+    """A tokenized data set, cut into samples of `seq_length` + 1 tokens.
 
-    `part` is the range of the documents in `file` to use, and `key` seeds all shuffling. Each
+    Only the documents of `file` in the range `part` are used, and `key` seeds all shuffling. Each
     epoch's document index is stored in the directory `cache`, or in memory if that is None. With
-    `masks`, samples record their document boundaries. If `rest` is given, the first samples come
-    from these tokens, which an earlier sequence length left unused. Raises DataError if there are
-    too few tokens for one sample.
+    `masks`, samples record their document boundaries.
+
+    If the sequence length changed within an epoch, `rest` has that epoch's unused tokens, and the
+    first samples are cut from them. Raises DataError if there are too few tokens for one sample.
     """
 
     def __init__(
@@ -141,7 +142,10 @@ class Documents:
         return np.stack((np.append(order, -1), starts))
 
     def _place(self, number: int) -> tuple[int, int]:
-        """Return the epoch of a sample, and its index among this object's samples in that epoch."""
+        """Convert a sample's number to its epoch and its index within that epoch.
+
+        The first epoch counts only the samples that remain after a change of sequence length.
+        """
         if (rest := self._rest) is None:
             return divmod(number, self.samples)
         if number < (left := (rest.tokens - 1) // self._length):

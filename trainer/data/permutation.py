@@ -57,9 +57,9 @@ def permuted(place: int, size: int, key: int) -> int:
 
 
 def among_first(count: int, size: int, key: int) -> npt.NDArray[np.bool_]:
-    """Return for each number below `size` whether it is among a permutation's first `count`.
+    """Return a boolean mask of the numbers in the first `count` positions of a permutation.
 
-    The permutation is the one that `permuted` computes.
+    The permutation of ``range(size)`` is the one that `permuted` computes for `key`.
     """
     half = max(2, (size - 1).bit_length() + 1) // 2
     mask, found = (1 << half) - 1, np.zeros(size, np.bool_)

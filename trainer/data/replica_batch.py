@@ -38,15 +38,17 @@ def indices_of(local_batch: LocalBatch) -> tuple[int, ...]:
 class ReplicaBatch:
     """One replica's local batch of a step. All TP ranks and pipeline stages build the same one.
 
-    Iterating yields the microbatches: token ids and labels, int64 ``[samples, seq_length]``, which
-    are moved to `device` in one copy. They are sized for `stages` pipeline stages of `chunks`
-    virtual chunks each, and there may be none. A microbatch has document boundaries if one of its
-    samples is `Packed`. Dummy microbatches follow, until there are as many as the largest local
-    batch in the expert-parallel group (`ep_group`) needs.
+    Iterating yields zero or more microbatches of token ids and labels, int64 ``[samples,
+    seq_length]``. All are moved to `device` in one copy. Their sizes suit a pipeline of `stages`
+    stages with `chunks` virtual stages each. A microbatch has document boundaries if one of its
+    samples is `Packed`.
 
-    Samples whose gradients the replica already computed in an interrupted attempt at the step are
-    in no microbatch, but they are included in the token count and the digests. `bad_samples`
-    returns the factors by which injected faults multiply the losses of samples.
+    All replicas of an expert-parallel group must run the same number of microbatches. `ep_group`
+    has their local batches, and dummy microbatches are appended to match the largest.
+
+    When a step is repeated after a failure, samples whose gradients were kept are not run again.
+    They still count toward ``tokens`` and the sample digests. `bad_samples` returns the factors by
+    which injected faults multiply the losses of samples.
 
     ``sizes`` has the number of samples in each microbatch, and ``tokens`` is the number of labels
     that have a loss.

@@ -1,4 +1,4 @@
-"""The types of one sample and of one data set, for the data of a job file."""
+"""The types of a training sample and of a data set, for data that everstep loads itself."""
 
 from __future__ import annotations
 

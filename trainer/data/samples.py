@@ -181,9 +181,10 @@ def stage_weights(data: DataConfig, stage: TrainingStage) -> dict[str, float]:
 
 
 def copies_of(samples: Samples, valid: Samples | None) -> dict[str, str]:
-    """Return digests by name of the validation data and of each token file.
+    """Return a dict with a digest of each token file, and one of the validation data.
 
-    They let workers detect differences that the training data's fingerprint does not cover.
+    Workers compare these digests to find differences between their copies of the data that the
+    training data's fingerprint would miss.
     """
     found = {} if valid is None else {"data.valid": valid.fingerprint}
     stages = samples.by_first_step.values() if isinstance(samples, StagedSamples) else [samples]

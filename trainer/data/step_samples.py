@@ -20,11 +20,11 @@ from everstep.trainer.data.samples import Samples
 
 @dataclass(frozen=True, slots=True)
 class StepSamples:
-    """A view of the training data (`trainer.data.samples.Samples`) by the steps of a `plan`.
+    """A view of the training data (`trainer.data.samples.Samples`), indexed by training step.
 
-    The underlying `data` is addressed by global batch numbers (data steps), which differ from
-    training steps after samples were deferred or skipped. `bad_samples` returns the factors by
-    which injected faults multiply the losses of a data step's samples.
+    The underlying `data` is indexed by global batch. The two indexes differ once samples have been
+    skipped or deferred to later steps, which the controller's `plan` records. `bad_samples` returns
+    the factors by which injected faults multiply the losses of a global batch's samples.
     """
 
     train: TrainConfig

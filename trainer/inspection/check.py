@@ -228,9 +228,10 @@ def _reasons(
 
 
 def _undeclared_fusions(small: Definition, model: ModelMetadata) -> Iterator[str]:
-    """Yield the parameters that seem to fuse several blocks without declaring them.
+    """Yield the parameters that seem to be fused, like a gate and up projection, but not marked so.
 
-    Such a parameter gets a gradient in a sharding unit (atom) whose outputs nothing reads.
+    The test zeroes the weights that read the output of one head or MLP column. If the rows that
+    should belong to it still get a gradient, the parameter is not laid out as declared.
     """
     for axis in sorted(set(model.counts.axes) - {VOCAB_ROW}):
         specs = [spec for spec in model.tensors if spec.axis == axis]

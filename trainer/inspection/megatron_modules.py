@@ -14,7 +14,10 @@ _OF_ONE_GRID = "context", "adjacent_replicas", "virtual_stages", "microbatch_gro
 
 
 def of_language_model(args: Namespace, grids: Grids) -> Namespace:
-    """Return a MIMO job's flags with the world size of the language model, which they describe."""
+    """Return a MIMO job's flags with `world_size` set to the language model's number of ranks.
+
+    The flags describe only the language model, not the encoders.
+    """
     sizes = (len(module.ranks) for module in grids.modules if module.name == LANGUAGE)
     return Namespace(**vars(args) | {"world_size": next(sizes, args.world_size)})
 

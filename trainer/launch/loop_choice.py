@@ -131,7 +131,7 @@ def _on_everstep(command: Command, why: str) -> ScriptJob:
 
 
 def _after_refusal(command: Command, refusal: str) -> ScriptJob:
-    """Return the job on everstep's loop, after Megatron's loop has refused it."""
+    """Fall back to everstep's own training loop for a job that cannot run on Megatron's."""
     try:
         return command.on("everstep")._replace(why=f"Megatron's loop refuses it: {refusal}")
     except (ModelRefused, ConfigError) as error:

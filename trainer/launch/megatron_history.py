@@ -21,12 +21,14 @@ from everstep.elastic.run_files.steps import is_void
 
 
 class History:
-    """The saves, rollbacks and live updates in a run's journal. The constructor raises OSError.
+    """The checkpoint saves, rollbacks and updates in a run's journal (its event log).
 
-    Without `run_dir`, the history is empty. `checkpoints` maps each saved iteration to the plan
-    generation that saved it last, where every recovery starts a new generation. `generation` is the
-    run's latest one, and `first_iteration` is the iteration after which the run first started.
-    `update` has the ID and the settings of the run's latest `everstep update`, if there was one.
+    Without `run_dir`, the history is empty. The constructor may raise OSError.
+
+    Every recovery starts a new numbered generation of the run, and `generation` is the latest.
+    `checkpoints` maps each saved iteration to the generation that saved it last. `first_iteration`
+    is the iteration count at the run's first start. `update` has the ID and the settings of the
+    run's latest `everstep update`, if there was one.
     """
 
     def __init__(self, run_dir: Path | None = None) -> None:
@@ -60,8 +62,10 @@ class History:
         return self._corrupt.include(self.checkpoints.get(iteration, 0), iteration - 1)
 
     def sound_before(self, iteration: int) -> list[int]:
-        """Return the earlier iterations that were not rolled back, and may have a good
-        checkpoint."""
+        """Return the checkpointed iterations before `iteration` that the job may resume from.
+
+        Checkpoints that were rolled back or may have corrupt weights are excluded.
+        """
         saved = {
             number
             for number, generation in self.checkpoints.items()

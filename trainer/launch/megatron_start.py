@@ -77,7 +77,7 @@ class MegatronStart(Resumable):
         return CheckpointId(self.saved - 1, 0) if self.saved else None
 
     def shaped(self, shape: JobShape) -> JobShape:
-        """Fill in the first step, checkpoint and live update of the planner's `JobShape`."""
+        """Return `shape` with the job's first step, checkpoint and last `everstep update` added."""
         assert shape.megatron is not None
         rules = replace(
             shape.megatron,
@@ -120,8 +120,8 @@ class MegatronStart(Resumable):
 def look_at_save(config: RunConfig, run_dir: Path, *, new: bool | None) -> MegatronStart:
     """Find the iteration and the checkpoint from which the job starts. Raises NotResumable.
 
-    If `new` is true, the run directory must not have a run. `new` is None for a process of a
-    multi-node job, which may already be running.
+    With `new=True`, it is an error if `run_dir` already contains a run. The processes of a
+    multi-node job pass `new=None`, because their job may already be running.
     """
     earlier = None
     if new is not None:
@@ -183,10 +183,11 @@ def _check_learning_rate(before: Sequence[str], config: RunConfig) -> None:
 def _with_update(
     found: MegatronStart, config: RunConfig, before: Mapping[str, Any], last: Mapping[str, Any]
 ) -> MegatronStart:
-    """Return the starting point `found` with the run's `last` `everstep update` applied.
+    """Carry the run's most recent `everstep update` over to a restart of the job.
 
-    `before` has the settings of the run's previous start. Settings that the user has changed since
-    then take precedence over the update. Raises NotResumable.
+    The update `last` is added to the starting point `found`. `before` has the settings of the run's
+    previous start. Settings that the user has changed since then take precedence over the update.
+    Raises NotResumable.
     """
 
     def is_as_before(name: str) -> bool:
@@ -277,9 +278,9 @@ def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> It
 
 
 def _other_save(found: MegatronStart, run_dir: Path) -> str | None:
-    """Return the --save that the earlier run trained with, or None if it is the same as now.
+    """Return the run's previous --save directory if the flag has changed, and otherwise None.
 
-    An empty string means that the earlier run had no --save.
+    An empty string means that the run had no --save before.
     """
     earlier = found.earlier
     if earlier is None or not earlier.committed_steps or "checkpoint" not in earlier.config:
@@ -309,7 +310,7 @@ def loop_of_run(run_dir: Path) -> str | None:
 
 
 def _as_flags_say(load: LoadConfig) -> tuple[int, str]:
-    """Return the iteration after which Megatron's flags start the job, and the directory loaded."""
+    """Return the starting iteration and the checkpoint directory that Megatron's flags select."""
     source, latest = load.folder or "", latest_iteration(load.folder) if load.folder else None
     if latest is None and load.pretrained:
         return load.iteration or 0, load.pretrained

@@ -1,12 +1,13 @@
 """Decides the training stages of a resumed run, from its recorded stages and the new settings.
 
-1. If the job is the same as at the last start, the run keeps its recorded stages, including
-   confirmed changes and those of `everstep update`.
-2. A job that would not have changed the completed steps is accepted. So is a job that agrees with
-   the completed steps from the last recorded change on, and the run then keeps its earlier stages.
-   If such a job would undo an update of future steps, the user must confirm that.
-3. Any other change to a setting that a stage can set begins a new stage, once the user has
-   confirmed it with --new-stage.
+1. If the settings are the same as at the last start, the run keeps its recorded stages. These
+   include changes made with --new-stage or `everstep update`.
+2. New settings are accepted if they would have trained all completed steps the same way. It is
+   enough that this holds for the steps since the last recorded change, and the run then keeps its
+   earlier stages. If the new settings would undo an `everstep update` of future steps, the user
+   must confirm that.
+3. Any other change to a setting that may differ between stages begins a new stage, once the user
+   has confirmed it with --new-stage.
 
 Every process of a job makes this decision for itself, from the same files. `trainer.launch.resume`
 refuses changes to all other settings.
@@ -80,11 +81,11 @@ class Staged:
 
 
 def staged(config: RunConfig, found: Resumable, run_dir: Path, *, is_whole: bool) -> Staged:
-    """Return the job with its training stages reconciled with the earlier run's. Raises ValueError.
+    """Merge the job's training stages with those of the run that it resumes. Raises ValueError.
 
-    `is_whole` says that this process starts the whole job. Otherwise the job may already be
-    running, so an `everstep update` is kept separate from the settings that all its processes must
-    share.
+    `is_whole` is true if this process starts the whole job. Otherwise the process may be joining a
+    running job, in which all processes must have the same initial settings. Changes from `everstep
+    update` are then returned separately from those settings.
     """
     is_confirmed = config.checkpoint.new_stage
     config, asked = _confirming(config, False), staged_settings(config)
@@ -101,9 +102,10 @@ def staged(config: RunConfig, found: Resumable, run_dir: Path, *, is_whole: bool
 
 
 def as_asked(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
-    """Return `config` with the training stages that the user requested, as stored in `settings`.
+    """Return `config` with its training stages reset to those that the user asked for.
 
-    Another process that is started with the result derives `config` from it again.
+    `config` has the stages after they were merged with the run's history, and `settings` stores the
+    user's own. A child process gets the result and repeats the merge, which gives it `config`.
     """
     if STAGES not in settings:
         return config
@@ -111,10 +113,10 @@ def as_asked(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
 
 
 def _continues(record: StageRecord, result: Staged, found: Resumable) -> bool:
-    """Return whether the requested settings equal those of the run's last start.
+    """Return whether the requested settings are the same as when the run was last started.
 
-    The settings may also include the changes that `everstep update` made since, as the job file of
-    `everstep update --file` does.
+    They also count as the same if they differ only by the changes that `everstep update` has made
+    since. That happens when a job is restarted with the file given to `everstep update --file`.
     """
     if result.asked == (record.asked or record.trained):
         return True
@@ -135,9 +137,10 @@ def _left_out(config: RunConfig, found: Resumable) -> tuple[Range, ...]:
 
 
 def _record(config: RunConfig, found: Resumable) -> StageRecord:
-    """Return the training stages that the journal records, or the checkpoint's if they differ.
+    """Return the training stages with which the run has trained so far.
 
-    They differ for a checkpoint that the run abandoned with --from-step.
+    They come from the run's event log, unless the checkpoint to resume from was trained with other
+    stages. That happens if the run had earlier rolled back past that checkpoint with --from-step.
     """
     if found.earlier is None:
         return of_checkpoint(found.checkpoints[0].manifest.settings)
@@ -277,10 +280,10 @@ class _Change:
         return first_difference(self._trained, config, steps, self._left_out)
 
     def _accepted(self, result: Staged, is_confirmed: bool) -> Staged:
-        """Return the job to start if its settings would not have changed the completed steps.
+        """Accept new settings that leave the completed steps unchanged, and return the job.
 
-        The user must confirm only if the job drops a change that the run has recorded for later
-        steps, and that the previous command did not have.
+        The user must confirm them only if they would undo a change that `everstep update` has
+        scheduled for future steps.
         """
         step, left_out = max(self._since, self._start), self._left_out
         recorded, kept = (

@@ -220,7 +220,10 @@ def _memory_problems(run: RunSpec) -> Iterator[str]:
 
 
 def _check_initial(config: RunConfig, run: RunSpec, found: Resumable) -> None:
-    """Raise ModelRefused if the run needs its initial weights, and cannot use them."""
+    """Raise ModelRefused if the weights that checkpoint.initial names cannot be loaded.
+
+    The check is skipped if the run has a checkpoint of its own to resume from.
+    """
     if found.newest or list_checkpoints(run.checkpoint.location):
         return
     question = msgspec.json.encode((config.model_dump_json(), model_metadata(config).tensors))

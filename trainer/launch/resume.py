@@ -97,9 +97,10 @@ class Resumable:
 
     @property
     def next_step(self) -> int:
-        """The latest step at which the job may resume.
+        """An upper bound on the step at which the job resumes.
 
-        On several hosts, only the journal knows the node-local checkpoints.
+        A multi-node job cannot list the checkpoints on other nodes' disks, so it takes them from
+        the run's event log.
         """
         unseen = _recorded_on_disks(self) if self.is_multi_node else ()
         steps = (
@@ -115,20 +116,23 @@ class Resumable:
 
     @property
     def pending_rerun(self) -> PendingRerunRecord | None:
-        """The suspect step that ended the previous job and must be rerun on other GPUs, if any."""
+        """The step with a suspicious result that the resumed job must rerun on other GPUs.
+
+        The previous job ended because of that step. The value is None if there is no such step.
+        """
         return self.checkpoints[0].manifest.pending_rerun if self.checkpoints else None
 
     @property
     def settings(self) -> list[Mapping[str, Any]]:
-        """The result-determining settings that the newest checkpoint and the earlier run stored."""
+        """The settings that affect training results, from the newest checkpoint and the run."""
         of_run = [self.earlier.settings] if self.earlier and self.earlier.job else []
         return [*(checkpoint.manifest.settings for checkpoint in self.checkpoints[:1]), *of_run]
 
     def shaped(self, shape: JobShape) -> JobShape:
-        """Return the planner's job description with what it inherits from the earlier run.
+        """Return the `JobShape` with the values that a resumed job inherits from its run.
 
-        That is the skipped batches, a pending rerun, the method of weight initialization and the
-        choice of kernels.
+        These are the skipped batches, any suspicious step that must still be rerun, the method of
+        weight initialization and the choice of kernels.
         """
         earlier = self.earlier
         return replace(
@@ -243,7 +247,7 @@ def look_at_newest(config: RunConfig, run_dir: Path) -> Resumable:
 
 
 def as_begun(config: RunConfig, found: Resumable) -> RunConfig:
-    """Return the job with the train.revision and padded vocabulary that its run began with."""
+    """Return `config` with `train.revision` and the padded vocabulary size of the resumed run."""
     return padded_as_before(revised(config, found.settings), found)
 
 
@@ -305,15 +309,17 @@ def name(checkpoint: Checkpoint) -> str:
 
 
 def _is_beyond(found: Resumable, step: int) -> bool:
-    """Return whether the run's last start rolled back to `step`, and has saved later steps
-    since."""
+    """Return whether the run has already rolled back to `step` and saved a later checkpoint.
+
+    Only a rollback that the run's previous start requested counts.
+    """
     earlier, newest = found.earlier, found.newest
     before = earlier.config.get("checkpoint", {}).get("from_step") if earlier else None
     return before == step and newest is not None and newest.step > step
 
 
 def _chosen(there: Resumable, from_step: int, location: str) -> Resumable:
-    """Return `there` without the checkpoints after step `from_step`, to roll back to that step."""
+    """Drop the checkpoints after `from_step` from the candidates, so that the run rolls back."""
     known = _known(there)
     chosen = next((saved for saved in known if saved.step == from_step), None)
     if chosen is None:
@@ -328,7 +334,10 @@ def _chosen(there: Resumable, from_step: int, location: str) -> Resumable:
 
 
 def _newest(there: Resumable, config: RunConfig) -> Resumable:
-    """Return `there` without the checkpoints that checkpoint.ignore lists now or did last time."""
+    """Drop the checkpoints that checkpoint.ignore lists from the candidates to resume from.
+
+    The list from the run's previous start applies too.
+    """
     earlier = there.earlier
     before = earlier.config.get("checkpoint", {}).get("ignore", ()) if earlier else ()
     folders = {saved.folder for saved in {*_known(there), *_recorded_on_disks(there)}}
@@ -464,7 +473,10 @@ def _last_settings(earlier: EarlierRun) -> Mapping[str, Any]:
 
 
 def _lag(checkpoint: Checkpoint, config: RunConfig) -> int:
-    """Return how many global batches, rounded up, had been deferred when a checkpoint was saved."""
+    """Return by how many global batches, rounded up, a checkpoint's data position lags its step.
+
+    The position lags if earlier steps ran smaller batches and deferred the remaining samples.
+    """
     manifest, train = checkpoint.manifest, config.train
     if not isinstance(manifest.next_sample, int):
         return 0

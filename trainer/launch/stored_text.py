@@ -11,9 +11,10 @@ from everstep.trainer.launch.resume import look_at_newest
 
 
 def as_trained(config: RunConfig, run_dir: Path) -> RunConfig:
-    """Return `config` with data.verbatim set if the stored run trained on its files' raw bytes.
+    """Set data.verbatim if the run being resumed read its data files as raw, undecoded bytes.
 
-    The setting is added only if it makes a difference. Raises ValueError if data is missing.
+    The returned `config` is unchanged if decoding makes no difference. Raises ValueError if data is
+    missing.
     """
     data = config.data
     paths = filter(None, (data.path, data.valid if config.train.valid_every else None))

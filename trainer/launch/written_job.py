@@ -1,7 +1,8 @@
-"""Loads a job file that a dry run wrote, with a fallback from Megatron's loop to everstep's.
+"""Loads a job file that --dry-run wrote, and switches it to everstep's training loop if needed.
 
-A dry run assumes GPUs. If it chose Megatron's loop only by default, it sets script.fallback, and
-the command that uses the file chooses the loop again by the same rules.
+A dry run assumes that the job will have GPUs. If it picks Megatron's training loop only because
+that is the default, it sets script.fallback in the file. The command that later loads the file then
+repeats the choice of the loop, by the same rules.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _ONLY_FOR_MEGATRON: Final[dict[str, dict[str, Any]]] = {
 
 
 class Use(NamedTuple):
-    """What a command does with a job file, which decides whether it needs everstep's loop."""
+    """A command's intended use of a job file, which may rule out Megatron's training loop."""
 
     trains: bool = False
     """Whether the command trains the job on this machine, in `run_dir` if that is given."""

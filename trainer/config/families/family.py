@@ -61,10 +61,11 @@ class Keys(dict[str, Any]):
 
 
 class Packed(NamedTuple):
-    """The layout of a fused parameter that consists of several blocks of rows.
+    """The mapping from the row blocks of a fused Megatron parameter to Hugging Face modules.
 
-    Block n has `rows[n]` rows, and Hugging Face stores it in the module `names[n]`. Blocks with the
-    same name are stored consecutively, within each of the `heads`.
+    Block n has `rows[n]` rows, and belongs to the module `names[n]`. If several blocks belong to
+    one module, Hugging Face interleaves them by head: the first head's rows of each block, then the
+    second head's, and so on for all `heads`.
     """
 
     names: Sequence[str]

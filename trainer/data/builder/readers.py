@@ -39,10 +39,11 @@ FIRST_RECORDS: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class Broken:
-    """An invalid record of an input file, and its `problem`.
+    """A record of an input file that cannot be used, with a description of the `problem`.
 
-    In a file of lines, the record's offset `byte` may be known instead of its line number. If there
-    is a `remedy`, the record itself is not at fault, and --skip-broken does not skip it.
+    `byte` is the record's offset in the file, from which the error message computes the line
+    number. `remedy` is set only if the cause lies outside the record, and --skip-broken then does
+    not skip the record.
     """
 
     problem: str

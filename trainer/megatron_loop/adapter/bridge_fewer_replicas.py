@@ -88,10 +88,11 @@ def _pin_bucket_size(call: Call) -> None:
 
 
 def _counted_group(call: Call) -> Any:
-    """Make the data-parallel group by which Bridge counts samples report its original size.
+    """Make Bridge count samples with the job's original data-parallel size.
 
-    Bridge counts samples by the group without context parallelism. It sums losses in the group with
-    context parallelism, which is returned unchanged.
+    Bridge reads that size from the data-parallel group without context parallelism, so this wrapper
+    returns a stand-in for that group. The group with context parallelism is returned unchanged,
+    because Bridge sums losses in it.
     """
     if call.arguments.get("with_context_parallel"):
         return call()

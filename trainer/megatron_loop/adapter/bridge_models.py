@@ -104,7 +104,7 @@ class Mappings:
 
 
 def _one_rank() -> AbstractContextManager[Any]:
-    """Hide the process groups, over which the mappings would shard tensors in a worker."""
+    """Hide Megatron's process groups, so that Bridge converts weights without sharding them."""
     return patch("megatron.core.parallel_state.is_initialized", bool)
 
 

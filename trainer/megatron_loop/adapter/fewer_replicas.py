@@ -92,10 +92,10 @@ class _World:
         return validated
 
     def with_real_sizes(self, call: Call) -> Any:
-        """Save or load a checkpoint with the actual data-parallel size in the arguments.
+        """Put the actual data-parallel size in `args` while a checkpoint is saved or loaded.
 
-        Megatron compares the size in a checkpoint with that of the loading job, to decide whether
-        it can use the per-rank state.
+        At other times `args` has the job's original size. Megatron compares the size in a
+        checkpoint with that of the loading job, to decide whether it can use the per-rank state.
         """
         from megatron.training import get_args
 

@@ -29,9 +29,10 @@ class Guests:
     """The number of this rank's reduced-TP guest, or None if the rank's replica runs at full TP."""
 
     def share(self, microbatches: int) -> range:
-        """Return the range of a step's microbatches that this rank's group of replicas runs.
+        """Return the range of a step's microbatches that this rank and its DP peers run.
 
-        That group is either one reduced-TP guest or all replicas at full TP.
+        The replicas that have all their GPUs share the first range. Each reduced-TP replica gets
+        its own range after that.
         """
         taken = [size * (count * microbatches // self.planned) for size, count in self.shares]
         first = microbatches - sum(taken[self.own or 0 :])
@@ -64,7 +65,7 @@ class Replicas:
         return replace(self, guests=Guests())
 
     def share(self, full_count: int) -> range:
-        """Return the microbatches of a step that run in this rank's torch.distributed world."""
+        """Return the range of a step's microbatches that this rank and its DP peers run."""
         return self.guests.share(full_count * self.full)
 
     def own_count(self, full_count: int) -> int:
@@ -86,10 +87,11 @@ class Replicas:
     def deal(
         self, loaders: Sequence[Iterator[Microbatch]], full_counts: Iterable[int]
     ) -> Iterator[Microbatch]:
-        """Yield this replica's microbatches, step by step, from the original replicas' `loaders`.
+        """Yield this replica's microbatches, step by step, padded with dummy microbatches.
 
-        A dummy microbatch repeats a microbatch of the same step, so it overflows only if the step
-        does.
+        `loaders` has one data loader for each replica of the job at its original size. A dummy
+        microbatch is a copy of a real one from the same step, so it causes no numerical overflow
+        that the step would not have anyway.
         """
         for full_count in full_counts:
             try:
@@ -102,9 +104,9 @@ class Replicas:
 
 
 class Shuffled(NamedTuple):
-    """A shuffled microbatch: the samples `first + permutation[position]` for all `positions`.
+    """A microbatch of shuffled samples, given as `positions` in an epoch's random permutation.
 
-    The permutation is that of `epoch`, and has `size` elements.
+    The permutation has `size` elements. Each sample's index is `first + permutation[position]`.
     """
 
     positions: range

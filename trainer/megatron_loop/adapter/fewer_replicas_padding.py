@@ -59,7 +59,10 @@ class _Step:
 
     @property
     def logged_ratio(self) -> float:
-        """The factor that corrects logged means, which omit reduced-TP guest replicas' values."""
+        """The factor that makes a logged loss a mean over the microbatches that actually ran.
+
+        Microbatches that ran on reduced-TP replicas are not part of that mean.
+        """
         share = max(1, len(self.replicas.share(self.full_count)))
         return self.replicas.remaining * self.full_count / share
 
@@ -208,9 +211,10 @@ def _attach_loss(step: _Step, call: Call) -> Any:
 
 
 def _auxiliary_gradient(_: _Step, call: Call) -> Any:
-    """Zero the gradient of a dummy microbatch's auxiliary loss, which ignores the main loss.
+    """Zero the gradient of an auxiliary loss if it belongs to a dummy microbatch.
 
-    `_Step` cannot tell which microbatch the loss belongs to, because one schedule interleaves the
+    Zeroing the main loss does not affect that gradient. The microbatch is recognized by a mark on
+    the autograd context and not by `_Step`, because one of Megatron's schedules interleaves the
     layers of a forward and a backward pass.
     """
     passed_on, gradient = call()

@@ -27,7 +27,10 @@ PRIVATE = (
 
 
 class _Rows(NamedTuple):
-    """The slice (`block`) of an unsharded tensor that a local parameter holds from row `first`."""
+    """A range of rows of a local parameter, with its location in the unsharded tensor.
+
+    The range starts at the local row `first`, and `block` is the location.
+    """
 
     first: int
     block: Block
@@ -35,10 +38,11 @@ class _Rows(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Shard:
-    """The `elements` of a parameter whose gradient this rank has after the gradient reduction.
+    """The part of a parameter for which this rank holds the reduced gradient.
 
-    The data-parallel ranks have `copies` copies of these elements, and this one is number `copy`.
-    `is_main` is true if no lower tensor-parallel rank has the same elements.
+    `copies` is the number of data-parallel ranks that hold the same `elements`, and `copy` is this
+    rank's index among them. `is_main` is true if no lower tensor-parallel rank has the same
+    elements.
     """
 
     parameter: nn.Parameter
@@ -76,7 +80,10 @@ class Shards:
         return [held for shard in shards for held in shard.held(shard.elements, of_gradient)]
 
     def given(self, *, trained: bool = True, of_gradient: bool = False) -> list[Held]:
-        """Return the parameter slices that this rank sends. Ranks with equal copies split them."""
+        """Return the slices of weights or gradients that this rank sends to another replica.
+
+        If several data-parallel ranks hold the same elements, each sends a different part of them.
+        """
         alike: defaultdict[tuple[bool, int, int], list[_Shard]] = defaultdict(list)
         for shard in self._shards:
             if shard.is_main and shard.parameter.requires_grad == trained:

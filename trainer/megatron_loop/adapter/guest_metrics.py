@@ -87,9 +87,10 @@ class Sums:
         self._tokens, self._reported = tokens[0], reported.view(-1, 2)
 
     def given(self) -> list[Held]:
-        """Return the token counts and losses that a rank of a reduced-TP replica sends.
+        """Return the token counts and losses that this rank sends to the full-size replicas.
 
-        The replica's TP ranks differ only in their tokens per expert.
+        This rank belongs to a reduced-TP replica. Every TP rank sends its tokens per expert, but
+        only TP rank 0 sends the other values, which are the same on all TP ranks.
         """
         tensor, data, _ = _ranks()
         blocks = [(self._experts, tensor or data), *[(self._losses, data)] * (tensor == 0)]

@@ -87,10 +87,11 @@ def _flags_of(sizes: Sizes) -> dict[str, int | None]:
 
 
 class PaddedModel:
-    """The wrappers that pad the model's sizes to fit `replicas` of a reduced TP `degree`.
+    """The wrappers that pad a model's sizes so that it can be sharded at a reduced TP size.
 
-    Create it before the script runs. `vocabulary` returns the vocabulary size at full TP, including
-    Megatron's own padding.
+    `degree` is that TP size, and `replicas` is the data-parallel size of the ranks that run at it.
+    `vocabulary` returns the vocabulary size at the original TP size, including Megatron's own
+    padding. Create this object before the script runs.
     """
 
     def __init__(self, degree: int, replicas: int, vocabulary: Callable[[], int]) -> None:

@@ -1,4 +1,4 @@
-"""Hooks into Megatron's step where full-TP replicas add reduced-TP guest replicas' results."""
+"""Hooks into Megatron's training step, to add the results of replicas that lost a GPU."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Listener(Protocol):
         """Run before Megatron finalizes the gradients. `tokens` is set with a per-token loss."""
 
     def gradients_reduced(self, reports: Reports, full_count: int, factor: Tensor | None) -> None:
-        """Run when the gradients are reduced, and lack only those of reduced-TP guest replicas.
+        """Run after the gradient reduction, before reduced-TP replicas' gradients are added.
 
         With a per-token loss, `factor` is one over the token count of the global batch.
         `full_count` is the number of microbatches per replica at the job's original size.

@@ -29,7 +29,7 @@ class Library:
     """The locations of the loop's functions that are not globals of the module `LOOP`."""
 
     def around(self, name: str, wrapper: Callable[[Call], Any]) -> None:
-        """Wrap the training loop's function that Megatron-LM calls by this name."""
+        """Wrap a function of the training loop. `name` is its name in Megatron-LM."""
         module, _, name = self.ELSEWHERE.get(name, f"{self.LOOP}:{name}").partition(":")
         around(import_module(module), name, wrapper)
 

@@ -149,7 +149,10 @@ class TrainingLoop(ABC):
 
     @property
     def training_callback(self) -> str:
-        """The first training event for which the script has a callback. Megatron 0.19 has none."""
+        """The name of the first training event for which the script registered a callback.
+
+        It is "" if there is none, as always with Megatron 0.19, which has no callbacks.
+        """
         callbacks = self._train_arguments.get("callback_manager")
         events = ("on_train_start", "on_train_step_start", "on_train_step_end")
         return next((event for event in events if callbacks and callbacks.has_callbacks(event)), "")
@@ -278,10 +281,11 @@ class MegatronLoop(TrainingLoop):
     def _edit_own_loads(
         self, edit: Callable[[Namespace], None], load: Callable[[Call], Any]
     ) -> None:
-        """Apply `edit` to the flags and `load` to the load call, for the job's own checkpoint only.
+        """Change how Megatron loads the job's own checkpoint, without affecting its other loads.
 
-        Megatron later uses some of the same flags to load a distillation teacher or the reference
-        model of RL. Those loads must see the flags as the user gave them.
+        `edit` changes the flags, and `load` wraps `load_checkpoint`. Megatron later uses some of
+        the same flags to load a distillation teacher or the reference model of RL. Those loads must
+        see the flags as the user gave them.
         """
         given: dict[str, Any] = {}
         edited: dict[str, Any] = {}

@@ -35,16 +35,17 @@ Deliveries = Sequence[Sequence[Piece]]
 
 
 def batches_of(deliveries: Deliveries) -> list[int]:
-    """Return, in order, the batches that an encoder replica must run to send these embeddings."""
+    """Return the sorted numbers of the batches whose embeddings `deliveries` asks for."""
     return sorted({piece.batch for pieces in deliveries for piece in pieces})
 
 
 def encoder_step(
     script: Callable[..., Any], sizes: Bridge, rounds: Iterator[Deliveries], communicator: Any
 ) -> Callable[..., Any]:
-    """Wrap the script's forward step so that an encoder replica sends the embeddings in `rounds`.
+    """Wrap an encoder's forward step to compute the embeddings that the language model needs.
 
-    In each round, every replica of the language model runs one microbatch.
+    Each call takes the next item of `rounds`, which lists the embeddings to send for one microbatch
+    of every language model replica.
     """
     bridges = {bridge.src_module_name: bridge for bridge in communicator.bridge_comms}
     parts = max(1, sizes.full_languages // sizes.full_encoders)
@@ -62,9 +63,10 @@ def encoder_step(
 
 
 def _join(outputs: Mapping[int, Tensor], deliveries: Deliveries, parts: int, bridge: Any) -> Tensor:
-    """Concatenate the rows of the encoder's `outputs` that `deliveries` selects for sending.
+    """Concatenate the embeddings that this encoder replica must send to the language model.
 
-    At the job's original size, each output is split into `parts` parts.
+    `deliveries` selects them from `outputs`, which has the encoder's output for each batch. At the
+    job's original size, each output is split among `parts` replicas of the language model.
     """
     axis = bridge._batch_dim
 
@@ -82,18 +84,20 @@ def _join(outputs: Mapping[int, Tensor], deliveries: Deliveries, parts: int, bri
 
 
 def _row(sizes: Sequence[int], fraction: Fraction) -> int:
-    """Return the row of an encoder's output that follows the first `fraction` of its samples.
+    """Convert a `fraction` of a batch's samples to a row offset in the encoder's output.
 
-    The output's parts have `sizes` rows, and equal numbers of samples.
+    The output consists of parts with equal numbers of samples, and `sizes` has each part's number
+    of rows.
     """
     part, within = divmod(fraction * len(sizes), 1)
     return sum(sizes[:part]) + (floor(sizes[part] * within) if within else 0)
 
 
 class UnevenFanIn:
-    """The wrappers that return to each encoder replica as many gradient rows as it has sent.
+    """The wrappers that let encoder replicas send embedding tensors of different sizes.
 
-    Megatron's bridge splits a gradient evenly, but the pieces of a batch may differ in size.
+    Megatron's bridge communicator concatenates the embeddings that it receives, and splits their
+    gradient evenly. These wrappers split the gradient by the sizes that were actually received.
     """
 
     def __init__(self, bridge: Any) -> None:

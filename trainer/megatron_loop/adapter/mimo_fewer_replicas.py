@@ -58,10 +58,11 @@ def install(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[]
 
 
 def _note_sample_sizes(grids: SmallerGrids, call: Call) -> None:
-    """Run Megatron's image size check on the encoder's and language model's original layouts.
+    """Run Megatron's check of image sizes as if the job still had all of its replicas.
 
     Megatron rejects images of different sizes if the encoder has more replicas than the language
-    model. `UnevenFanIn` handles such images when the job runs on fewer replicas.
+    model. That can become true after the job loses replicas, but `UnevenFanIn` then handles such
+    images.
     """
     with grids.full_shapes():
         call()
@@ -90,7 +91,8 @@ class _Rank:
     def replicas(self) -> Replicas:
         """Return how a step's microbatches are divided among the language model's replicas.
 
-        An encoder follows the language model's first replica, which has no dummy microbatches.
+        An encoder rank gets the same result as the language model's first replica, which never runs
+        dummy microbatches.
         """
         own = self._replica if self._module is self.language else 0
         return Replicas(self._sizes.full_languages, self._sizes.languages, own)
@@ -116,7 +118,10 @@ class _Rank:
         return tuple(map(dealt, *built.values()))
 
     def run_step(self, schedule: Callable[..., Any], **named: Any) -> Any:
-        """Run Megatron's `schedule`, whose microbatch count `Padding` adapts to fewer replicas."""
+        """Run Megatron's forward-backward `schedule` for a MIMO job that has lost replicas.
+
+        The number of microbatches is still the original one here. `Padding` adjusts it.
+        """
         self._full_rounds, communicator = named["num_microbatches"], named["p2p_communicator"]
         if self._module is not self.language:
             rounds = iter(self._deliveries(self._full_rounds))
@@ -144,10 +149,11 @@ class _Rank:
         return self._full_rounds, self._batches(self._full_rounds)
 
     def _replicas_to_read(self) -> list[int]:
-        """Return the job's original replicas whose batches this rank may have to run.
+        """Return the replicas of the original job whose data this rank may have to read.
 
-        The assignment of batches repeats after `period` microbatches, and shorter steps add only
-        their dummy microbatches.
+        The assignment of batches to ranks is periodic, so it is enough to try steps of up to
+        `period` microbatches. Shorter steps are tried too, because their dummy microbatches may
+        need other batches.
         """
         sizes = self._sizes
         period = sizes.languages // gcd(sizes.languages, sizes.full_languages)
@@ -160,7 +166,10 @@ def _count_as_the_full_job(world_size: int, language: ModuleGrid) -> None:
     from megatron.training.config.container import PretrainConfigContainer
 
     def parse(call: Call) -> Any:
-        """Set the original world size. Megatron sets the actual one in its distributed setup."""
+        """Parse the flags, and set `args.world_size` to the job's original world size.
+
+        Megatron replaces it with the actual one when it initializes torch.distributed.
+        """
         args = call()
         args.world_size = world_size
         return args
@@ -171,10 +180,10 @@ def _count_as_the_full_job(world_size: int, language: ModuleGrid) -> None:
         return validated
 
     def train(call: Call) -> Any:
-        """Make `train` count samples by the flags, as it does on an encoder's ranks.
+        """Make Megatron's `train` count samples with the data-parallel size in its flags.
 
-        `train` first looks for the language model's data-parallel group, and uses the flags if it
-        finds none.
+        `train` prefers the size of the language model's data-parallel group, which has shrunk. This
+        wrapper hides that group once, so `train` uses the flags, as on an encoder's ranks.
         """
         groups = call.arguments["pg_collection"]
 

@@ -59,10 +59,11 @@ class SmallerGrids:
             yield
 
     def as_rank(self, rank: int) -> Callable[[], AbstractContextManager[None]]:
-        """Return a context that imitates `rank` of the job at its original size.
+        """Return a context in which this process appears to be `rank` of the original job.
 
-        It affects `HyperCommGrid`s and process groups. Use it only for data loaders, because a
-        collective among replicas would not work in this context.
+        Inside it, `HyperCommGrid`s and process groups report the ranks and sizes from before the
+        job lost replicas. Use it only for data loaders, because a collective among replicas would
+        not work in this context.
         """
         members = {
             group: next(group_ranks for group_ranks in of_kind() if rank in group_ranks)
@@ -118,7 +119,10 @@ class SmallerGrids:
 
 
 def _shape_for(size: int, given: Mapping[str, Any]) -> list[int]:
-    """Return the `HyperCommGrid` shape in `given`, with its DP size fitted to `size` ranks."""
+    """Return a `HyperCommGrid`'s shape with the DP dimension resized to give `size` ranks.
+
+    `given` has the arguments of the grid's constructor.
+    """
     shape, names = list(given["shape"]), given["dim_names"]
     axis = replica_axis(names)
     if axis is None or size * shape[axis] % prod(shape):

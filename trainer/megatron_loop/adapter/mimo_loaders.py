@@ -1,9 +1,9 @@
-"""The data loaders of a MIMO job whose modules have their own GPUs.
+"""The data loaders of a multimodal (MIMO) job whose modules run on separate GPUs.
 
-The script builds a loader for its rank's replica, so only the script knows which samples a replica
-gets. On fewer replicas, a rank therefore makes the script build a loader for each original replica
-whose batches the rank needs. Snapshots store each loader's read position under that replica's
-number.
+The training script builds each replica's data loader, so only the script knows which samples a
+replica gets. After the job loses replicas, the remaining ranks take over their batches. A rank then
+has the script build one loader for each original replica whose batches it needs. Snapshots store
+each loader's read position under that replica's number.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ to that replica."""
 
 
 class DealtLoader:
-    """An iterator over a rank's batches, from the `loaders` of some of the original `replicas`.
+    """An iterator that draws a rank's batches from the data loaders of several replicas.
 
-    A round is one batch of every original replica. `next_step` returns the number of rounds in the
-    next step, and the numbers of this rank's batches in that step. Batch `n` is the batch of
-    replica `n % replicas` in round `n // replicas`.
+    `replicas` is the job's original number of replicas. A step's batches are numbered round-robin,
+    so batch `n` comes from `loaders[n % replicas]`. `next_step` returns the next step's number of
+    batches per original replica, and the numbers of the batches that this rank runs.
     """
 
     def __init__(
@@ -69,10 +69,12 @@ class DealtLoader:
 
 
 class ReplicaLoaders:
-    """Saves and restores the data loaders of a rank in one `replica` of a MIMO module.
+    """Saves and restores the read positions of a rank's data loaders in a MIMO job.
 
-    It replaces `ExternalLoaders`. `position` is the prefix of the model-parallel coordinates of the
-    ranks that read the same loaders in other replicas.
+    Such a job uses this class instead of `ExternalLoaders`. `replica` is the rank's data-parallel
+    replica. `position` identifies the corresponding ranks of the other replicas, as a prefix of
+    their model-parallel coordinates. Their snapshots have the read positions of those replicas'
+    loaders.
     """
 
     def __init__(self, position: str, replica: int) -> None:

@@ -37,7 +37,7 @@ mimo_fewer_replicas.py handles for MIMO jobs."""
 
 
 class Grids:
-    """Records the `HyperCommGrid`s that a script builds in `all`.
+    """A recorder of the `HyperCommGrid`s that a script builds. The list `all` collects them.
 
     Create it before the script runs.
     """
@@ -64,7 +64,7 @@ class Grids:
 
     @property
     def ranks_together(self) -> int:
-        """The number that must divide the world size, if the MIMO modules share their GPUs."""
+        """The number of which the world size must be a multiple, if MIMO modules share GPUs."""
         return lcm(*(_ranks_together(grid) for grid in self.all))
 
     def why_not_fewer(self, args: Namespace) -> str:
@@ -140,9 +140,10 @@ def _module(name: str, grid: Any) -> ModuleGrid:
 
 
 def _ranks_together(grid: Any) -> int:
-    """Return the fewest ranks of a pipeline stage that form whole replicas of a `HyperCommGrid`.
+    """Return the smallest number of ranks by which a pipeline stage of `grid` can shrink.
 
-    The replicas must be whole in all views of the grid.
+    That number is a multiple of a replica's ranks in the stage, in every view (alternative shape)
+    of the `HyperCommGrid`.
     """
     views = grid._views.values()
     return lcm(*(prod(view.shape[: replica_axis(view.dim_names)]) for view in views))

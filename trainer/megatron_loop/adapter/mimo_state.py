@@ -60,8 +60,9 @@ def _modules(mimo: Any) -> dict[str, Any]:
 def _place(name: str, module: Any) -> tuple[str, Owners, Owners]:
     """Return this rank's model-parallel coordinates in a MIMO module, and its two DP groups.
 
-    The groups share its dense and its expert parameters, as in `state._place_in_the_job`. The
-    coordinates do not depend on the number of replicas.
+    One group has the ranks with the same dense parameters, and the other those with the same
+    experts, as in `state._place_in_the_job`. The coordinates do not depend on the number of
+    replicas.
     """
     from megatron.core.utils import get_pg_rank, get_pg_size
 

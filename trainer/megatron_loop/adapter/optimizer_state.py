@@ -48,7 +48,7 @@ class Source(Protocol):
         """Return the dtype and layout of each of a parameter's tensors in the snapshot."""
 
     def read(self, regions: Sequence[Region]) -> None:
-        """Fill these ranges of weights and optimizer state (regions) from the snapshot."""
+        """Copy weights and optimizer state from the snapshot into the tensor slices `regions`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,7 +268,10 @@ def _shards(
 
 
 def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:
-    """Yield each tensor that an optimizer updates, with its parameter and its offset there."""
+    """Yield (tensor, model parameter, offset) for each tensor that an optimizer updates.
+
+    The tensor may be a shard of the parameter, and then starts at that offset within it.
+    """
     groups = [group["params"] for group in leaf.optimizer.param_groups]
     if _is_distributed(leaf):
         # Before 0.20, model_param_group_index_map is wrong for a group with both kinds.

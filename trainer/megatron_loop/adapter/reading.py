@@ -89,10 +89,10 @@ def flags_of(script: Script, notes: list[str]) -> Namespace:
 
 
 def ranks_together(args: Namespace) -> int:
-    """Return the number by which the ranks of a pipeline stage must be divisible.
+    """Return the number of which each pipeline stage's rank count must be a multiple.
 
-    Otherwise Megatron cannot form its groups for tensor, context and expert parallelism, weight
-    shards and optimizer instances.
+    With any other count, Megatron cannot form its process groups for tensor, context and expert
+    parallelism, weight sharding and distributed optimizer instances.
     """
     tensor = args.tensor_model_parallel_size
     expert_tensor = args.expert_tensor_parallel_size or tensor
@@ -144,7 +144,7 @@ def batch_sizes(args: Namespace) -> list[tuple[int, int]]:
 
 
 def _intercept(script: Script) -> None:
-    """End the script at `pretrain`, and keep it from starting anything before."""
+    """Patch Megatron so that the script stops when it calls `pretrain`, and starts no loggers."""
     from megatron import training
     from megatron.training import arguments as parser
     from megatron.training import global_vars
@@ -212,7 +212,10 @@ def _simulate_gpu() -> None:
 
 
 def _as_configured(args: Namespace, container: Any) -> Namespace:
-    """Return the flags with the script's changes to its configuration, which apply from 0.21 on."""
+    """Return the flags, updated with the values that the script set in its config container.
+
+    Megatron uses the container's values from version 0.21 on.
+    """
     from megatron.core import package_info
 
     flags, version = dict(vars(args)), (package_info.MAJOR, package_info.MINOR)

@@ -67,9 +67,9 @@ class Judge(Protocol):
         """Handle the outcome of a step's NaN and spike checks, before its optimizer step."""
 
     def weights_differ(self, step: int, sound_before: int) -> None:
-        """Handle weights that differ between the replicas of this rank after `step`.
+        """Handle a weight mismatch between data-parallel replicas, found after `step`.
 
-        The weights were still equal after the step before `sound_before`.
+        The weights were last known to be equal at the start of step `sound_before`.
         """
 
 
