@@ -215,7 +215,10 @@ def _among_ranks(ranks: Sequence[StackSnapshot]) -> Hang:
 
 
 def _unless_ordered(guest: StackSnapshot, ordered: int) -> StackSnapshot:
-    """Mark a reduced-TP guest rank as waiting, unless rank 0 has already started its next step."""
+    """Decide whether an idle rank of a reduced-TP replica is waiting for rank 0, or is late.
+
+    The rank is late if rank 0 has already started the step that the rank should run next.
+    """
     if guest.next_step >= ordered:
         return replace(guest, is_waiting=True)
     remark = f"and has not started step {guest.next_step}, which rank 0 has started"
@@ -291,10 +294,10 @@ def _operations(workers: Sequence[StackSnapshot]) -> tuple[_Workers, _Workers]:
 
 
 def _in_circles(absent: _Workers) -> Collection[_Number]:
-    """Return the operations that wait for each other in cycles.
+    """Return the communication operations that are deadlocked, waiting for each other in a cycle.
 
-    The search repeatedly removes each operation that waits for no other, or that no other waits
-    for.
+    The search repeatedly removes operations that cannot be in a cycle: those that wait for nothing,
+    and those that nothing waits for.
     """
     needs = {
         number: {(worker.wait.channel, worker.wait.number) for worker in late if worker.wait}

@@ -70,7 +70,7 @@ Outcome = FailureEvent | Dropped | Cleared
 
 
 class _Sign(NamedTuple):
-    """A signal together with its rule's verdict. `device` is None for the whole node."""
+    """A hardware error, classified by severity, scope and kind. `device` is None for a node."""
 
     device: DeviceId | None
     severity: Severity
@@ -95,7 +95,7 @@ class _Trouble:
 
 @dataclass(frozen=True, slots=True)
 class _Waiting:
-    """A hardware error message that is held back until `due`, when its meaning is known."""
+    """A hardware error that is not classified until `due`, because a later error may explain it."""
 
     message: Message
     rule: Rule
@@ -124,9 +124,9 @@ class _Device:
 
 
 class HardwareHealth:
-    """The health of a node's devices, for as long as its agent's process runs.
+    """The tracker of the health of a node's devices, which turns hardware errors into failures.
 
-    `life` is the agent's start count when this process began, which keeps event IDs unique. All
+    `life` counts the starts of the node's agent, and keeps event IDs unique across restarts. All
     times are from one monotonic clock.
     """
 
@@ -156,7 +156,7 @@ class HardwareHealth:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the passing of time alone may change a device's health."""
+        """Whether a timeout is pending, because an error is not yet classified or has not ended."""
         troubles = (device.trouble for device in self._devices.values())
         return bool(self._waiting) or any(trouble is not None for trouble in troubles)
 
@@ -228,7 +228,7 @@ class HardwareHealth:
             yield self._sign_of(message, rule, now)
 
     def _settle(self, message: Message) -> None:
-        """Drop the held-back hardware error messages that `message` explains or has caused."""
+        """Drop a device's not yet reported errors if the new error `message` accounts for them."""
         self._waiting = [
             waiting
             for waiting in self._waiting
@@ -353,7 +353,7 @@ class HardwareHealth:
                 yield from self._drop()
 
     def _fail_all(self, sign: _Sign, same_as: tuple[str, ...], now: float) -> Iterator[Outcome]:
-        """Yield the failure event for a hardware signal about the whole node, or no device."""
+        """Yield the failure event for a hardware error that is not specific to a single device."""
         first = next(iter(self._devices))
         lasted = now - self._lasting.get(sign.label, -math.inf) <= LASTING_SECONDS
         self._lasting[sign.label] = now

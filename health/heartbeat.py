@@ -102,9 +102,9 @@ odd number of times means that a wait is in progress."""
 
 
 def _span(running: _Running, readings: Sequence[float], until: float) -> Span:
-    """Return the timing of the current activity as of the time `until`.
+    """Return the working time and the longest wait of the current activity, up to the time `until`.
 
-    A wait that has not finished counts neither as the worker's own time nor as waiting time.
+    A wait for other ranks that is still in progress counts toward neither.
     """
     waits = [end - begin for begin, end in zip(readings[::2], readings[1::2], strict=False)]
     own_until = readings[-1] if len(readings) % 2 else until

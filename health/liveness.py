@@ -56,9 +56,9 @@ from everstep.health.policy import (
 class Stalled:
     """The report that all workers of a node have waited too long. This alone is not a failure.
 
-    `workers` has the stack snapshots of all workers. The other fields describe the worker that has
-    waited longest in the oldest plan generation. A reduced-TP guest rank that awaits its next step
-    is chosen only if all workers are such ranks.
+    `workers` has the stack traces of all workers. The other fields describe one worker: among those
+    with the lowest `generation`, the one that has waited longest. A rank of a reduced-TP replica
+    that is idle between steps is chosen only if there is no other worker.
     """
 
     device: DeviceId
@@ -81,7 +81,7 @@ class Stalled:
 
 @dataclass(slots=True)
 class _Worker:
-    """A monitored worker process. Its times exclude delays of the agent itself (see the module)."""
+    """The hang detector's record of a worker. Its times exclude the detector's own delays."""
 
     incarnation: int
     heard_at: float
@@ -106,9 +106,10 @@ class _Worker:
         taken_seconds: float,
         seconds: Callable[[Span], float],
     ) -> Deadline | None:
-        """Return the deadline that `taken_seconds` exceeds, or None if it exceeds none.
+        """Return the deadline of the `current` activity if `taken_seconds` exceeds it, else None.
 
-        The deadline is learned from the `seconds` of earlier periods of the `current` activity.
+        The deadline is learned from the same activity in earlier steps, whose durations `seconds`
+        gives.
         """
         if taken_seconds <= settings.progress_floor_seconds:
             # No deadline is below the floor, and computing one has to scan all spans.
@@ -131,8 +132,8 @@ class _Worker:
 class Liveness:
     """The hang detector for one node's workers. `now` is the time of any monotonic clock.
 
-    Every method that takes `now` also advances the detector's own clock, which excludes delays of
-    the agent. Call `expired` after passing on all heartbeats that have arrived.
+    Time for which the detector's own process was delayed does not count toward a worker's timeouts.
+    Pass all heartbeats that have arrived to `observe` before calling `expired`.
     """
 
     def __init__(self, settings: LivenessSettings, now: float) -> None:
@@ -166,10 +167,10 @@ class Liveness:
             worker.spans.pop(heartbeat.current.activity, None)
 
     def excuse(self, device: DeviceId, incarnation: int, pause: float, now: float) -> None:
-        """Let a process send no heartbeats for up to `pause` times `progress_initial_seconds`.
+        """Suspend a worker's hang detection for `pause` times `progress_initial_seconds`.
 
-        A `pause` of 0 ends the pause. A heartbeat sent at the end of a pause still reports the
-        pause's whole duration. The process therefore stays excused for one more heartbeat timeout.
+        A `pause` of 0 resumes the detection after one more heartbeat timeout. That delay is needed
+        because a heartbeat sent at the end of the pause still reports a long time without progress.
         """
         self._attend(now)
         if (worker := self._watched(device, incarnation)) is not None:

@@ -60,7 +60,7 @@ def look_seconds(settings: LivenessSettings) -> float:
 
 
 def overdue_seconds(settings: LivenessSettings) -> float:
-    """Return the time without heartbeats that a single late heartbeat cannot explain."""
+    """Return after how many seconds a missing heartbeat is suspicious, and not merely late."""
     return 2 * settings.heartbeat_seconds
 
 

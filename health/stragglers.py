@@ -41,7 +41,11 @@ DRIFT = 0.001
 
 @dataclass(slots=True)
 class _Device:
-    """A device's estimated log slowdown, `believed`, and a moving mean of deviations, `recent`."""
+    """The straggler detector's statistics for one device.
+
+    `believed` is the logarithm of its estimated slowdown factor, and `recent` is a moving mean of
+    the deviations from that estimate.
+    """
 
     believed: float = 0.0
     has_peers: bool = True
@@ -85,7 +89,8 @@ class Stragglers:
     ) -> list[DeviceId]:
         """Record one step's compute times, and return the devices whose slowdown has changed.
 
-        Devices with equal `works` are peers.
+        `works` identifies each device's workload. Devices with the same workload are compared with
+        each other.
         """
         levels = self._levels(seconds, works)
         jumps = [abs(level - known.levels[-1]) for _, known, level in levels if known.levels]

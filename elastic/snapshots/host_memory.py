@@ -37,9 +37,9 @@ def problem(
 ) -> str | None:
     """Return why this node lacks the host memory for its snapshots, or None if it has enough.
 
-    A node that keeps another node's backups also needs memory for the same number of ranks from
-    that node. Snapshot buffers that the agent has already allocated count as used memory, so call
-    this before any are allocated.
+    With `has_buddy`, the node also keeps backups of another node's snapshots, which doubles the
+    need. Call this before the agent allocates any snapshot buffer, which would count as used
+    memory.
     """
     copies = 2 if has_buddy else 1
     lack = shortage(bytes_per_rank * ranks_here * SLOTS * copies, root)

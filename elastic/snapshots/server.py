@@ -145,14 +145,17 @@ class SnapshotServer:
         return address
 
     def fence(self, generation: int) -> tuple[HeldSnapshot, ...]:
-        """Block writes from earlier plans, and return their snapshots. See `HeldShards.fence`."""
+        """Reject writes by ranks older than `generation`, and list the snapshots that they wrote.
+
+        See `HeldShards.fence`.
+        """
         with self._lock:
             held = self._shards.fence(generation)
             self._clean_up()
         return held
 
     def keep(self, generation: int, *kept: SnapshotId | None) -> None:
-        """Drop the snapshots of earlier plans, except `kept`. See `HeldShards.keep`."""
+        """Drop the snapshots from before `generation`, except `kept`. See `HeldShards.keep`."""
         with self._lock:
             self._shards.keep(generation, *kept)
             self._clean_up()
@@ -178,7 +181,7 @@ class SnapshotServer:
             self._clean_up()
 
     def _clean_up(self) -> None:
-        """Abort the transfers of ranks of superseded plans, and free their empty buffers.
+        """Abort the snapshot transfers of ranks from before a restart, and free unused buffers.
 
         The caller must hold the lock.
         """

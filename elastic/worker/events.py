@@ -173,10 +173,10 @@ class BuildGroups:
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """Send and receive the shards that `plan` moves for the worker at `place`.
+    """The action that sends and receives this worker's shards for the new layout in `plan`.
 
-    With `donates`, the worker will not train under `plan` and only sends. Leads to SHARDS_EXCHANGED
-    or CheckpointUnusable.
+    `place` is the worker's position. If `donates` is true, the worker will not train in the new
+    layout, and only sends. The next event is SHARDS_EXCHANGED or CheckpointUnusable.
     """
 
     plan: Plan

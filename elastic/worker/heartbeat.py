@@ -54,7 +54,7 @@ class HeartbeatSender:
         self._slow_seconds = slow_seconds
 
     def start(self, locate: Callable[[], StackSnapshot], clock: JobClock) -> None:
-        """Start the heartbeat thread, which calls `locate` for stack snapshots."""
+        """Start the heartbeat thread. `locate` reports where the training thread is in its code."""
         threading.Thread(None, self._send, "heartbeat", (locate, clock), daemon=True).start()
 
     def _send(self, locate: Callable[[], StackSnapshot], clock: JobClock) -> None:

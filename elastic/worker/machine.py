@@ -166,10 +166,11 @@ class WorkerMachine:
         )
 
     def seconds_to_stop(self, limit: float) -> float:
-        """Return the longest that this replica may need to end its backward pass, up to `limit`.
+        """Estimate the most seconds that this replica needs to finish backward, at most `limit`.
 
-        The first step under a plan has no estimate, and gets `limit`. So does the second, if the
-        first step reused gradients from an interrupted attempt.
+        The estimate comes from the previous step's compute time. The result is `limit` in the first
+        step after a reconfiguration, and also if the previous step was shortened by reusing
+        gradients from before a failure.
         """
         plan = self.plan
         if self.cold or plan is None or plan.is_continued(self.session.step - 1):
@@ -193,10 +194,10 @@ class WorkerMachine:
         return self.pause_requested or ends
 
     def receive(self, message: object) -> list[EffectAtOnce]:
-        """Return the actions to take at once for a message from the agent.
+        """Return the actions for a message from the agent that cannot wait for the training thread.
 
-        These actions abort operations that cannot complete, or start work that does not involve the
-        training thread. `handle` gets the message later, once that thread awaits a plan.
+        These actions abort collectives that cannot complete, or write a checkpoint's manifest. The
+        training thread passes the same message to `handle` later, once it has stopped training.
         """
         match message:
             case FaultFiredNotice(fault):
@@ -286,7 +287,7 @@ class WorkerMachine:
         return self._settle(plan)
 
     def may_adopt(self, plan: Plan) -> bool:
-        """Return whether `plan` is at least as new as the last plan this worker stopped for."""
+        """Return whether `plan` is current: the worker has not stopped for a later recovery."""
         return plan.generation >= self._answered
 
     def _ignore(self, event: Event, now: float) -> list[Effect]:
@@ -295,7 +296,7 @@ class WorkerMachine:
     # The adoption of a plan.
 
     def _settle(self, plan: Plan) -> list[Effect]:
-        """Bring this worker to the step and the layout that the plan assumes for all survivors."""
+        """Finish or discard the interrupted step and resharding, as the new `plan` says."""
         effects: list[Effect] = [Order.DROP_SAVE]
         if plan.source_generation and plan.source_generation == self.pending_generation:
             effects.append(Order.PROMOTE)
@@ -460,7 +461,7 @@ class WorkerMachine:
         return [report, *self._save(step)]
 
     def _save(self, step: int) -> list[Effect]:
-        """Save a checkpoint of `step`, which was just committed, if one is due on all ranks."""
+        """Return the actions that save a checkpoint of the just-completed `step`, if one is due."""
         asked, writing = self._save_vote
         by_steps = {tier for tier, every in self._save_every.items() if (step + 1) % every == 0}
         due = asked | by_steps
@@ -504,15 +505,19 @@ class WorkerMachine:
     def may_keep_groups(self) -> bool:
         """Return whether an interrupted worker may keep its replica's process groups.
 
-        It may only if it knows that no rank waits for it in those groups. The worker cannot know
-        that if it was stopped inside the model, where such a group broke. Nor can it in the commit
-        vote or the resharding barrier, which other ranks of its replica may have passed.
+        The groups must be aborted if another rank might be waiting in them for this worker. That is
+        possible in forward and backward, where one of the groups has broken. It is also possible in
+        a step's final all-reduce (the commit vote) and in the barrier after resharding, because
+        other ranks of the replica may already have started the next step.
         """
         in_barrier = self.pending_generation > 0
         return self.activity not in (Activity.COMPUTING, Activity.VOTE) and not in_barrier
 
     def _replica_groups(self, lost: tuple[Member, ...] = ()) -> frozenset[GroupKey]:
-        """Return the process groups inside this worker's replica, or none if it lost a worker."""
+        """Return the process groups of forward and backward, or none if a peer is among `lost`.
+
+        The peers are the workers of this worker's replica, or of its expert-parallel group.
+        """
         # Both threads call this method, so the plan is read once.
         plan = self.plan
         if plan is None or any(mate.member in lost for mate in replica_mates(plan, self.member)):
@@ -532,13 +537,16 @@ class WorkerMachine:
 
 
 def replica_mates(plan: Plan, member: Member) -> tuple[Assignment, ...]:
-    """Return the workers in a worker's EP group or replica, or () if the worker does not train."""
+    """Return all workers of `member`'s expert-parallel group, or of its replica if it has none.
+
+    The result is () if `member` does not train.
+    """
     place = next((a.coordinate for a in plan.placement if a.member == member), None)
     return () if place is None else plan.ep_group_row(plan.ep_group_of(place.replica))
 
 
 def replica_groups(plan: Plan, member: Member) -> dict[GroupKey, tuple[str, ...]]:
-    """Return the process groups that a worker uses in forward and backward, with their workers."""
+    """Return a worker's TP, pipeline and expert-parallel groups, with the members of each."""
     ep_group = replica_mates(plan, member)
     place = next((a.coordinate for a in ep_group if a.member == member), None)
     if place is None:

@@ -36,7 +36,7 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class StartRank:
-    """Fork the process that runs the training script as the rank at `place` of `plan`."""
+    """The action that forks a process to run the training script. `place` gives its rank."""
 
     plan: Plan
     place: Coordinate
@@ -44,7 +44,7 @@ class StartRank:
 
 @dataclass(frozen=True, slots=True)
 class PauseRank:
-    """Ask the training script's process to exit with all ranks once their step is committed."""
+    """The action that asks the training script to exit once all ranks have committed the step."""
 
 
 @dataclass(frozen=True, slots=True)

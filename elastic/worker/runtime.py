@@ -61,8 +61,10 @@ class PlanMismatch(RuntimeError):
 class Worker:
     """The runtime of one worker process, which trains an attached `Trainable` for `steps` steps.
 
-    `save_every` is passed to `WorkerMachine`, and `token` is the job's token.
-    `most_seconds_to_stop` must leave time to answer before the controller kills a late worker.
+    `save_every` has the checkpoint intervals, and `token` is the secret that the job's processes
+    share. A worker that is told to stop aborts its process groups after at most
+    `most_seconds_to_stop`. That time must be short enough for the worker to answer before the
+    controller has it killed.
     """
 
     def __init__(
@@ -143,7 +145,8 @@ class Worker:
     def begin_validation(self) -> None:
         """Record that the step starts by computing a validation loss.
 
-        Raises StepAborted if this worker must stop, because other ranks would wait too long.
+        Raises StepAborted if the worker has been told to stop, so that validation does not delay
+        the recovery.
         """
         self._check()
         self._show(Activity.VALIDATION)
@@ -195,9 +198,9 @@ class Worker:
             raise StepAborted(effect.reason)
 
     def run_ahead(self, of: StableGroup) -> bool:
-        """Let the host run ahead of a process group that queues its operations on the GPU.
+        """Note that the host continues without waiting for the NCCL collectives of the group `of`.
 
-        Returns whether the group is of that kind.
+        Returns False, and does nothing, if the group's operations are not queued on the GPU.
         """
         if of.queues:
             self.groups.collective_log.run_ahead(of.newest, self.groups.communicators)
@@ -210,7 +213,7 @@ class Worker:
                 group.settle(self._device)
 
     def hold_gradients(self) -> None:
-        """Record that the gradients are reduced, after waiting for work queued on the GPU."""
+        """Wait until the GPU has finished the gradient reduction, and tell the state machine."""
         collective_log = self.groups.collective_log
         if collective_log.ahead:
             self._wait_for(self.groups.stage)
@@ -252,7 +255,7 @@ class Worker:
         self.handle(events.VoteHeld(vote, pause, save, writing))
 
     def interrupted(self, error: Exception) -> None:
-        """Handle an `error` in a step or in the switch to a plan, and unblock the waiting ranks."""
+        """Handle an `error` that ended a step or a recovery, and unblock the ranks that wait."""
         self.groups.collective_log.clock.end()
         # The replica's groups count as intact only once backward has left them.
         self.groups.tensor.catch_up()

@@ -102,9 +102,10 @@ class FlightRecorder:
         self._reading = threading.Thread()
 
     def says(self, wait: Wait | None) -> str:
-        """Describe the first unfinished NCCL collective, as of the previous read of the recorder.
+        """Describe the first unfinished NCCL collective in the flight recorder's latest dump.
 
-        Returns "" without NCCL, or unless the rank has been in the same `wait` for several calls.
+        The dump is read in the background, so the result comes from an earlier call. Returns ""
+        without NCCL, and until several consecutive calls have passed the same `wait`.
         """
         self._waits.append(wait)
         if wait is None or self._waits.count(wait) != self._waits.maxlen:

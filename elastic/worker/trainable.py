@@ -45,13 +45,16 @@ class Trainable(Protocol):
         """
 
     def donate(self, plan: Plan, place: Coordinate) -> None:
-        """Send the shards that other ranks need from `place`, a rank that `plan` removes."""
+        """Send other ranks the shards that they need from this rank, which `plan` removes.
+
+        `place` is this rank's position in the old layout.
+        """
 
     def promote(self) -> None:
-        """Switch to the most recently received shards."""
+        """Switch the model and the optimizer to the new layout, whose shards `reshard` received."""
 
     def discard(self) -> None:
-        """Discard the most recently received shards, if any."""
+        """Discard the shards that `reshard` received, if any, and keep the current layout."""
 
     def release(self) -> None:
         """Free all shards, because the job continues without this worker."""

@@ -20,9 +20,10 @@ STAT_BYTES = 512
 
 
 class ProcessProbe:
-    """The probe that finds a node's stopped worker processes, and lets `liveness` decide.
+    """The probe that checks a node's worker processes for hangs.
 
-    `processes` yields the device and the process ID of each running worker.
+    It tells the hang detector `liveness` which processes are stopped, as by SIGSTOP. `processes`
+    yields the device and the process ID of each running worker.
     """
 
     def __init__(

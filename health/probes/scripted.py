@@ -1,6 +1,6 @@
-"""A probe that reports scripted signals, for fault injection and for tests.
+"""A fake hardware probe that reports given errors and readings, for fault injection and tests.
 
-From the monitor onward, the signals take the same path as real ones.
+The health monitor handles these reports exactly like those of real hardware.
 """
 
 from __future__ import annotations

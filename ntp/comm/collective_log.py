@@ -28,7 +28,7 @@ is 0 unless it must be the same on all members."""
 
 
 class Milestone(NamedTuple):
-    """A CUDA `event` that shows whether the GPU has finished the queued `operation` before it.
+    """A CUDA `event` that completes when the GPU has finished a queued NCCL `operation`.
 
     `begun` counts the operations that had been started when the event was recorded.
     """
@@ -68,7 +68,7 @@ class CollectiveLog:
         return within, channel, number, name, elements
 
     def run_ahead(self, of: Operation | None, communicators: Iterable[Communicator]) -> None:
-        """Record a CUDA event, as the host continues without waiting for the operation `of`."""
+        """Record a CUDA event that completes when the GPU finishes the queued operation `of`."""
         event, begun = torch.cuda.Event(), {comm: comm.begun.copy() for comm in communicators}
         event.record()
         self.ahead.append(Milestone(event, torch.cuda.current_device(), of, begun))
@@ -86,7 +86,7 @@ class CollectiveLog:
         self.clock.begin()
 
     def reach_boundary(self) -> None:
-        """Log the end of the backward pass, so that a rank that skips its last collective shows."""
+        """Log the end of backward, which reveals a rank that skipped its last collective."""
         self.clock.end()
         if self._path is not None:
             self._path.append(("", "boundary", 0))

@@ -54,7 +54,10 @@ GATHER_TAG = 8
 def reduce_scatter(
     group: StableGroup | None, tensor: Tensor, sent: list[SentinelExchange]
 ) -> Iterator[None]:
-    """Sum this rank's equal slice of `tensor` over `group`, if any, in place and in two steps."""
+    """Reduce-scatter `tensor` in place, leaving the sum in this rank's slice of the tensor.
+
+    This generator yields once while data is in transit. It does nothing if `group` is None.
+    """
     if group is None:
         return
     own, others = _slices(group, tensor)
@@ -84,7 +87,11 @@ def all_gather(
 
 
 def _slices(group: StableGroup, tensor: Tensor) -> tuple[Tensor, list[Message]]:
-    """Return this rank's slice of `tensor` and, on gloo, a message for each other rank's slice."""
+    """Split `tensor` evenly over `group`, and return this rank's slice and the other slices.
+
+    Each other slice is a message for its rank. On NCCL no messages are needed, so the list is
+    empty.
+    """
     slices, me = tensor.view(group.size(), -1), group.rank()
     others = [] if group.queues else [rank for rank in range(len(slices)) if rank != me]
     return slices[me], [Message(rank, slices[rank]) for rank in others]
@@ -93,7 +100,10 @@ def _slices(group: StableGroup, tensor: Tensor) -> tuple[Tensor, list[Message]]:
 def all_reduce(
     group: StableGroup | None, tensor: Tensor, sent: list[SentinelExchange]
 ) -> Iterator[None]:
-    """Sum `tensor` over `group`, if any, in place and in three steps. All ranks get equal bits."""
+    """All-reduce `tensor` in place, with a bitwise identical result on all ranks.
+
+    This generator yields twice while data is in transit. It does nothing if `group` is None.
+    """
     if group is None:
         return
     if group.queues:

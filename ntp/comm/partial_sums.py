@@ -52,10 +52,10 @@ class Trace:
         return next((i for i, total in enumerate(sums) if not math.isfinite(total)), None)
 
     def first_difference(self, other: Trace, tolerance: float = 0.0) -> int | None:
-        """Return the index of the first checksum that differs in the step's `other` run, or None.
+        """Return the index of the first checksum that differs between two runs of a step, or None.
 
-        Two NaNs are equal. `tolerance` is relative, and needs traces of norms
-        (`PartialSums.takes_norms`).
+        Two NaNs count as equal. `tolerance` is relative, and may be used only if the checksums are
+        L2 norms (`PartialSums.takes_norms`).
         """
         mine, theirs = self.samples, other.samples
         if self.sums and other.sums:
@@ -132,7 +132,10 @@ _Band = tuple[tuple[int, ...], tuple[int, ...]]
 
 
 def _band(shape: torch.Size) -> _Band:
-    """Return a diagonal band of a large contiguous tensor to checksum, or all if rows are short."""
+    """Return the shape and strides of a view that samples a large contiguous tensor for a checksum.
+
+    The view is a diagonal band, or the whole tensor if its rows are short.
+    """
     width = shape[-1] // SAMPLED if len(shape) > 1 else 0
     if width == 0:
         return (shape.numel(),), (1,)

@@ -71,13 +71,14 @@ class Neighbours:
     def start(
         self, sends: Pair, wanted: tuple[bool, bool], shape: Sequence[int]
     ) -> tuple[Pair, Callable[[], None]]:
-        """Start sending the tensors in `sends` and receiving the tensors that are `wanted`.
+        """Start sending and receiving activations and gradients between adjacent pipeline stages.
 
-        A received tensor has the shape ``[sequence, samples, hidden]``, with sequence and hidden
-        size from `shape`. For an empty microbatch the shape is ``[0]``.
+        `sends` has the outgoing tensors, and `wanted` says which tensors to receive. A received
+        tensor has the shape ``[sequence, samples, hidden]``, with sequence and hidden size from
+        `shape`. For an empty microbatch the shape is ``[0]``.
 
-        Returns the tensors to be received, and a function that waits until they have arrived. Both
-        functions raise RuntimeError if a neighbor's connection breaks.
+        Returns the receive buffers, and a function that waits until they are filled. This method
+        and that function raise RuntimeError if a neighbor's connection breaks.
         """
         forward, backward = (
             self._receive_buffer(next(samples), shape) if comes else None

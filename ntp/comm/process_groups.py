@@ -72,7 +72,7 @@ class ProcessGroups:
 
     @property
     def replica_queues(self) -> bool:
-        """Whether the forward and backward passes queue NCCL operations with peers. Thread-safe."""
+        """Whether forward and backward communicate with other ranks through NCCL. Thread-safe."""
         tensor = self.tensor.communicator
         if tensor is None or not tensor.queues:
             return False
@@ -90,12 +90,11 @@ class ProcessGroups:
 
     @contextmanager
     def launching(self) -> Iterator[None]:
-        """On NCCL, tell hang detection that the enclosed forward and backward passes are one wait.
+        """On NCCL, make hang detection count the enclosed forward and backward passes as waiting.
 
-        The GPU's queue fills up after an operation whose peer hangs, and then any kernel launch
-        blocks. All ranks of the replica would then appear to hang. With this context they all count
-        as waiting and their groups are aborted. The rank that still does not respond is the hung
-        one.
+        If one rank hangs, the GPU queues of its peers fill up and their kernel launches block, so
+        the whole replica would appear to hang. In this context all these ranks count as waiting,
+        and their groups are aborted. Only the hung rank then fails to respond.
         """
         if not self.replica_queues:
             yield

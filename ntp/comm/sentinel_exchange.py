@@ -73,7 +73,7 @@ class SentinelExchange:
                 works.pop(0).wait()
 
     def send(self) -> None:
-        """Wait until all messages are sent. Call this only once they are known to have arrived."""
+        """Wait for this exchange's sends. The caller must already know that they were received."""
         while self._outgoing:
             self._outgoing.pop(0).wait()
 

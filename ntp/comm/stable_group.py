@@ -203,9 +203,9 @@ class StableGroup(dist.ProcessGroup):
         return values
 
     def confirm(self, device: torch.device) -> None:
-        """Confirm that every rank of the group has read its result, as the end of `read_together`.
+        """Check that every rank has read the result of the last collective, for `read_together`.
 
-        The members all-reduce a number that no earlier operation used, so a stale buffer cannot be
+        The ranks all-reduce a number that no earlier operation used, so a stale buffer cannot be
         mistaken for a confirmation.
         """
         communicator = self._serving
@@ -228,7 +228,7 @@ class StableGroup(dist.ProcessGroup):
             self.read(torch.zeros(1, device=device))
 
     def catch_up(self) -> None:
-        """Wait until the GPU has reached the oldest pending CUDA event of the collective log."""
+        """Wait for the oldest CUDA event that was recorded after a queued collective, if any."""
         if self.collective_log.ahead:
             self._waiting(self.collective_log.ahead[0].event.synchronize)
 
@@ -303,10 +303,10 @@ class StableGroup(dist.ProcessGroup):
     def _waiting(
         self, call: Callable[..., Any], *arguments: Any, within: Operation | None = None
     ) -> Any:
-        """Make a call that may block on peers, and report it as a wait.
+        """Run `call`, which may block on other ranks, and tell hang detection that this rank waits.
 
-        The wait is logged as part of the operation `within`, or else of the newest operation. NCCL
-        calls block when they first connect to a peer.
+        The wait is logged as part of the operation `within`, or else of the newest operation. Even
+        NCCL calls block when they first connect to a peer.
         """
         collective_log = self.collective_log
         collective_log.clock.pause()

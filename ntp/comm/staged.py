@@ -42,7 +42,10 @@ class _StagedWork:
 
 @dataclass(frozen=True, slots=True)
 class _StagedGroup:
-    """A gloo `group` that runs on host copies. All but ``send`` write to their first argument."""
+    """A wrapper that runs the operations of a gloo `group` on CPU copies of GPU tensors.
+
+    Every operation except ``send`` copies its result back into its first argument.
+    """
 
     group: Any
 

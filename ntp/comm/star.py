@@ -36,8 +36,8 @@ def star_all_reduce(
 ) -> None:
     """All-reduce a contiguous `tensor` in place over `group`, a gloo process group.
 
-    `timeout` limits the wait for each message. In `unanswered` the first rank keeps its pending
-    sends from one all-reduce to the next. Raises RuntimeError if a peer is lost.
+    `timeout` limits the wait for each message. Rank 0 stores its unfinished sends in the list
+    `unanswered`, and waits for them in the next all-reduce. Raises RuntimeError if a peer is lost.
     """
     size, rank = group.size(), group.rank()
     if size == 1:
@@ -81,7 +81,10 @@ def _send(group: Any, tensor: torch.Tensor, peer: int, tag: int, with_sentinel: 
 def _receive(
     group: Any, tensor: torch.Tensor, peer: int, tag: int, with_sentinel: bool
 ) -> list[Any]:
-    """Start a receive, and return its Works in waiting order, the end marker (sentinel) first."""
+    """Start receiving `tensor`, and return the Work objects in the order in which to wait for them.
+
+    With `with_sentinel`, the first Work is for the one-byte marker that follows the tensor.
+    """
     works = [group.recv([tensor], peer, tag)]
     if with_sentinel:
         works.insert(0, group.recv([_sentinel()], peer, tag + SENTINEL_OFFSET))

@@ -104,7 +104,10 @@ class TensorSpec:
         return (*self.shape[: self.atom_dim], atoms, *self.shape[self.atom_dim + 1 :])
 
     def in_pieces(self, axis: Axis, pieces: int) -> TensorSpec:
-        """Return this spec with each KV group or expert split into `pieces` parts on `axis`."""
+        """Return a spec of this tensor in which each KV group or expert has `pieces` equal parts.
+
+        The parts become the sharding units, and `axis` becomes the tensor's sharding axis.
+        """
         cut, shape = replace(self, axis=axis, pieces=pieces), list(self.shape)
         shape[self.atom_dim] *= pieces
         shape[cut.cut_dim] //= pieces
@@ -128,9 +131,9 @@ class TensorSpec:
         return replace(self, axis=WHOLE[self.axis], shape=tuple(shape), pieces=1)
 
     def boxes(self, owned: Sequence[Range]) -> Iterator[tuple[int, Box]]:
-        """Yield the sharding units `owned` as (unit count, slice of the `saved` tensor) pairs.
+        """Yield the slices of the checkpoint's tensor that hold the sharding units `owned`.
 
-        The pairs are in storage order.
+        Each slice comes as (number of units, slice), in the order of the rank's local tensor.
         """
         whole: list[tuple[Range, ...]] = [(Range(0, size),) for size in self.shape]
         if self.pieces == 1:
@@ -214,23 +217,29 @@ class AtomSizes:
 
     @property
     def axes(self) -> tuple[Axis, ...]:
-        """The sharding axes that have a size here, including all built-in axes."""
+        """The names of all sharding axes: the built-in ones, and then any others."""
         return (*USUAL_AXES, *dict(self.others))
 
     def of(self, axis: Axis | None) -> int:
-        """Return the elements in one sharding unit of `axis`, or the replicated ones for None."""
+        """Return the number of elements in one sharding unit of `axis`, such as one KV group.
+
+        If `axis` is None, the result is the number of elements in all replicated tensors.
+        """
         if axis is None:
             return self.replicated
         return getattr(self, axis) if axis in USUAL_AXES else dict(self.others).get(axis, 0)
 
 
 def total_sizes(sizes: Iterable[AtomSizes]) -> AtomSizes:
-    """Add up the elements per sharding unit over parts of a model, such as its pipeline stages."""
+    """Add up several `AtomSizes` axis by axis, such as those of a model's pipeline stages."""
     return summed((axis, part.of(axis)) for part in sizes for axis in (None, *part.axes))
 
 
 def atom_elements_by_axis(specs: tuple[TensorSpec, ...]) -> AtomSizes:
-    """Count the elements of `specs` per sharding unit of each axis, and the replicated ones."""
+    """Return the size of one sharding unit of each axis, summed over the tensors `specs`.
+
+    The result also has the total size of the replicated tensors. All sizes are in elements.
+    """
     return summed((spec.axis, spec.atom_elements) for spec in specs)
 
 

@@ -38,10 +38,10 @@ Boxes = Mapping[str, Sequence[Box]]
 
 
 def plan_buckets(specs: Sequence[TensorSpec], tp_base: int, elements: int) -> list[Bucket]:
-    """Group a pipeline stage's tensors into DDP buckets, closing each once it reaches `elements`.
+    """Group a pipeline stage's tensors into DDP buckets, each filled until it has `elements`.
 
-    The embedding has a bucket of its own, so that two stages that share it get bitwise identical
-    results from the reduction, whatever else they hold.
+    The embedding gets its own bucket. A tied embedding is therefore reduced to bitwise identical
+    gradients on the first and the last stage, whatever other tensors those stages have.
     """
     kinds: defaultdict[tuple[bool, Update, bool], list[TensorSpec]] = defaultdict(list)
     for spec in specs:
@@ -59,11 +59,11 @@ def plan_buckets(specs: Sequence[TensorSpec], tp_base: int, elements: int) -> li
 
 
 def in_backward_order(buckets: Sequence[Bucket], specs: Sequence[TensorSpec]) -> list[Bucket]:
-    """Return the buckets in the order in which all ranks reduce them.
+    """Return the DDP buckets in the order in which all ranks reduce them.
 
-    `specs` must be in model order. A bucket is ready when the gradient of its first tensor is.
-    Nothing marks buckets without trained parameters as ready, so they come last, where they delay
-    no other bucket.
+    `specs` must be in model order, because a bucket is ready once backward reaches its first
+    tensor. Buckets without trained parameters never become ready during backward, so they come
+    last, where they delay no other bucket.
     """
     position = {spec.name: number for number, spec in enumerate(specs)} | {EMBEDDING: -1}
     return sorted(
@@ -102,7 +102,10 @@ def bucket_places(bucket: Bucket, shards: ShardMap, slot: int) -> Mapping[str, r
 def part_elements(
     bucket: Bucket, shards: ShardMap, slot: int, part: OptimizerShard
 ) -> Mapping[str, range]:
-    """Return the elements of each flattened local tensor in one optimizer shard of a bucket."""
+    """Return which elements of each tensor in a DDP bucket belong to the optimizer shard `part`.
+
+    The ranges index the TP rank's flattened local tensors.
+    """
     places = bucket_places(bucket, shards, slot)
     size = max(span.stop for span in places.values())
     length = (size + -size % lcm(part.count, BUCKET_ALIGNMENT)) // part.count
@@ -114,7 +117,7 @@ def part_elements(
 
 
 class LocalBox(NamedTuple):
-    """A rectangular `box` of a global tensor, and its start index in a TP rank's local tensor."""
+    """A rectangular slice of a global tensor, and where the slice starts in a TP rank's shard."""
 
     box: Box
     local_start: tuple[int, ...]
@@ -143,9 +146,10 @@ def local_boxes(spec: TensorSpec, owned: Sequence[Range], elements: range) -> It
 def part_boxes(
     buckets: Iterable[Bucket], shards: ShardMap, slot: int, part: OptimizerShard | None
 ) -> Boxes:
-    """Return the slices (boxes) of global tensors in a TP rank's optimizer shard of `buckets`.
+    """Return, by tensor name, the slices of the global tensors in a TP rank's optimizer shard.
 
-    If `part` is None, the result covers the whole buckets.
+    Only the tensors in `buckets` are included. If `part` is None, the slices cover all that the
+    rank holds of these tensors.
     """
     found = {}
     for bucket in buckets:
@@ -158,9 +162,9 @@ def part_boxes(
 
 
 def atom_boxes(specs: Iterable[TensorSpec], atoms: Mapping[Axis | None, Sequence[Range]]) -> Boxes:
-    """Return the slices (boxes) that the sharding units `atoms` take in every tensor of their axis.
+    """Return, by name, the slices of the global tensors that hold the sharding units `atoms`.
 
-    The axis None stands for the replicated tensors.
+    If `atoms` has the key None, the replicated tensors are included whole.
     """
     runs: Mapping[Axis | None, Sequence[Range]] = {**atoms, None: [Range(0, 1)]}
     return {e.name: [atom_box(e, run) for run in runs[e.axis]] for e in specs if e.axis in atoms}

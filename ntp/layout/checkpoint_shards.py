@@ -1,10 +1,10 @@
 """Divides the writing of a checkpoint among ranks, for state that every replica holds.
 
-Any replica could write any of that state. Each replica writes an equal part of the tensor-parallel
-tensors, from the ranks that own these sharding units (atoms) at its TP degree, so all nodes write
-about the same number of bytes. Replicated tensors are small, so one rank writes each of them whole.
+Each data-parallel replica writes an equal part of the tensor-parallel tensors, so all nodes write
+about the same number of bytes. Within a replica, each element is written by the TP rank that owns
+it. Replicated tensors are small, so one rank writes each of them whole.
 
-The checkpoint shards follow from the layout alone, so ranks need not negotiate them when they save.
+The division follows from the parallel layout alone, so ranks need not negotiate it when they save.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from everstep.ntp.layout.ranges import merged
 def checkpoint_shard(
     specs: Sequence[TensorSpec], layout: ParallelLayout, writer: SlotRef
 ) -> dict[str, list[Box]]:
-    """Return the slices (boxes) of each tensor within which the rank `writer` saves what it holds.
+    """Return, by tensor name, the slices that limit what the rank `writer` saves in a checkpoint.
 
-    `specs` are the tensors of one pipeline stage, and must be the same for all TP slots. Raises
-    ValueError if the writer's replica is not in the layout.
+    The rank saves those elements of the slices that it holds. `specs` are the tensors of one
+    pipeline stage, and must be the same for all TP ranks. Raises ValueError if the writer's replica
+    is not in the layout.
     """
     position = layout.replicas.index(layout.replica(writer.replica))
     within = atoms_of_part(specs, layout.homes, OptimizerShard(position, len(layout.replicas)))

@@ -58,7 +58,7 @@ class EpGroups:
     """The distance, in replicas, between an expert's owner and its backup copy (see `ring`)."""
 
     def ring(self, slots: Iterable[SlotRef]) -> list[SlotRef]:
-        """Sort an EP group's TP slots so that each follows the slot whose experts it backs up."""
+        """Sort an EP group's ranks into a ring, where each backs up its predecessor's experts."""
         return sorted(slots, key=lambda ref: (ref.slot, ref.replica % self.stride, ref.replica))
 
     def positions(self, group: Sequence[ReplicaLayout], length: int) -> list[tuple[Range, ...]]:
@@ -84,7 +84,10 @@ class EpGroups:
 
 
 def together(replicas: Sequence[ReplicaLayout], size: int) -> dict[int, tuple[ReplicaLayout, ...]]:
-    """Group replicas into numbered EP or CP groups that have `size` replicas when complete."""
+    """Return the replicas of each EP or CP group, by group number.
+
+    A group has `size` consecutive replicas, or fewer if some were lost.
+    """
     return {
         n: tuple(members)
         for n, members in groupby(replicas, lambda replica: replica.replica // size)
@@ -92,11 +95,11 @@ def together(replicas: Sequence[ReplicaLayout], size: int) -> dict[int, tuple[Re
 
 
 class ExpertMap:
-    """The placement of the experts in each stage, given the replicas' layout `dense`.
+    """The assignment of experts to the ranks of a pipeline stage.
 
-    `layout` is the layout of EP groups and EP ranks. `held` maps each TP slot of a replica to the
-    EP ranks whose state it holds: first its own, and then the ones of which it keeps a backup copy
-    (mirror).
+    `dense` is the layout of the other parameters. `layout` says which EP rank of which EP group
+    owns which experts. `held` maps each TP rank to the EP ranks whose experts it stores: its own EP
+    rank first, and then any that it backs up.
     """
 
     def __init__(self, ep_groups: EpGroups, dense: ParallelLayout) -> None:
@@ -130,5 +133,5 @@ class ExpertMap:
         return self._shards[ep_rank.replica].owned[ep_rank.slot]
 
     def is_first(self, ref: SlotRef) -> bool:
-        """Return whether a TP slot is in the first EP group, used where one copy suffices."""
+        """Return whether a TP rank is in the first EP group, for work that only one group does."""
         return self.held[ref][0].replica == self.layout.replicas[0].replica

@@ -282,9 +282,10 @@ def with_active(replica: ReplicaLayout, active: tuple[int, ...]) -> ReplicaLayou
 
 
 def _rebalance(shards: AxisShards, active: tuple[int, ...]) -> AxisShards:
-    """Give every active TP slot its full-TP shard, and spread the vacant slots' shards over them.
+    """Redistribute one sharding axis over the TP ranks `active`, moving as little as possible.
 
-    As few sharding units as possible move.
+    Each active rank gets the shard that it owns at the full TP degree. The shards of the missing
+    ranks are spread over the active ones.
     """
     vacant = sorted(set(range(len(shards.home))) - set(active))
     orphans = tuple(shards.home[slot] for slot in vacant)

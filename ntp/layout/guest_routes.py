@@ -49,7 +49,10 @@ class Box(NamedTuple):
 
 
 class Block(NamedTuple):
-    """A slice (`box`) of the tensor `name`, whose global shape in this rank's model is `whole`."""
+    """A rectangular slice, `box`, of the tensor `name`.
+
+    `whole` is the tensor's unsharded shape, including any padding in this rank's model.
+    """
 
     name: str
     box: Box
@@ -61,7 +64,10 @@ class Block(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """A tensor slice (`box`) to copy from the sender's block `given` to the receiver's `taken`."""
+    """A tensor slice, `box`, that one rank sends to another.
+
+    `given` and `taken` are the indexes of the sender's and the receiver's `Block` that contain it.
+    """
 
     given: int
     taken: int
@@ -87,7 +93,7 @@ def boxes_of(shape: Shape, elements: range) -> Iterator[Box]:
 
 
 def pieces(gives: Sequence[Block], takes: Sequence[Block]) -> list[Piece]:
-    """Return the tensor slices that one rank sends to another, in the sender's block order."""
+    """Return the overlaps of a sender's tensor slices with a receiver's, in the sender's order."""
     by_name: defaultdict[str, list[int]] = defaultdict(list)
     for number, block in enumerate(takes):
         by_name[block.name].append(number)
@@ -118,10 +124,10 @@ def in_messages(all_pieces: Iterable[Piece], most: int) -> list[list[Piece]]:
 def coverage_error(
     takes: Sequence[Block], givers: Sequence[Sequence[Block]], *, is_padded: bool
 ) -> str:
-    """Check that a rank receives each element of `takes` exactly once from the ranks in `givers`.
+    """Describe a tensor whose elements a rank would not receive exactly once, or return "".
 
-    Returns a description of the first violation, or an empty string. If the receiver `is_padded`,
-    only the elements that exist in the senders' model are checked.
+    `takes` has the tensor slices that the rank needs, and `givers` has the slices of each sender.
+    If the receiver's model `is_padded`, its padding is not checked.
     """
     arriving = [0] * len(takes)
     for gives in givers:

@@ -14,9 +14,10 @@ from collections.abc import Sequence
 
 
 def micro_batch_size(samples: int, most: int, stages: int, chunks: int) -> int:
-    """Return the size of a replica's first microbatch.
+    """Return the size of a replica's first microbatch, which is at most `most`.
 
-    The size is `most`, or less if that is needed to fill the stages of an interleaved schedule.
+    An interleaved schedule needs at least one microbatch per pipeline stage, which may require a
+    smaller size.
     """
     return min(most, samples if chunks == 1 else max(1, samples // stages), samples)
 
@@ -37,18 +38,20 @@ def group_size(count: int, stages: int) -> int:
 
 
 def arrivals(sizes: Sequence[int], group: int, chunks: int) -> list[int]:
-    """Return the microbatch `sizes` in the order in which they reach `chunks` chunks of a stage.
+    """Return the microbatch sizes in the order in which an interleaved pipeline stage runs them.
 
-    The order is the same for the forward and the backward pass.
+    Each `group` of microbatches is repeated for each of the stage's `chunks` virtual stages. The
+    order is the same for the forward and the backward pass.
     """
     groups = (sizes[start : start + group] for start in range(0, len(sizes), group))
     return [size for members in groups for _ in range(chunks) for size in members]
 
 
 def in_flight(count: int, stages: int, chunks: int) -> float:
-    """Return how many of `count` microbatches the first stage keeps activations for at once.
+    """Return the peak number of microbatches whose activations the first pipeline stage stores.
 
-    No other stage keeps more. The activations of one chunk count as ``1 / chunks``.
+    The step has `count` microbatches, and no other stage stores more. The activations of one
+    virtual stage count as ``1 / chunks`` of a microbatch.
     """
     if chunks == 1:
         return min(count, stages)

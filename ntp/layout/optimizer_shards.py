@@ -4,10 +4,10 @@ An `OptimizerShard` identifies a shard of the distributed optimizer (`ntp.layout
 identifies the part of a checkpoint that one replica writes when every replica holds the whole state
 (`ntp.layout.checkpoint_shards`).
 
-`atoms_of_part` computes these checkpoint shards. Tensors of the same shape, such as the same weight
-in all layers, are lined up for each base shard: first its sharding units (atoms) of the first
-tensor, then its atoms of the next one. Each line is split evenly, so a shard consists mostly of
-whole layers and has few chunks, whatever the number of shards.
+`atoms_of_part` computes these checkpoint shards. It takes the tensors of one shape, such as the
+same weight in all layers, and concatenates the slices that one rank owns of them at the full TP
+degree. Each such concatenation is split evenly among the replicas. A checkpoint shard therefore
+consists mostly of whole layers and has few separate slices, whatever the number of shards.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ class OptimizerShard:
 def atoms_of_part(
     specs: Iterable[TensorSpec], homes: Iterable[AxisHomes], part: OptimizerShard
 ) -> Mapping[str, tuple[Range, ...]]:
-    """Return the sharding units (atoms) of each TP tensor in one checkpoint shard, ascending.
+    """Return which sharding units of each tensor-parallel tensor are in checkpoint shard `part`.
 
-    All TP slots must pass the same `specs`, which are the tensors of their stage, in the same
-    order.
+    The ranges are ascending. All TP ranks must pass the tensors of their pipeline stage as `specs`,
+    in the same order.
     """
     lines: defaultdict[tuple[Axis, tuple[int, ...]], list[str]] = defaultdict(list)
     for spec in specs:

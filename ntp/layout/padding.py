@@ -41,7 +41,10 @@ class Sizes:
 
 
 def padded(whole: Sizes, degree: int, replicas: int = 1) -> Sizes:
-    """Return padded model sizes for a reduced-TP guest of `replicas` replicas at TP `degree`."""
+    """Return the model's sizes, padded so that Megatron can shard them at the TP degree `degree`.
+
+    `replicas` is the number of reduced-TP replicas that divide the experts among themselves.
+    """
     copies = key_copies(whole, degree)
     groups = _round_up(whole.query_groups * copies, degree)
     # At the full TP degree, Megatron itself splits the query groups if there are too few.
@@ -77,10 +80,11 @@ def padded_vocabulary(rows: int, tensor: int, degree: int) -> int:
 
 
 def key_copies(whole: Sizes, degree: int) -> int:
-    """Return into how many query groups a reduced-TP guest replica splits each original group.
+    """Return the factor by which a reduced-TP replica multiplies its number of GQA query groups.
 
-    The new groups have copies of the keys and values. Without the split, eight groups on seven
-    ranks would give one rank two groups, and double the time of attention.
+    Each group is split into that many smaller ones, which have copies of its keys and values.
+    Without the split, eight groups on seven ranks would give one rank two groups, and double the
+    time of attention.
     """
     heads = whole.heads // whole.query_groups
 
@@ -93,7 +97,11 @@ def key_copies(whole: Sizes, degree: int) -> int:
 
 
 def _aligned(size: int, parts_before: int, parts: int) -> int:
-    """Round `size` up for `parts` shards, keeping their earlier alignment if that costs little."""
+    """Round `size` up so that it divides into `parts` shards.
+
+    The shards stay as aligned as they were with `parts_before` shards, if that needs little
+    padding.
+    """
     if size % parts == 0 and parts_before % parts == 0:
         return size
     part = size // parts_before

@@ -64,7 +64,10 @@ def subtract(minuend: Range, taken: Iterable[Range]) -> tuple[Range, ...]:
 
 
 def cut(tiles: Sequence[Range], atoms: Range) -> list[tuple[int, Range]]:
-    """Split the range `atoms` at the bounds of adjacent `tiles` into (tile index, range) pairs."""
+    """Split the range `atoms` wherever it crosses from one of the ranges `tiles` into the next.
+
+    Returns (index in `tiles`, range) pairs.
+    """
     index = bisect_right(tiles, atoms.start, key=by_start) - 1
     if atoms.stop <= tiles[index].stop:
         return [(index, atoms)]
@@ -83,7 +86,11 @@ def merged(ranges: Iterable[Range]) -> tuple[Range, ...]:
 
 
 def runs_of(ranges: Iterable[Range], size: int) -> Iterator[tuple[int, Range]]:
-    """Split `ranges` into blocks of `size`, as (block index, range within the block) pairs."""
+    """Split index ranges at every multiple of `size`.
+
+    Each part is yielded as the number of its block of `size` indexes, and its range within that
+    block.
+    """
     for atoms in ranges:
         for whole in range(atoms.start // size, (atoms.stop - 1) // size + 1):
             first = whole * size
@@ -91,7 +98,7 @@ def runs_of(ranges: Iterable[Range], size: int) -> Iterator[tuple[int, Range]]:
 
 
 def split_at(ranges: tuple[Range, ...], atoms: int) -> tuple[tuple[Range, ...], tuple[Range, ...]]:
-    """Split `ranges` into their first `atoms` indexes (or all, if there are fewer) and the rest."""
+    """Split index ranges in two: the first `atoms` indexes, and the rest, which may be empty."""
     for index, piece in enumerate(ranges):
         if atoms < len(piece):
             cut = piece.start + atoms
@@ -102,9 +109,9 @@ def split_at(ranges: tuple[Range, ...], atoms: int) -> tuple[tuple[Range, ...], 
 
 
 def deal(ranges: Iterable[Range], amounts: Iterable[int]) -> Iterator[tuple[Range, ...]]:
-    """Split `ranges` into consecutive shards of the lengths `amounts`, merging adjacent ranges.
+    """Yield consecutive portions of the index `ranges`, one for each length in `amounts`.
 
-    The amounts must add up to the total length of the ranges.
+    Adjacent ranges are merged. The amounts must add up to the total length of the ranges.
     """
     left = iter(merged(ranges))
     start = stop = 0
@@ -122,11 +129,11 @@ def deal(ranges: Iterable[Range], amounts: Iterable[int]) -> Iterator[tuple[Rang
 
 @dataclass(frozen=True, slots=True)
 class EvenParts:
-    """A split of `length` sharding units (atoms) into `parts` consecutive, nearly equal parts.
+    """A split of `length` sharding units into `parts` consecutive parts of nearly equal size.
 
-    The parts differ by at most one atom. Part i is ``bound(i)..bound(i + 1)``, and may be empty. If
-    the length does not divide evenly, `turn` (any number) decides which parts get an extra atom.
-    Summed over any consecutive turns, the parts also differ by at most one atom.
+    The sizes differ by at most one. Part i is ``bound(i)..bound(i + 1)``, and may be empty. If the
+    length does not divide evenly, `turn` (any integer) rotates which parts are the larger ones. The
+    totals over several splits with consecutive values of `turn` also differ by at most one.
     """
 
     length: int

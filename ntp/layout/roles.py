@@ -44,7 +44,7 @@ class Roles:
 
     @classmethod
     def of(cls, layout: ParallelLayout, holders: Holders = ()) -> Roles:
-        """Divide the replicas of `layout` into optimizer instances and leftover guests."""
+        """Divide the replicas of `layout` into optimizer instances, and the rest (`guests`)."""
         by_shard = holders or (alike_replicas(layout),)
         members = {replica for shard_holders in by_shard for replica in shard_holders}
         guests = (other.replica for other in layout.replicas if other.replica not in members)
@@ -55,14 +55,18 @@ class Roles:
         return next((instance for instance in self.instances if replica in instance), ())
 
     def copies_of(self, replica: int) -> tuple[int, ...]:
-        """Return all replicas with `replica`'s optimizer shard, or () if it is in no instance."""
+        """Return the replicas that hold the same optimizer shard as `replica`, including itself.
+
+        The result is () if `replica` is in no optimizer instance.
+        """
         own = self.instance_of(replica)
         return tuple(instance[own.index(replica)] for instance in self.instances if own)
 
     def host_of(self, guest: int, turn: int) -> tuple[int, ...]:
-        """Return the optimizer instance that reduces bucket `turn` for a guest replica.
+        """Return the optimizer instance to which replica `guest` sends gradient bucket `turn`.
 
-        A guest is in no instance itself. The instances take turns.
+        `guest` takes no part in the data-parallel collectives. Its buckets go to the instances
+        round-robin.
         """
         return self.instances[(self.guests.index(guest) + turn) % len(self.instances)]
 
@@ -84,8 +88,8 @@ def alike_replicas(layout: ParallelLayout) -> tuple[int, ...]:
 def part_of(holders: Sequence[Sequence[int]], replica: int) -> OptimizerShard | None:
     """Return the optimizer shard of a replica, or None without the distributed optimizer.
 
-    A replica without optimizer state (a guest) gets the shard number after the last one, which has
-    no elements.
+    A replica that holds no optimizer state gets an empty shard, whose number equals the shard
+    count.
     """
     if not holders:
         return None

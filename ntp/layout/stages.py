@@ -101,11 +101,11 @@ def stage_specs(
 
 
 def stage_work(model: ModelMetadata, chunks: tuple[Chunk, ...], length: int) -> AtomSizes:
-    """Return a pipeline stage's multiplications per token and sharding unit (atom).
+    """Estimate a pipeline stage's compute cost for one sharding unit of each axis.
 
-    Sequences have `length` tokens. An embedding lookup counts as none. Tokens are assumed to be
-    spread evenly over the experts. Causal attention sees half of the sequence, and uses each
-    channel once for the scores and once for the weighted sum.
+    The cost is in multiplications per token, for sequences of `length` tokens. Embedding lookups
+    are free, and tokens are assumed to be spread evenly over the experts. Causal attention sees
+    half of the sequence, and uses each channel once for the scores and once for the weighted sum.
     """
     counts, has_output = model.counts, any(chunk.has_output for chunk in chunks)
     heads = KV_GROUP if counts.kv_groups else QUERY_HEAD

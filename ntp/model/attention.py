@@ -125,9 +125,9 @@ class CausalAttention(nn.Module):
     def _causal(
         self, query: Tensor, key: Tensor, value: Tensor, rows: Tensor | None, is_part: bool = False
     ) -> Tensor:
-        """Compute attention within one sequence, or within one document of a sequence if `is_part`.
+        """Compute causal attention for a sequence, or for one of its documents if `is_part`.
 
-        `rows` are the dropout hashes of the queries.
+        `rows` has a hash for each query, from which the dropout mask is derived.
         """
         readers, length = query.shape[2] // key.shape[2], len(key)
         is_plain = self._cap is None and self.softmax_offset is None and rows is None
@@ -170,9 +170,10 @@ class CausalAttention(nn.Module):
     def _in_blocks(
         self, query: Tensor, key: Tensor, value: Tensor, rows: Tensor | None, is_plain: bool
     ) -> Tensor:
-        """Compute attention for a block of queries at a time.
+        """Compute attention for a block of queries at a time, to limit memory use.
 
-        If attention `is_plain`, this only serves to bound the size of a sliding window's mask.
+        If `is_plain`, the fused kernel is used, and the blocks only keep the sliding-window mask
+        small.
         """
         blocks, ahead = [], key.shape[2] - query.shape[2]
         for start in range(ahead, key.shape[2], QUERIES):

@@ -36,8 +36,8 @@ KEYS_TAG = 11
 class CpRank(NamedTuple):
     """One rank of a context-parallel group.
 
-    `positions` are the sequence positions that its `replica` computes. `groups` has the KV group of
-    each of its KV heads, in storage order.
+    `positions` are the sequence positions that the rank's `replica` computes. `groups` has the
+    global number of each of the rank's KV heads, in their local order.
     """
 
     replica: int
@@ -46,10 +46,11 @@ class CpRank(NamedTuple):
 
 
 class ContextParallel:
-    """One rank's communication with its CP group, whose `cp_ranks` are keyed by rank in `ep_group`.
+    """One rank's communication with its context-parallel (CP) group.
 
-    The slot computes `length` of the `whole_length` positions, in the ranges `runs`. `padded` is
-    `length` rounded up to a multiple of `multiple`.
+    `cp_ranks` maps ranks of `ep_group` to the members of the CP group. This rank computes `length`
+    of a sequence's `whole_length` positions, namely the ranges `runs`. `padded` is `length` rounded
+    up to a multiple of `multiple`.
     """
 
     def __init__(
@@ -108,7 +109,10 @@ class ContextParallel:
         return self.sum(empty.index_copy(1, at, own)).index_copy(1, at, own)
 
     def sum(self, values: Tensor) -> Tensor:
-        """Sum `values`, which are equal within a replica, over the CP group, without gradient."""
+        """Sum `values` over the context-parallel group, without a gradient.
+
+        All TP ranks of a replica must pass the same values, and each replica counts once.
+        """
         ones = [1] * len(self.all_to_all.peers)
         arrived = self.all_to_all.start(
             values.detach().expand(len(ones), *values.shape), ones, ones
@@ -116,9 +120,10 @@ class ContextParallel:
         return arrived()[self._one_of_each].sum(dim=0)
 
     def attend(self, core: Any, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        """Attend to the whole sequence, given inputs ``[own positions, batch, heads, channels]``.
+        """Gather the CP group's keys and values, and compute attention for this rank's queries.
 
-        `core` computes attention for queries whose last position equals that of the last key.
+        The inputs are ``[local positions, batch, heads, channels]``. `core` computes causal
+        attention with the last query aligned to the last key.
         """
         parts = [tensor[: self.length].unflatten(2, (self._heads, -1)) for tensor in (key, value)]
         # [heads, positions, batch, 1 or more, channels of both]
@@ -139,7 +144,10 @@ def _indexes(runs: Sequence[Range]) -> Tensor:
 
 
 def _wanted(cp_ranks: Mapping[int, CpRank], rank: int) -> dict[int, list[tuple[int, int]]]:
-    """Map each peer that sends keys and values to `rank` to its (local head, peer's head) pairs."""
+    """Return, for each CP peer, the KV heads that `rank` receives from that peer.
+
+    Each head is a pair of its index on `rank` and its index on the peer.
+    """
     me = cp_ranks[rank]
     owners = {
         (member.replica, group): (peer, head)

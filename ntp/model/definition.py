@@ -152,7 +152,7 @@ class Definition:
         return reduce(_part, name.split("."), self.config)
 
     def atoms(self, axis: Axis) -> int:
-        """Return the most sharding units (atoms) that the config fields of an axis allow."""
+        """Return into how many equal sharding units the model's sizes along `axis` can be split."""
         fields, columns = self.axes[axis], int(self.config.columns_per_atom)
         most = gcd(*map(self.value, fields))
         if axis != VOCAB_ROW and not axis.endswith("_column"):
@@ -297,7 +297,7 @@ def _part(parent: Any, key: str) -> Any:
 
 
 def _own_part(parent: Any, key: str) -> Any:
-    """Replace a child of `parent` with a copy that no other configuration shares, and return it."""
+    """Replace the attribute or item `key` of `parent` with a shallow copy, and return the copy."""
     part = copy(_part(parent, key))
     if isinstance(parent, list):
         parent[int(key)] = part

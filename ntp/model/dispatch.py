@@ -47,11 +47,14 @@ class Dispatch:
         self._own = self._lengths[ep_group.rank()]
 
     def plan(self, chosen: Tensor, experts: int) -> tuple[Tensor, list[int], Tensor]:
-        """Exchange row counts with all ranks, given the `chosen` experts ``[n]`` out of `experts`.
+        """Tell each EP rank how many tokens it will receive for each of its experts.
 
-        Returns the indexes into `chosen` to send, sorted by rank and expert, the number of indexes
-        in each such group, and a host tensor ``[ranks, own experts]`` with the number of incoming
-        rows.
+        `chosen` ``[n]`` has the expert of each routed token, and `experts` is the number of
+        experts. Returns:
+
+        - The indexes into `chosen` to send, sorted by rank and expert.
+        - The number of these indexes for each rank and expert.
+        - A CPU tensor ``[ranks, local experts]`` with the numbers of incoming tokens.
         """
         load, ranks = chosen.bincount(minlength=experts), len(self._lengths)
         heard = self.all_to_all.start(load[self._on_device], self._lengths, [self._own] * ranks)()

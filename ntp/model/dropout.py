@@ -36,7 +36,7 @@ class Place(IntEnum):
     AFTER_MLP = 3
 
     def of(self, layer: int) -> int:
-        """Return the ID (site) of this dropout in the global `layer`, counted from 0."""
+        """Return a model-wide ID for this dropout in `layer`, a global layer number from 0."""
         return layer * len(Place) + self
 
 
@@ -58,9 +58,10 @@ def hidden_dropout(slot: Slot, config: Any, site: int, hidden: Tensor) -> Tensor
 
 
 def query_hashes(slot: Slot, site: int, query: Tensor, stop: int) -> Tensor:
-    """Return the row hashes ``[queries, batch, heads, 1]`` for dropout on the attention weights.
+    """Return a hash for each query and head, from which attention's dropout mask is derived.
 
-    `query` has the TP slot's queries, and ends before position `stop`.
+    The result is ``[queries, batch, heads, 1]``. `query` has this TP rank's queries for the
+    positions just before `stop`.
     """
     axis, device = QUERY_HEAD if slot.all_heads else KV_GROUP, query.device
     runs, atom_heads = slot.owned[axis], query.shape[2] // slot.atoms(axis)
@@ -129,7 +130,11 @@ def _bias_dropout_add(
 
 
 def _rows(slot: Slot, site: int, positions: Tensor) -> Tensor:
-    """Return the token hashes ``[sequence, batch]`` for one dropout, given those of `positions`."""
+    """Return a hash for each token, ``[sequence, batch]``, from which a dropout mask is derived.
+
+    `site` identifies the dropout in the model, and `positions` has the hashes of the sequence
+    positions.
+    """
     tokens = positions.unsqueeze(-1) ^ slot.sequences.device_keys
     return _mixed(tokens.add_(site * _STRIDE % 2**32 - 2**31))
 

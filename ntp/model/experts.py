@@ -126,9 +126,10 @@ class ExpertShard(nn.Module):
         runs: list[int],
         start: Callable[[Tensor], Callable[[], Tensor]],
     ) -> Callable[[], Tensor]:
-        """Call `start` to run the experts on the tokens of the (token, top-k choice) `pairs`.
+        """Start the experts, and return a function that sums their outputs, weighted by `gates`.
 
-        Returns a function that sums the results, weighted by the gates.
+        `pairs` selects the routed tokens, as indexes into the flattened `gates`. `start` runs the
+        experts on these tokens.
         """
         rows, gates = pairs // gates.shape[-1], gates.flatten()[pairs].unsqueeze(-1)
         values = take_rows(tokens, rows, runs)
@@ -158,7 +159,10 @@ class ExpertShard(nn.Module):
         return torch.cat(outputs)
 
     def _by_atoms(self, values: Tensor, counts: list[int], sizes: Tensor | None = None) -> Tensor:
-        """Apply each local expert or expert block (atom) to its `counts` rows of `values`."""
+        """Run each local expert, or slice of an expert, on its tokens.
+
+        `values` has the tokens sorted by expert, and `counts` has the number of tokens of each.
+        """
         sizes = torch.tensor(counts, device=values.device) if sizes is None else sizes
         values = _activate(self._config, self._linear(1, values, counts, sizes))
         return self._linear(2, values, counts, sizes)

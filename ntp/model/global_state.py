@@ -47,9 +47,10 @@ def use_tensor_group(group: dist.ProcessGroup) -> Any:
 
 @contextmanager
 def using_groups(tensor: dist.ProcessGroup, alone: dist.ProcessGroup) -> Iterator[None]:
-    """Temporarily make `tensor` the TP group in `parallel_state`.
+    """Temporarily make `tensor` the TP group in megatron-core's `parallel_state`.
 
-    The data-parallel and pipeline groups are set to `alone`, and are not restored afterward.
+    The data-parallel and pipeline groups are set to the single-rank group `alone`, and are not
+    restored afterward.
     """
     from megatron.core import parallel_state
 
@@ -95,11 +96,11 @@ def clear_method_caches(chunks: Iterable[nn.Module]) -> None:
 
 
 class _GroupRanks(Mapping[int, int]):
-    """A mapping from global ranks to the current ranks of a group, ordered by group rank.
+    """The global-rank-to-group-rank mapping that torch.distributed needs, for a resizable group.
 
     The default group has size one (`ntp.model.megatron_cpu`), so every process has global rank 0.
-    The other members are numbered starting from this process, so these global ranks are valid only
-    in this process.
+    The other members get made-up global ranks that count on from this process, and are valid only
+    in this process. Iteration is in the order of group ranks.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:

@@ -37,9 +37,9 @@ def normalize_across_heads(attention: nn.Module, whole: Any, slot: Slot) -> None
 
 
 class _NormAcrossHeads(nn.Module):
-    """An RMSNorm across `heads` heads, of which this TP slot has the ones in `own`.
+    """An RMSNorm across all `heads` attention heads, of which this TP rank has those in `own`.
 
-    Each local head is weighted with `fraction` in the mean.
+    The rank's contribution to the mean square is multiplied by `fraction`.
     """
 
     _own: Tensor

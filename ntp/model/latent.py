@@ -46,7 +46,10 @@ def whole_linear() -> type:
 
 
 def sum_shared_keys(model: nn.Module, channels: int, group: Any) -> None:
-    """Add hooks that sum the gradient of the positional key (`channels` wide) over `group`."""
+    """Add hooks that all-reduce the gradient of MLA's RoPE key over `group`.
+
+    All heads share this key, which has `channels` channels.
+    """
     from megatron.core.tensor_parallel.mappings import copy_to_tensor_model_parallel_region
 
     def summed(_module: nn.Module, _inputs: Any, output: tuple[Tensor, None]) -> Any:

@@ -198,7 +198,7 @@ def _own_rows(embedding: Any, rows: Tensor, slot: Slot) -> None:
 
 
 def _embedding_at_end(model: Any) -> nn.Module:
-    """Return the embedding for the last chunk's MTP layers, building one if the chunk has none."""
+    """Return the embedding for multi-token prediction, building one if this chunk has none."""
     from megatron.core.models.gpt.gpt_model import LanguageModelEmbedding
 
     if model.chunk.has_embedding:
@@ -249,7 +249,7 @@ def _gpt_model_class() -> Any:
                 attention.deterministic = is_pinned or torch.are_deterministic_algorithms_enabled()
 
         def set_is_first_microbatch(self) -> None:
-            """Ignore this call from the schedules, because `begin_run` replaces it."""
+            """Do nothing, because `begin_run` already clears the layers' cached FP8 weights."""
 
         def forward(self, tokens: Tensor, positions: Tensor | None, mask: Any, **more: Any) -> Any:
             labels, weights = more.get("labels"), more.get("loss_mask")

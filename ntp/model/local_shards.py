@@ -70,7 +70,10 @@ BlockPlace = tuple[TensorSpec, Box, list[int], int]
 
 
 def block_places(placement: BufferPlacement, owned: Sequence[Range]) -> Iterator[BlockPlace]:
-    """Yield where a tensor's slices lie in the flat buffer of a rank with the shard `owned`."""
+    """Yield each slice of a tensor that a rank holds, with its strides and offset in a flat buffer.
+
+    `owned` has the rank's sharding units of the tensor.
+    """
     shape = placement.shape
     strides = [prod(shape[dim + 1 :]) for dim in range(len(shape))]
     origin = placement.offset - placement.elements.start
@@ -79,7 +82,7 @@ def block_places(placement: BufferPlacement, owned: Sequence[Range]) -> Iterator
 
 
 def blocks_at(flat: torch.Tensor, places: Iterable[BlockPlace]) -> list[StateBlock]:
-    """Return views into `flat` at the given locations."""
+    """Return a view into the buffer `flat` for each tensor slice that `block_places` located."""
     origin = int(flat.storage_offset())
     return [
         StateBlock(spec, box, flat.as_strided(box.shape, strides, origin + first))
@@ -88,11 +91,11 @@ def blocks_at(flat: torch.Tensor, places: Iterable[BlockPlace]) -> list[StateBlo
 
 
 def common_views(kinds: Sequence[Sequence[StateBlock]], theirs: Boxes) -> list[torch.Tensor]:
-    """Return views of the overlap between local tensor blocks and another rank's slices (boxes).
+    """Return views of the local tensor elements that are also in another rank's slices, `theirs`.
 
-    Both ranks get the same order. `kinds` lists the blocks of several buffers, whose views are
-    concatenated. Each kind has either all blocks of the first kind, or only the ones that are not
-    frozen.
+    Both ranks get the views in the same order. `kinds` has a list of local slices for each buffer,
+    such as the weights and the Adam moments, and the views are returned buffer by buffer. Each list
+    must cover the same slices as the first, except that it may omit all frozen tensors.
     """
     by_count = {len(blocks): blocks for blocks in kinds}
     places = {count: _common_places(blocks, theirs) for count, blocks in by_count.items()}
@@ -114,12 +117,12 @@ def _common_places(
 
 
 class LocalShards:
-    """The map from a TP rank's shards of the model's tensors to locations in its flat buffers.
+    """The locations of a TP rank's shards of the model's tensors in its flat buffers.
 
     A buffer has ``total`` elements, or ``elements`` without padding. Its first ``sharded`` elements
-    hold the tensor-parallel tensors, and the rest hold the replicated ones. `part` is the optimizer
-    shard that the map describes, for buckets of size `bucket_elements`, or None for the whole
-    state.
+    hold the tensor-parallel tensors, and the rest hold the replicated ones. If `part` is given, the
+    buffers hold only that shard of the distributed optimizer, whose DDP buckets have the size
+    `bucket_elements`.
     """
 
     def __init__(
@@ -153,15 +156,16 @@ class LocalShards:
 
     @property
     def kinds(self) -> tuple[LocalShards, ...]:
-        """The buffer maps of the master parameters and of the two Adam moments."""
+        """The layouts of three flat buffers: the master parameters and the two Adam moments."""
         moments = self._without_frozen or self
         return self, moments, moments
 
     @cached_property
     def _without_frozen(self) -> LocalShards | None:
-        """This buffer map without frozen tensors, or None if no tensor is frozen.
+        """The layout of a flat buffer that omits the frozen tensors, or None if none is frozen.
 
-        Frozen tensors have their own buckets, so the shards of the other tensors do not change.
+        Frozen tensors have their own DDP buckets, so omitting them does not change the optimizer
+        shards of the other tensors.
         """
         specs = [spec for spec in self._specs if not spec.is_frozen]
         if len(specs) == len(self._specs):
@@ -192,7 +196,7 @@ class LocalShards:
         return flat[placement.offset : placement.stop].view(placement.shape)
 
     def is_like(self, other: LocalShards) -> bool:
-        """Return whether another buffer map of these tensors gives each element the same index."""
+        """Return whether `other` stores the same tensor elements at the same buffer indexes."""
         specs = (placement.spec for placement in self.placements)
         return (self.part, self.placements) == (other.part, other.placements) and all(
             self.atoms(spec) == other.atoms(spec) for spec in specs

@@ -45,7 +45,10 @@ _OF_GROUPS = ("linear_qkv.weight", "linear_qkv.bias", "linear_proj.weight", "sof
 
 
 class FakeGroup(dist.ProcessGroup):
-    """A fake process group that acts as rank 0 of `ranks`. With several ranks, every sum is 1."""
+    """A fake process group of size `ranks`, in which this process is rank 0.
+
+    If the size is above 1, an all-reduce fills its tensor with ones.
+    """
 
     def __init__(self, ranks: int = 1) -> None:
         super().__init__(0, ranks)  # type: ignore[call-arg]
@@ -65,7 +68,7 @@ class FakeGroup(dist.ProcessGroup):
 
 
 class _Built(NamedTuple):
-    """A tensor's shape, and the widths of its fused blocks along the sharded dimension, if any."""
+    """The shape of a parameter, and the sizes of its fused parts (such as gate and up), if any."""
 
     shape: tuple[int, ...]
     blocks: Sequence[int] | None
@@ -198,7 +201,11 @@ def _sizes(model: Any) -> dict[str, _Built]:
 
 
 def _saved_blocks(model: Any) -> Iterator[tuple[str, list[int]]]:
-    """Yield the mixer and MLP parameters that megatron-core saves in blocks, with row counts."""
+    """Yield the fused parameters that megatron-core splits when it saves a checkpoint.
+
+    Each comes as its name and the number of rows in each part. Only `self_attention` and `mlp`
+    modules are searched.
+    """
     for prefix, module in model.named_modules():
         if prefix.endswith((".self_attention", ".mlp")) and hasattr(module, "sharded_state_dict"):
             metadata = {"dp_cp_group": model.pg_collection.dp_cp}
@@ -271,7 +278,11 @@ def _cut(model: Definition, name: str, axis: Axis, base: _Built, grown: _Built) 
 
 
 def _check_division(model: Definition, base: Mapping[str, _Built], cuts: Mapping[str, Any]) -> None:
-    """Check that a rank that owns the whole model builds the same shapes at TP degrees 1 and 2."""
+    """Raise ModelRefused if a module does not divide its sizes by the TP degree as expected.
+
+    With sizes doubled for TP degree 2, a rank must build the same shapes as the whole model has at
+    TP degree 1.
+    """
     for name, tensor in tensors_of(_on_meta(model, whole_slot(model, 2))).items():
         shape, wanted = tuple(tensor.shape), base[name].shape
         if shape != wanted:
@@ -283,7 +294,10 @@ def _check_division(model: Definition, base: Mapping[str, _Built], cuts: Mapping
 
 
 def _unnamed(model: Definition, name: str, shape: tuple[int, ...]) -> str:
-    """Return advice for a tensor that grows with config fields that no sharding axis lists."""
+    """Return error text that names the config fields on which the shape of tensor `name` depends.
+
+    It names only fields that belong to no sharding axis, and says how to declare an axis for them.
+    """
     named = {"num_layers", "hidden_size"}.union(*model.axes.values())
     found = []
     for field, value in vars(model.config).items():
@@ -357,7 +371,7 @@ def _update(name: str, tensor: Tensor) -> Update:
 def _multiplied(
     config: Any, tensors: Mapping[str, Tensor], cuts: Mapping[str, list[TensorSpec]]
 ) -> Iterator[int]:
-    """Yield, for each matrix, the number of its elements that a token is multiplied with."""
+    """Yield the number of multiplications per token for each weight matrix, for counting FLOPs."""
     yield tensors[EMBEDDING].numel() * (1 + (config.mtp_num_layers or 0))
     for name, tensor in tensors.items():
         if name in cuts and cuts[name][0].axis == EXPERT:

@@ -206,7 +206,10 @@ def _hybrid_layer(stack: Any, config: Any, symbol: str) -> Any:
 
 
 def _ours(spec: Any, slot: Slot, place: str = "") -> Any:
-    """Return a copy of a spec, or of the submodule spec named `place`, with everstep's modules."""
+    """Return a copy of a module spec in which everstep's modules replace some of megatron-core's.
+
+    `place` is the name of the spec within its parent's submodules.
+    """
     built = spec.func if isinstance(spec, partial) else getattr(spec, "module", spec)
     is_megatrons = getattr(built, "__module__", "").startswith("megatron.core")
     match getattr(built, "__name__", "") if is_megatrons else "":

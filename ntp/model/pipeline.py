@@ -95,9 +95,10 @@ class ForwardBackward:
     ) -> Tensor:
         """Accumulate the gradients of all microbatches, and return this stage's summed loss.
 
-        The gradients are those of the loss times `scale`. `batches` is called once per chunk, and
-        yields all microbatches each time. `sizes` are their numbers of samples, and may be empty if
-        they are empty on all stages. `length` is the sequence length.
+        The loss is multiplied by `scale` for the backward pass. `batches` is called once per
+        virtual stage, and yields all microbatches each time. `sizes` has the number of samples in
+        each microbatch. If it is empty on one pipeline stage, it must be empty on all. `length` is
+        the sequence length.
 
         The sum of token losses is 0 on all stages but the last. It is a float64 tensor on the GPU,
         and this method does not wait for it.

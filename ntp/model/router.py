@@ -134,9 +134,9 @@ class Router(nn.Module):
         return loss
 
     def _token_fractions(self, taken: Tensor, learned: Tensor | None) -> tuple[Tensor, Tensor]:
-        """Return each expert's fraction of the tokens, per whole sequence and per microbatch.
+        """Return the fraction of tokens routed to each expert, per sequence and per microbatch.
 
-        `taken` is each expert's fraction of each single token.
+        `taken` has these fractions for each single token, and is averaged over the tokens.
         """
         context = self._slot.context
         if learned is None:

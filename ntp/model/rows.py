@@ -13,9 +13,9 @@ from torch import Tensor
 
 
 def take_rows(matrix: Tensor, rows: Tensor, runs: list[int]) -> Tensor:
-    """Select `rows` of `matrix`, with a deterministic backward pass.
+    """Return ``matrix[rows]``, with a backward pass that is deterministic even if rows repeat.
 
-    `rows` consists of segments without duplicates, whose lengths are `runs`.
+    `runs` has the lengths of consecutive segments of `rows`. No row may repeat within a segment.
     """
     taken: Tensor = _TakeRows.apply(matrix, rows, runs)  # type: ignore[no-untyped-call]
     return taken

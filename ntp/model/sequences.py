@@ -42,10 +42,10 @@ class Packing:
 
 @dataclass(frozen=True)
 class Sequences:
-    """One replica's view of a microbatch, with its `packing` and its CP `context`, if any.
+    """The document boundaries, context-parallel split and dropout seeds of a microbatch.
 
-    `keys` has one number per sample, from which its dropout masks are derived. Without keys,
-    dropout is off.
+    They are in `packing`, `context` and `keys`, and each is optional. `keys` has one seed per
+    sample. Without seeds, dropout is off.
     """
 
     packing: Packing | None = None
@@ -79,7 +79,7 @@ class Sequences:
 
     @cached_property
     def packed_seq_params(self) -> Any:
-        """The documents of all sequences in one row, as Transformer Engine's kernels take them."""
+        """The microbatch's document boundaries, in the ``thd`` format of Transformer Engine."""
         from megatron.core.packed_seq_params import PackedSeqParams
 
         assert self.packing is not None

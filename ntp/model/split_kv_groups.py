@@ -48,7 +48,10 @@ class SplitKvGroups:
 
     @classmethod
     def of(cls, config: Any, slot: Slot) -> SplitKvGroups:
-        """Describe a TP slot that owns query heads. `config` is the unsharded configuration."""
+        """Work out which parts of which KV groups the TP rank `slot` owns.
+
+        `config` is the unsharded configuration.
+        """
         atoms = sum(map(len, slot.all_heads))
         pieces = atoms // config.num_query_groups
         cut = sorted({group for group, run in runs_of(slot.all_heads, pieces) if len(run) < pieces})
@@ -62,12 +65,12 @@ class SplitKvGroups:
 
     @property
     def together(self) -> int:
-        """The number of sharding units (atoms) per query group, as the attention kernel sees it."""
+        """The number of query-head sharding units that the attention kernel gets per KV head."""
         return gcd(*(len(run) for _, run in self.runs))
 
     @property
     def fields(self) -> dict[str, int]:
-        """The numbers of heads and query groups for the TP slot's configuration."""
+        """The config values with which megatron-core builds exactly this TP rank's heads."""
         total = self.atoms * self.group.size()
         return {
             "num_attention_heads": total * self.heads,
@@ -75,7 +78,11 @@ class SplitKvGroups:
         }
 
     def projection(self, spec: Any, inputs: int, outputs: int, **options: Any) -> nn.Module:
-        """Build a `linear_qkv` that holds this rank's rows and returns the requested `outputs`."""
+        """Build this rank's shard of `linear_qkv`, for KV groups that may span several TP ranks.
+
+        The layer holds only this rank's rows, but its output has the width that the attention
+        module asked for with `outputs`.
+        """
         from megatron.core.transformer.spec_utils import ModuleSpec, build_module
 
         degree, shared = self.group.size(), 2 * options["config"].kv_channels
@@ -88,10 +95,10 @@ class SplitKvGroups:
         return linear
 
     def _own(self, computed: Tensor, shared: int) -> Tensor:
-        """Turn the TP slot's projection output into the queries, keys and values of its heads.
+        """Turn this rank's rows of the QKV output into its heads' queries, keys and values.
 
-        `computed` is ``[sequence, batch, rows]``. `shared` is the number of channels of a group's
-        keys and values.
+        `computed` is ``[sequence, batch, rows]``. `shared` is the combined width of one KV group's
+        key and value.
         """
         rows = computed.shape[-1] // self.atoms
         computed, pool = _Pooled.apply(computed, self)
@@ -108,9 +115,10 @@ class SplitKvGroups:
         return torch.cat(found, dim=-1)
 
     def places(self, computed: Tensor, pool: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield each local part of a split KV group as a pair of views, into `computed` and `pool`.
+        """Yield matching views of this rank's QKV output, `computed`, and of the buffer `pool`.
 
-        `pool` holds all split groups, as ``[sequence, batch, groups, pieces, rows]``.
+        There is one pair for each local part of a KV group that spans several TP ranks. `pool`
+        holds all such groups for an all-reduce, as ``[sequence, batch, groups, pieces, rows]``.
         """
         parts = computed.unflatten(-1, (self.atoms, -1)).split([len(r) for _, r in self.runs], 2)
         for (group, run), part in zip(self.runs, parts, strict=True):
@@ -119,10 +127,10 @@ class SplitKvGroups:
 
 
 class _Pooled(torch.autograd.Function):
-    """The all-reduce that assembles the KV groups that span several TP ranks.
+    """The all-reduce that gathers the QKV outputs of KV groups that span several TP ranks.
 
-    It returns this rank's rows of the QKV output, and the assembled groups. The rows pass through,
-    so that the backward pass gets here even on a rank that has no part of a split group.
+    It returns its input unchanged, and the gathered groups. Returning the input makes every rank
+    run the backward all-reduce, even a rank that uses none of the gathered groups.
     """
 
     @staticmethod

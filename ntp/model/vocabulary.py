@@ -102,9 +102,10 @@ class VocabularyCrossEntropy(torch.autograd.Function):
 
 
 def local_numbers(owned: Sequence[Range], total: int, per_atom: int = 1) -> Tensor:
-    """Return a TP slot's local index for each of `total` items, or -1 if it lacks the item.
+    """Return a table from global indexes, such as token ids, to indexes in a TP rank's shard.
 
-    A sharding unit (atom) has `per_atom` items.
+    The table has `total` entries, with -1 for those that the rank does not own. Each sharding unit
+    in `owned` covers `per_atom` indexes.
     """
     numbers = torch.full((total,), -1, dtype=torch.long, device="cpu")
     mine = torch.cat(
@@ -115,9 +116,10 @@ def local_numbers(owned: Sequence[Range], total: int, per_atom: int = 1) -> Tens
 
 
 def split_padding(rows: Tensor, token_ids: int | None) -> tuple[Tensor, Tensor | None]:
-    """Split the `local_numbers` of a vocabulary into the real token ids and local padding rows.
+    """Separate the vocabulary's padding from `rows`, the table from token ids to local rows.
 
-    The second result is None if the TP slot has no padding.
+    Returns the table for the first `token_ids` ids, and this TP rank's padding rows, or None if it
+    has none.
     """
     if token_ids is None:
         return rows, None

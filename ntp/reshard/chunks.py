@@ -122,9 +122,9 @@ class Route:
 
 
 def in_turn(streams: Mapping[Route, Iterable[T]], size: int) -> Iterator[tuple[Route, T]]:
-    """Yield the items of one rank's message streams in the deadlock-free order of all ranks.
+    """Interleave a rank's messages to and from its peers, in an order that cannot deadlock.
 
-    `size` is the number of ranks.
+    All ranks follow the same global order. `size` is the number of ranks.
     """
 
     def turn(route: Route) -> tuple[int, int]:

@@ -37,8 +37,9 @@ such as weights or Adam moments."""
 class LayoutChange:
     """The change of a rank's weights and optimizer state from one parallel layout to the next.
 
-    The `present` state has buffers, and the `following` one has none yet. For each kind of state,
-    `gained` has the blocks that receive the elements that this rank lacks.
+    `present` is the current state, and `following` is the next one, whose buffers are not allocated
+    yet. `self.gained` has the receive buffers for the elements that this rank lacks, with one list
+    for the weights and one for each Adam moment.
     """
 
     def __init__(self, present: FlatState, following: FlatState, gained: Sequence[Boxes]) -> None:

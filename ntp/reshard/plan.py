@@ -49,7 +49,10 @@ class Move:
 
 
 def move_order(move: Move) -> tuple[int, int, str, int, int, int]:
-    """Return a shard transfer's sort key: target, axis, start, source. Replicated tensors lead."""
+    """Return the key that sorts shard transfers by target rank, axis, first unit and source rank.
+
+    A target's replicated tensors come before its other transfers.
+    """
     start = move.atoms.start if move.atoms else 0
     return (*move.target, move.axis or "", start, *move.source)
 
@@ -86,10 +89,11 @@ def owned_by(layout: ParallelLayout, axis: Axis, slot: SlotRef) -> tuple[Range, 
 
 
 class ReshardPlanner:
-    """The planner of one change of layout, for the surviving TP slots of each pipeline stage.
+    """The planner of the shard transfers from the layout `source` to the layout `target`.
 
-    `sizes` weights the axes when the sent elements are balanced. Most replicas have the same
-    surviving slots in all stages, so their needs and their own slots' sends are computed only once.
+    `sizes` gives the size of each kind of sharding unit, for balancing the senders' loads. Call
+    `plan` for each pipeline stage. A replica usually has the same surviving TP ranks in all stages,
+    so its results are cached.
     """
 
     def __init__(self, source: ParallelLayout, target: ParallelLayout, sizes: AtomSizes) -> None:
@@ -98,10 +102,10 @@ class ReshardPlanner:
         self._known: dict[tuple[int, frozenset[int]], tuple[list[Send], list[Need]]] = {}
 
     def plan(self, living: Living) -> ReshardPlan:
-        """Return the shard transfers that turn what survives of the source layout into the target.
+        """Return the shard transfers that build the target layout from the surviving TP ranks.
 
-        For every replica of the source, `living` has the TP slots whose process is alive and has
-        its state. Any other slot of the target starts empty. Raises NoHolder if state is lost, and
+        `living` maps each replica of the source layout to the TP ranks that still have their state.
+        All other ranks start empty. Raises NoHolder if no survivor holds a needed shard, and
         ValueError if the layouts and `living` do not match.
         """
         _check_living(self._source, self._target, living)
@@ -129,7 +133,7 @@ class ReshardPlanner:
     def _own_part(
         self, replica: ReplicaLayout, alive: frozenset[int]
     ) -> tuple[list[Send], list[Need]]:
-        """Return a replica's internal shard transfers, and what it must get from other replicas."""
+        """Return the transfers within a replica, and the shards that it needs from others."""
         before = self._replicas.get(replica.replica)
         needs = list(_needs(self._source, before, replica, alive))
         return (
@@ -168,7 +172,10 @@ def _needs(
     after: ReplicaLayout,
     alive: frozenset[int],
 ) -> Iterator[Need]:
-    """Yield the shard ranges that a replica's TP slots lack, split at full-TP shard bounds."""
+    """Yield the shard ranges that a replica's TP ranks must receive for their new layout.
+
+    A range is split where it crosses a boundary between the shards of the full TP degree.
+    """
     shards_before = (before or source.replicas[0]).shards.axes
     for slot in after.active:
         target = SlotRef(after.replica, slot)

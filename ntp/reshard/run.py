@@ -49,8 +49,8 @@ such as weights or Adam moments."""
 class BoxMove(NamedTuple):
     """A transfer of tensor slices (`boxes`) from `source` to `target`.
 
-    Each end is a rank and the index of one of that rank's states. Each box lies inside one block at
-    both ends.
+    A rank may hold several states, so `source` and `target` are (rank, index of the state) pairs.
+    On both ranks, each slice must lie within a single `StateBlock`.
     """
 
     source: tuple[int, int]

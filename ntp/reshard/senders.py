@@ -66,9 +66,10 @@ class NoHolder(ValueError):
 
 
 class Need(NamedTuple):
-    """The sharding units (`atoms`) that the TP slot `target` lacks for the new layout.
+    """A range of sharding units, `atoms`, that the TP rank `target` must receive in a reshard.
 
-    They lie within one full-TP shard, and within one range that the slot will own.
+    At the full TP degree, the whole range belongs to the rank `home`. In the new layout, it lies
+    within one of the ranges that `target` owns.
     """
 
     target: SlotRef
@@ -83,11 +84,12 @@ the range."""
 
 
 def balanced_counts(amount: int, unit: int, loads: Sequence[int]) -> tuple[int, ...]:
-    """Spread `amount` sharding units of `unit` elements over senders that already have `loads`.
+    """Return how many of `amount` sharding units each sender should send, to balance their loads.
 
-    Returns the number of atoms for each sender, by water-filling: the loads that get atoms end
-    within one atom of each other. Ties go to the earlier sender. The result is exact, and the cost
-    does not depend on `amount`.
+    Each unit has `unit` elements, and `loads` has the elements that each sender already sends. The
+    least loaded senders are filled up first, until their loads are within one unit of each other.
+    Ties go to the earlier sender. The result is exact, and the running time does not depend on
+    `amount`.
     """
     order = sorted(range(len(loads)), key=lambda index: (loads[index], index))
     # Find how many of the lowest loads receive something, and the level to which they are filled.
@@ -110,10 +112,11 @@ def balanced_counts(amount: int, unit: int, loads: Sequence[int]) -> tuple[int, 
 def sends_from_others(
     needs: Sequence[Need], source: ParallelLayout, living: Living, sizes: AtomSizes
 ) -> list[Send]:
-    """Choose a surviving sender for all missing shards (`needs`), in another replica if possible.
+    """Choose senders for the missing shards that a replica cannot supply from its own ranks.
 
-    The senders are TP slots of the layout `source`. `needs` are those that `sends_within_replica`
-    left over, replica by replica. Raises NoHolder if no slot has a part of them.
+    `needs` has the shards that `sends_within_replica` left over, ordered by replica. The senders
+    are surviving TP ranks of the layout `source`, in another replica if possible. Raises NoHolder
+    if some shard has no surviving holder.
     """
     sends: list[Send] = []
     by_home: dict[int, list[Need]] = defaultdict(list)
@@ -142,10 +145,10 @@ def _elements(need: Need, sizes: AtomSizes) -> int:
 def sends_within_replica(
     needs: Sequence[Need], replica: ReplicaLayout, alive: frozenset[int], sizes: AtomSizes
 ) -> tuple[list[Send], list[Need]]:
-    """Choose senders for a replica's missing shards among its own `alive` TP slots, if possible.
+    """Choose senders for a replica's missing shards among its own surviving TP ranks, `alive`.
 
-    `replica` is the replica's source layout. Returns the sends of its slots, and the missing shards
-    that other replicas must send.
+    `replica` is the replica's old layout. Returns these transfers, and the remaining shards, which
+    other replicas must send.
     """
     active = frozenset(replica.active)
     near: list[tuple[Need, int, Range]] = []
@@ -182,7 +185,7 @@ def sends_within_replica(
 def _in_even_parts(
     needs: Sequence[Need], senders: Sequence[SlotRef], sizes: AtomSizes
 ) -> Iterator[Send]:
-    """Concatenate the missing shard ranges, and cut them into an equal part for each sender."""
+    """Divide the sending of the missing shards evenly among `senders`, in consecutive parts."""
     units = {axis: sizes.of(axis) for axis in {need.axis for need in needs}}
     total = sum((atoms.stop - atoms.start) * units[axis] for _, axis, atoms, _ in needs)
     index = begin = 0
@@ -210,9 +213,10 @@ def _from_adopters(
     sizes: AtomSizes,
     sent: Counter[SlotRef],
 ) -> Iterator[Send]:
-    """Spread the missing shard ranges over all TP slots that hold them, and update `sent`.
+    """Choose senders for missing shards among the TP ranks that took them over after a failure.
 
-    The amounts that the slots send are kept balanced.
+    The senders' loads are kept balanced. `sent` counts the elements that each rank sends, and is
+    updated.
     """
     for need in needs:
         stock = [

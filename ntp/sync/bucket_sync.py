@@ -1,17 +1,19 @@
-"""The gradient sync of one bucket, from complete local gradients to sums over all replicas.
+"""The gradient sync of one DDP bucket, from complete local gradients to sums over all replicas.
 
-`ntp.layout.roles` defines which replicas take part in which collective. The sync is a generator of
-five steps, and data moves between the steps:
+Replicas with the same layout form optimizer instances, and reduce their gradients in collectives.
+Any other replica, usually one with a reduced TP degree, is a *guest* (`ntp.layout.roles`). The sync
+is a generator of five steps, and data moves between the steps:
 
-1. Guests (replicas in no optimizer instance) send their gradients to an instance, and each
-   optimizer instance starts a reduce-scatter.
+1. Each guest sends its gradients to an optimizer instance, and each instance starts a
+   reduce-scatter.
 2. Each rank adds the received gradients to its shard, and starts the all-reduce across instances.
 3. The contributions to the all-reduce are added up.
-4. The complete sums are sent to guests that have an optimizer, and to the mirrors of experts.
-5. Those guests and mirrors receive the sums.
+4. The complete sums are sent to guests that have an optimizer, and to ranks that keep a backup of
+   experts.
+5. Those ranks receive the sums.
 
-If no work precedes the all-reduce or the message to a mirror, it starts in step 1. Each step waits
-only for earlier steps of other ranks.
+The all-reduce, or the message to a backup, already starts in step 1 if no other work must precede
+it. Each step waits only for earlier steps of other ranks.
 """
 
 from __future__ import annotations
@@ -94,10 +96,11 @@ class BucketSync:
             to_hosts.send()
 
     def _send_sums(self, given: list[Message], taken: list[Message]) -> SentinelExchange:
-        """Start sending the reduced gradients to guest replicas and to experts' backups (mirrors).
+        """Start sending the summed gradients to the ranks that are outside the collectives.
 
-        A guest gets the reduced gradients only after it has sent all of its own, so it receives
-        them into the same buffer.
+        These ranks keep backups of experts, or belong to a replica with a different layout. Such a
+        replica gets the sums only after it has sent all its own gradients, so it receives them into
+        the same buffer.
         """
         sends, receives = list(self.mirrors), list(self.mirrored)
         if self.bucket.part is None:

@@ -26,13 +26,13 @@ class Bundle:
     views: Sequence[Tensor]
 
     def empty(self) -> Message:
-        """Return a message for these views with an uninitialized buffer."""
+        """Allocate an uninitialized message with as many elements as the tensors in `views`."""
         return Message(self.peer, self.views[0].new_empty(sum(map(Tensor.numel, self.views))))
 
     def packed(self, out: Message | None = None) -> Message:
-        """Return a message with the views' values, copied into `out` if given.
+        """Pack the tensors in `views` into one message, reusing `out` if it is given.
 
-        A single contiguous view is used directly, without a copy.
+        A single contiguous tensor is used directly, without a copy.
         """
         if self._is_in_place:
             return Message(self.peer, self.views[0].view(-1))
@@ -41,12 +41,12 @@ class Bundle:
         return message
 
     def store(self, message: Message) -> None:
-        """Copy a message into the views, unless it already uses their memory."""
+        """Copy a received message into the tensors in `views`, unless it was received in place."""
         if message.tensor.data_ptr() != self.views[0].data_ptr():
             torch._foreach_copy_(list(self.views), self._parts(message))
 
     def add(self, message: Message) -> None:
-        """Add a message to the views."""
+        """Add the values of a received message to the local tensors in `views`."""
         torch._foreach_add_(list(self.views), self._parts(message))
 
     @property
@@ -78,9 +78,9 @@ class Peers:
     def bundles(self, bucket: DdpBucket, buffer: Tensor, turn: int) -> list[Bundle]:
         """Return this rank's point-to-point messages for a bucket's gradients or parameters.
 
-        A guest replica is outside the data-parallel collectives. Each of its ranks has a message
-        for each rank of the hosting optimizer instance that holds some of the same elements. The
-        hosting ranks have the matching messages.
+        A replica outside the data-parallel collectives, such as a reduced-TP one, exchanges the
+        bucket with one optimizer instance. There is a message for each pair of ranks on the two
+        sides that hold some of the same elements.
         """
         others = list(self._others(turn))
         own = list(bucket.blocks(buffer, None if self.is_guest else bucket.part)) if others else []

@@ -36,12 +36,14 @@ from everstep.ntp.reshard.layout_change import free
 
 
 class DdpBucket:
-    """A DDP for the model's `tensors` that `specs` name.
+    """One gradient bucket, with its own instance of megatron-core's DistributedDataParallel (DDP).
 
-    A backup copy (mirror) of experts has no such tensors. `part` is the optimizer shard that this
-    rank updates, or None for the whole bucket. `gradients` and `parameters` are DDP's buffers,
-    which start as zeros. `own_gradients` is the shard's slice of `gradients`. For a bucket of
-    frozen tensors, both gradient tensors are empty.
+    `specs` names the bucket's tensors, which are looked up in the model's `tensors`. A backup of
+    another rank's experts has no tensors in the model. `part` is the optimizer shard that this rank
+    updates, or None for the whole bucket.
+
+    `gradients` and `parameters` are DDP's buffers, which start as zeros. `own_gradients` is the
+    shard's slice of `gradients`. For a bucket of frozen tensors, both gradient tensors are empty.
     """
 
     def __init__(
@@ -113,10 +115,10 @@ class DdpBucket:
             )
 
     def begin(self, passes: int, ready: Callable[[], None]) -> None:
-        """Arrange to call `ready` once `passes` backward passes have added to every gradient.
+        """Make DDP call `ready` once `passes` backward passes have accumulated into the bucket.
 
-        DDP would learn these counts from its first step, but here they change from step to step,
-        and an interrupted step leaves them partly counted.
+        DDP normally learns the number of passes in its first step. Here the number changes from
+        step to step, and an interrupted step leaves DDP's counters incomplete.
         """
         state, self._group.on_ready = self._state, ready
         counts = dict.fromkeys(state.params, passes if self.update is Update.GRADIENT else 0)
@@ -135,8 +137,9 @@ class DdpBucket:
     def unhook(self) -> None:
         """Stop accumulating gradients in this bucket.
 
-        DDP's hooks cannot be removed. They are freed with autograd's accumulators, unless the next
-        DDP of these tensors takes over the accumulators first.
+        DDP's backward hooks cannot be removed, so they are disabled. They are freed together with
+        autograd's AccumulateGrad nodes, unless a new DDP of the same tensors keeps those nodes
+        alive.
         """
         self._ddp.param_to_bucket_group.clear()
         self._ddp.grad_accs.clear()
@@ -154,7 +157,10 @@ def _ignore(*_: Tensor) -> None:
 
 
 class _DataParallelGroup(dist.ProcessGroup):
-    """The data-parallel group of a DDP, which calls only these methods, each with one bucket."""
+    """A stand-in for DDP's data-parallel group, which passes a bucket's collectives to callbacks.
+
+    It implements only the methods that DDP calls.
+    """
 
     def __init__(self, part: OptimizerShard) -> None:
         super().__init__(part.number, part.count)  # type: ignore[call-arg]

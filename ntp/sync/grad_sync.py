@@ -70,15 +70,15 @@ class _Step:
 
 
 class GradientSync:
-    """The in-place sum of one rank's gradients with those of all replicas, in every step.
+    """The reduction of one rank's gradients over all data-parallel replicas, in place.
 
-    `syncs` are in launch order, and a frozen pipeline stage has none. `queues` is true if the
-    groups run their operations in a single order, as NCCL does. `gather` fetches the parameters if
-    the optimizer is distributed. The gradients of the tensors in `late` are not complete before
-    `finish`.
+    - `syncs` has the reduction of each bucket, in launch order. A frozen pipeline stage has none.
+    - `queues` is true if the process groups queue their operations in a single order, as NCCL does.
+    - `gather` all-gathers the parameters if the optimizer is distributed.
+    - `late` names the tensors whose gradients are not complete until `finish`.
 
-    Each step calls `gather_parameters` and `begin`, runs its passes, and calls `finish`. After an
-    error or `abandon`, the groups must be rebuilt before the next step.
+    Each step calls `gather_parameters` and `begin`, runs forward and backward, and calls `finish`.
+    After an error or `abandon`, the process groups must be rebuilt before the next step.
     """
 
     def __init__(
@@ -97,7 +97,10 @@ class GradientSync:
 
     @property
     def unmixed(self) -> bool:
-        """Whether a step is in progress whose gradients are valid and only from this replica."""
+        """Whether the current step's gradients are valid and not yet summed with other replicas'.
+
+        The value is False between steps.
+        """
         step = self._step
         if step is None or step.mixed:
             return False
@@ -114,10 +117,11 @@ class GradientSync:
             self._gather.start()
 
     def begin(self, passes: int, held: Callable[[], bool] = lambda: False) -> None:
-        """Start the sync of a step that has this many backward `passes`.
+        """Prepare the gradient sync for a step with `passes` backward passes.
 
-        Before a hook launches a bucket, it asks `held` whether the step will be abandoned, in which
-        case `finish` will not follow. If there are no passes, `finish` launches all buckets.
+        The backward hooks call `held` before they start a bucket's reduction. It returns true if
+        the step will be abandoned, without a call of `finish`. If `passes` is 0, `finish` starts
+        all reductions.
 
         Raises RuntimeError if a peer was lost before it received all messages of the last step.
         """

@@ -31,7 +31,7 @@ ALIGNMENT: Final = 16
 
 
 class Held(NamedTuple):
-    """A block of a tensor, with a view of this rank's `values` for that block."""
+    """A slice of a global tensor, `block`, and a view of this rank's `values` for that slice."""
 
     block: Block
     values: Tensor
@@ -52,7 +52,10 @@ class Route(NamedTuple):
 
 
 class Packed(NamedTuple):
-    """The buffer of one `message`, with `pairs` of each tensor view and its part of that buffer."""
+    """A `message` that carries several tensors in one buffer.
+
+    `pairs` matches each local tensor with its part of the buffer.
+    """
 
     flow: str
     message: Message
@@ -60,7 +63,7 @@ class Packed(NamedTuple):
 
     @classmethod
     def of(cls, route: Route, buffer: Tensor) -> Packed:
-        """Lay out the tensor views of one message (a route) at the start of a byte buffer."""
+        """Assign each tensor of `route` its part of a message at the start of the byte `buffer`."""
         *starts, size = route.offsets
         parts = (
             buffer[start : start + view.nbytes].view(view.dtype).view(view.shape)
@@ -70,7 +73,7 @@ class Packed(NamedTuple):
         return cls(route.flow, message, list(zip(route.views, parts, strict=True)))
 
     def pack(self) -> None:
-        """Copy the views into the message."""
+        """Copy the local tensors into the message's buffer."""
         for view, part in self.pairs:
             part.copy_(view)
 
@@ -78,9 +81,10 @@ class Packed(NamedTuple):
 def routes(
     flow: str, own: Sequence[Held], peers: Mapping[int, Sequence[Block]], gives: bool
 ) -> list[Route]:
-    """Return the messages in which a rank sends (`gives`) or receives its `own` tensor blocks.
+    """Return the messages that carry a rank's tensor slices, `own`, to or from its `peers`.
 
-    The blocks belong to one flow of weights or gradients.
+    The rank sends if `gives` is true, and otherwise receives. `flow` names the kind of weights or
+    gradients in the messages.
     """
     blocks, found = [held.block for held in own], []
     for peer, theirs in peers.items():
@@ -122,9 +126,9 @@ class Link:
 
 
 class AllAtOnce:
-    """A full-TP rank's exchange of weights or gradients with reduced-TP guests, in one batch.
+    """A full-TP rank's side of the exchange of weights or gradients with reduced-TP replicas.
 
-    It never blocks the host.
+    All messages are started in one NCCL batch, and the CPU never waits for them.
     """
 
     def __init__(self, link: Link, all_routes: Sequence[Route]) -> None:
@@ -145,10 +149,10 @@ class AllAtOnce:
         self._work = self._link.post(receives=self._messages) if self._messages else None
 
     def add(self, flow: str, factor: Tensor | None = None) -> None:
-        """Add the values received from reduced-TP guests, times `factor`, to the local tensors.
+        """Add the values received from reduced-TP replicas, times `factor`, to the local tensors.
 
-        This may be repeated. All copies of an element add the same numbers in the same order, so
-        they stay bitwise equal.
+        This may be called several times for the same messages. Ranks that hold the same element add
+        the same numbers in the same order, so their copies stay bitwise equal.
         """
         self.wait()
         pairs = (pair for packed in self._packed if packed.flow == flow for pair in packed.pairs)
@@ -189,6 +193,6 @@ class OneByOne:
 
 
 def buffer_for(all_routes: Iterable[Route]) -> Tensor:
-    """Return a buffer that is large enough for any one of these messages."""
+    """Allocate a GPU byte buffer that fits the largest message in `all_routes`."""
     size = max((route.offsets[-1] for route in all_routes), default=0)
     return torch.zeros(size, dtype=torch.uint8, device="cuda")
