@@ -98,7 +98,7 @@ class RankFaults:
         return 1.0 if fault is None else fault.argument("factor") or math.nan
 
     def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:
-        """Flip a bit in the first element of the master `weights`, if a bitflip fault is due."""
+        """Inject a bit flip into the first master weight, if one is scheduled for `step`."""
         if (fault := self._take(step, FaultInjection.BITFLIP)) is not None:
             given = fault.argument("bit")
             first = weights().detach().view(-1)[:1].view(torch.uint8)

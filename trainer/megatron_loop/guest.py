@@ -70,7 +70,7 @@ class GuestRank:
         self.has_computed = False
 
     def model_built(self, model: list[Any]) -> Progress:
-        """Wait for the full-TP replicas' starting step and sample counters, and return them."""
+        """Wait until rank 0 sends the step and sample counts to start from, and return them."""
         self._model = model
         self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD))
         self._watch.time_model(model)

@@ -62,12 +62,13 @@ class GuestCheck:
         """Handle the steps that this rank has just reported as committed."""
 
     def dismiss(self, *, pauses: bool) -> None:
-        """Handle the end of the last step before the ranks exit or restart."""
+        """Do nothing. Subclasses use this hook, which runs before the ranks exit or restart."""
 
     def _why_no_guests(self, callback: str) -> str:
-        """Return a reason, not visible in the flags, why no replica can run at reduced TP.
+        """Return why the script or its model cannot run at a reduced TP degree, or "".
 
-        One rank per pipeline stage checks.
+        This finds the obstacles that the command-line flags do not show. Only one rank of each
+        pipeline stage runs the check.
         """
         plan, place = self._assignment.plan, self._assignment.place
         is_first = (place.replica, place.slot) == (plan.full_tp_replicas[0], 0)
@@ -143,9 +144,10 @@ class GuestExchange(GuestCheck):
         self._is_receiving = False
 
     def last_microbatch_begins(self) -> None:
-        """Start to receive reduced-TP replicas' gradients, overlapped with the last microbatch.
+        """Start receiving the gradients of the replicas that run at a reduced TP degree.
 
-        A rerun of the step reuses the gradients that have arrived.
+        The transfer overlaps with this rank's last microbatch. If Megatron reruns the step, the
+        gradients that have already arrived are reused.
         """
         if not self._is_receiving:
             self._gradients.receive()

@@ -56,7 +56,11 @@ class LoggedSteps:
         return chosen
 
     def note(self, **header: str | int) -> None:
-        """Record TensorBoard's `event_file`, W&B's `offline_file`, or where logging `begins`."""
+        """Append header fields to this process's record of what it has logged.
+
+        The fields are `event_file` (TensorBoard's file), `offline_file` (W&B's file) and `begins`
+        (the iteration at which logging begins).
+        """
         self._append([header])
 
     def add(self, marks: Sequence[Mark]) -> None:

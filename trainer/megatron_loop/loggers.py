@@ -151,9 +151,9 @@ class Loggers:
         self._written = self._thread.submit(self._write)
 
     def once_written(self, call: Call) -> Any:
-        """Run `call` once the finished iterations' logs are on disk, or after `PATIENCE_SECONDS`.
+        """Wait until the logs of all finished iterations are on disk, and then run `call`.
 
-        Any thread may call this method.
+        The wait lasts at most `PATIENCE_SECONDS`. Any thread may call this method.
         """
         written, overdue = self._written, self._overdue
         if written is not None and (overdue is None or overdue.done()):

@@ -29,7 +29,10 @@ class OwnTime:
         self._calls, self._stride = 0, 1
 
     def step_begins(self) -> None:
-        """Start timing a step, assuming that it makes as many calls as the previous step."""
+        """Start timing a sample of the attention calls in a new step.
+
+        The number of calls in the previous step determines how far apart the timed calls are.
+        """
         self._samples, self._stride, self._calls = [], max(1, self._calls // SAMPLES), 0
 
     def timed(self, work: Callable[[], Any]) -> Any:
@@ -48,9 +51,10 @@ class OwnTime:
         return result
 
     def step_ends(self) -> Callable[[], float]:
-        """Stop timing the step, and return a function for a background thread to call.
+        """Stop timing the step, and return a function that reads the measured GPU time.
 
-        The function returns the seconds of the shortest timed call, or 0 if no call was timed.
+        Call that function in a background thread. It returns the duration of the shortest timed
+        call in seconds, or 0 if no call was timed.
         """
         samples, self._samples = self._samples or [], None
         return partial(_shortest, samples)

@@ -1,9 +1,9 @@
-"""Reruns a step from its snapshot when Megatron's rerun state machine would end the job.
+"""Reruns a step in new processes when Megatron's rerun state machine would end the job.
 
-The ranks report an anomaly, and wait to be killed. The controller starts new ranks from the
-snapshot before the step, and replaces the suspect GPUs if other GPUs are available. The plan's
-`pending_rerun` tells the new ranks about the step. `verdict` then derives the diagnosis from
-Megatron's checks.
+The ranks report the anomaly, such as a NaN, to the controller and wait to be killed. The controller
+replaces the suspect GPUs if other GPUs are available, and starts new ranks from the in-memory
+snapshot taken before the step. The new ranks learn from `Plan.pending_rerun` that the step is a
+rerun. `verdict` then derives the diagnosis from Megatron's checks.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ MOST_RANKS_NAMED: Final = 8
 class Verdict(NamedTuple):
     """The diagnosis and remedy for a NaN or spike that Megatron's rerun state machine detected.
 
-    `reason` is part of a sentence. That sentence first names the ranks that rejected a result, if
-    any did.
+    `reason` is a clause for the log message, where it follows the list of any ranks that rejected
+    the step's result.
     """
 
     diagnosis: Diagnosis
@@ -48,11 +48,12 @@ def verdict(
     pending_rerun: PendingRerun | None,
     knows_history: bool,
 ) -> Verdict | None:
-    """Return the diagnosis and remedy for a step's NaN and spike checks, or None if all is well.
+    """Diagnose a step from Megatron's NaN and spike checks, and choose a remedy.
 
-    `rejecting` are the workers that rejected the step's result. `pending_rerun` is set if the
-    controller had this step rerun to check an earlier result. `knows_history` says whether
-    Megatron's checks for large values still have the values of earlier steps.
+    Returns None if there is nothing to report. `rejecting` are the workers whose checks failed.
+    `pending_rerun` is set if this step is a rerun that the controller ordered to verify an earlier
+    result. `knows_history` is true if Megatron's spike checks still have the values of earlier
+    steps to compare with.
     """
     undecided, halt = Diagnosis.UNDECIDED, Remedy.HALT
     if finding is Finding.TOLERATED:

@@ -65,10 +65,10 @@ class Restore:
         return found[0]
 
     def values_at(self, position: str) -> Iterator[dict[str, Any]]:
-        """Yield the saved host-side state, such as data loader positions, of matching ranks.
+        """Yield the CPU state, such as data loader positions, that the ranks at `position` saved.
 
-        A rank matches if its model-parallel coordinates begin with `position`. The nearest comes
-        first.
+        `position` is a prefix of a rank's model-parallel coordinates. The ranks closest to this one
+        come first.
         """
         for number in range(self._reader.world_size):
             if number == len(self._indexes):

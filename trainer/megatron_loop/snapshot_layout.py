@@ -41,9 +41,10 @@ class Form(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Region(NamedTuple):
-    """A flat range of a `parameter`'s weight or of one of its optimizer state tensors (`kind`).
+    """A contiguous slice of a flattened weight or optimizer state tensor.
 
-    It holds the `values` from element `start` on.
+    `parameter` names the parameter, and `kind` says which of its tensors this is. `values` is the
+    slice, which begins at element `start`.
     """
 
     parameter: str
@@ -110,10 +111,11 @@ def in_pieces(tensors: Iterable[Tensor]) -> list[list[Tensor]]:
 
 
 def divide(sizes: Sequence[int], part: int, parts: int) -> Iterator[range]:
-    """Yield the elements of each tensor that rank `part` saves, if `parts` ranks have equal copies.
+    """Split tensors evenly among `parts` ranks, and yield rank `part`'s range of each tensor.
 
-    `sizes` are the tensors' sizes. The tensors are split as if they were concatenated, so a rank
-    has few regions however many ranks there are.
+    The ranks hold identical copies, so each saves only its own ranges. `sizes` are the tensors'
+    sizes. The tensors are split as if they were concatenated, which keeps the number of ranges per
+    rank small.
     """
     total = sum(sizes)
     begin, end = total * part // parts, total * (part + 1) // parts

@@ -58,12 +58,12 @@ class LargeState(Protocol):
     """The weights and optimizer state, provided by `adapter.optimizer_state.OptimizerState`."""
 
     def addresses(self) -> list[int]:
-        """Return the tensors' memory addresses, which change whenever `regions` changes."""
+        """Return the state tensors' addresses, a cheap way to detect a change in `regions`."""
 
     def regions(self) -> list[Region]:
-        """Return the flat ranges of weights and optimizer state that this rank saves.
+        """Return the slices of the flattened weights and optimizer state that this rank saves.
 
-        Like `addresses`, this raises StateUnsupported.
+        Raises StateUnsupported if a snapshot cannot hold the state, as does `addresses`.
         """
 
     def weights(self) -> Iterator[tuple[str, Tensor]]:
@@ -74,7 +74,7 @@ class Memory(Protocol):
     """The agent's shared memory, as `elastic.snapshots.client.SnapshotWriter` provides it."""
 
     def memory(self, slot: int, size: int) -> mmap.mmap:
-        """Return the mapped shared memory of one of this rank's snapshot buffers (slots)."""
+        """Return the shared memory of this rank's snapshot buffer number `slot`."""
 
     def finalize(self, slot: int, step: int, index: bytes) -> None:
         """Mark the snapshot shard in buffer `slot` complete, and wait until it is on two nodes."""
@@ -85,9 +85,10 @@ class Memory(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SmallState:
-    """The part of a snapshot other than weights and optimizer state, such as random states.
+    """The part of a snapshot other than weights and optimizer state, such as RNG states.
 
-    Its `tensors` are the live ones. See `snapshot_layout.Index`.
+    `tensors` are the tensors that training uses, not copies. `snapshot_layout.Index` describes the
+    other fields.
     """
 
     position: str
@@ -110,10 +111,11 @@ class _Slot:
 
 
 class Snapshots:
-    """The in-memory snapshots of this rank's state. Only the training thread calls the methods.
+    """The copies of this rank's training state in host memory, from which the job recovers.
 
-    If `is_complete` finds that a snapshot cannot hold this rank's state, it stores the reason in
-    `problem`. All ranks then set `are_on` to False.
+    Only the training thread calls the methods. If the state contains something that cannot be
+    copied, `is_complete` stores the reason in `problem`, and all ranks then turn snapshots off by
+    setting `are_on` to False.
     """
 
     def __init__(self, state: LargeState, memory: Memory, *, are_on: bool = True) -> None:
@@ -155,7 +157,7 @@ class Snapshots:
                 raise WeightsNotFinite(step, name)
 
     def before_update(self) -> None:
-        """Make all kernels launched from now on wait for the snapshot's copy to the host."""
+        """Make later kernels wait until the training state has been copied to host memory."""
         if self._launched is not None:
             self._is_awaited.set()
             with suppress(StateUnsupported):
@@ -290,5 +292,5 @@ def _is_weight(kind: str, values: Tensor) -> bool:
 
 
 def _sum(values: Tensor) -> Tensor:
-    """Return the sum, which is finite only if all values are, and needs no temporary memory."""
+    """Sum a tensor to check it for NaN and infinity without allocating temporary memory."""
     return values.sum(dtype=torch.float32)

@@ -22,9 +22,9 @@ PLACE: Final = "a call that holds Python's lock"
 
 
 class StandIn:
-    """The substitute heartbeats for one rank, which sends its own every `interval` seconds.
+    """Builds heartbeats on behalf of a rank that is too busy to send its own.
 
-    This class does no I/O.
+    The rank normally sends a heartbeat every `interval` seconds. This class does no I/O.
     """
 
     def __init__(self, interval: float) -> None:
@@ -37,7 +37,7 @@ class StandIn:
         self._heard = heartbeat, now
 
     def heartbeat(self, now: float, cpu_seconds: float) -> Heartbeat | None:
-        """Return the heartbeat to send on behalf of the rank, or None.
+        """Return a substitute heartbeat if the rank is silent but still uses the CPU, or None.
 
         `cpu_seconds` is the CPU time that the rank has used since it started.
         """

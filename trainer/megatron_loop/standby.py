@@ -27,10 +27,11 @@ from everstep.trainer.script import code_changes, snapshot
 
 @dataclass(frozen=True, slots=True)
 class Standby:
-    """The inputs of a standby process, which imports Megatron ahead of time and becomes a rank.
+    """The arguments of a process that imports Megatron in advance and later becomes a rank.
 
-    The job's code is the code snapshot `first_code` with the changes in `files`. `assignment` is
-    set if the process was assigned its rank before it replaced itself with a new interpreter.
+    `first_code` is the copy of the user's code that the job started with, and `files` encodes the
+    later changes to it. The process may restart its interpreter to load changed code. `assignment`
+    then preserves the rank that it had already been given.
     """
 
     job: str

@@ -56,7 +56,10 @@ class StepReports:
         return peak_flops(self._assignment.config, self._device, library.current().arguments())
 
     def take_over(self, unreported: tuple[StepDone, ...]) -> None:
-        """Queue the unreported steps that were stored in a loaded snapshot."""
+        """Queue the step reports that the previous ranks had not sent before the restart.
+
+        They come from the snapshot that this rank has loaded.
+        """
         assignment, now = self._assignment, self._assignment.spec.clock.now()
         for done in unreported:
             own = replace(done, member=assignment.spec.member, own_seconds=0.0)
@@ -67,7 +70,7 @@ class StepReports:
             self._waiting[done.step] = self._thread.submit(replace, own)
 
     def add_evaluation(self, losses: dict[str, Tensor], seconds: float) -> None:
-        """Record an evaluation, which is reported with the step that starts from its weights."""
+        """Record an evaluation's loss and duration, to be reported with the next step."""
         self._valid_loss, self._valid_seconds = next(iter(losses.values()), None), seconds
 
     def add_save(self, seconds: float) -> None:
@@ -77,9 +80,10 @@ class StepReports:
     def add(
         self, step: int, logged: Logged, started_at: float, own_seconds: Callable[[], float]
     ) -> StepDone:
-        """Queue a finished step, and return its report without the values still on the GPU.
+        """Queue the report of a finished step, and return a preliminary version of it.
 
-        `own_seconds` is called in a background thread.
+        That version lacks the metrics that are still on the GPU. A background thread adds them, and
+        calls `own_seconds` to get the timing for straggler detection.
         """
         assignment, now = self._assignment, self._assignment.spec.clock.now()
         gpus, peak = gpus_of(assignment.config, assignment.plan), self._peak_flops
@@ -115,7 +119,7 @@ class StepReports:
         return done
 
     def news(self) -> Callable[[], bytes]:
-        """Return a function that encodes the new step metrics, to send in the ranks' next vote."""
+        """Return a function that serializes the step metrics not yet sent to the other ranks."""
         fresh = [done for step, done in self._waiting.items() if step > self._announced]
         self._announced = max(self._waiting, default=self._announced)
         return lambda: msgspec.msgpack.encode(
@@ -132,9 +136,11 @@ class StepReports:
             pending.result()
 
     def report(self, committed: int, *, is_saved: bool = False) -> list[StepDone]:
-        """Report the steps up to `committed` whose metrics have arrived, and return their reports.
+        """Send the controller the reports of all steps up to `committed`, and return them.
 
-        `is_saved` means that a checkpoint commits the step, which may not be in any snapshot yet.
+        Steps whose metrics have not arrived yet are reported later. `is_saved` is true if step
+        `committed` is safe in a checkpoint, in which case it may not be in an in-memory snapshot
+        yet.
         """
         awaited, reported = self._assignment.reports_for_all, []
         for step in [step for step in self._metrics if step <= committed]:

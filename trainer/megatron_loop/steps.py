@@ -60,9 +60,10 @@ class HostMemoryShort(RuntimeError):
 
 
 class Steps:
-    """The hooks that take snapshots, vote and save between the steps of a rank at full TP.
+    """The hooks that run between Megatron's steps to take snapshots and save checkpoints.
 
-    It implements `adapter.loop.Listener`. Create it before the script runs.
+    They also run the votes by which the ranks agree on these actions. Ranks of reduced-TP replicas
+    do not use them. The class implements `adapter.loop.Listener`. Create it before the script runs.
     """
 
     def __init__(
@@ -143,10 +144,10 @@ class Steps:
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESHARD))
 
     def training_begins(self) -> None:
-        """Set up snapshots, and commit one if the state came from a snapshot.
+        """Set up the in-memory snapshots of the training state before the first step.
 
-        The restored snapshot may be on one node only, so a new one is committed before the first
-        step.
+        If the state was restored from a snapshot, that snapshot may exist on only one node. The
+        ranks therefore take a new one, and wait until it is on two nodes.
         """
         assignment = self._assignment
         memory = SnapshotWriter(
@@ -182,7 +183,7 @@ class Steps:
     # A step.
 
     def step_begins(self, step: int) -> None:
-        """Start a step. Before the first step, save a checkpoint if one is still pending."""
+        """Start a step. Before this process's first step, save any checkpoint that is due."""
         if self._owes_checkpoint or self._assignment.snapshots.saves_first:
             self._owes_checkpoint = False
             self._loop.save()
@@ -201,7 +202,7 @@ class Steps:
         self._snapshots.before_update()
 
     def step_logged(self, step: int, logged: Logged) -> None:
-        """Keep the step's metrics until the step is committed."""
+        """Queue a step's metrics, which are reported once the step can survive a failure."""
         self._done = step
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
         self._loggers.add_speed(done, logged.tensorboard_interval, self.votes.peak_memory)
@@ -232,7 +233,12 @@ class Steps:
         self._unfinalized.append(step)
 
     def step_ends(self, step: int, is_last: bool) -> bool:
-        """Act on the ranks' last vote to commit, save or stop, vote again, and take a snapshot."""
+        """Finish a step, and return whether training must exit early.
+
+        This carries out what the ranks agreed on in their previous vote: to commit a snapshot, save
+        a checkpoint, pause or exit. If training continues, it starts the next vote and takes an
+        in-memory snapshot.
+        """
         assert self._snapshots is not None
         self._watch.show(Activity.VOTE)
         agreed = self._count_vote()

@@ -188,9 +188,9 @@ class Supervisor:
             self._send(*messages)
 
     def _kill(self, rank: Child) -> None:
-        """Kill the rank, and make the worker's own heartbeats say that it awaits a plan.
+        """Kill the rank's process, and report in heartbeats that this worker is idle.
 
-        If they still showed the rank's startup, the agent would conclude that the startup hangs.
+        If the heartbeats still showed the rank as starting, the node's agent would report a hang.
         """
         self._show(Activity.AWAITING_PLAN, 0)
         rank.kill()
@@ -258,7 +258,7 @@ class Supervisor:
         return [self._agent, *(child.connection for child in self._children)]
 
     def _show(self, activity: Activity, generation: int) -> None:
-        """Set the activity that the worker reports in heartbeats while no rank sends any."""
+        """Set the activity shown in this worker's heartbeats while its rank sends none."""
         self._log.begin(activity, 0, time.monotonic(), generation=generation, cold=True)
 
     def _check_gpu(self) -> tuple[int, str, str]:

@@ -20,10 +20,10 @@ the launcher code that it needs."""
 
 
 class UpdateChecker:
-    """Validates an `everstep update` request (`order`) in the process `child`, within `seconds`.
+    """Validates an `everstep update` request in a child process, with a timeout of `seconds`.
 
-    The child closes the connections `others`. Its connection becomes readable when `result` is
-    ready.
+    `order` contains the request. `others` are inherited connections that the child must close.
+    `child.connection` becomes readable when `result` can be called.
     """
 
     def __init__(

@@ -16,10 +16,10 @@ import torch.distributed as dist
 
 
 class Result(NamedTuple):
-    """The result of a vote among all ranks.
+    """The result of a vote by which all ranks agree on actions, such as saving a checkpoint.
 
-    `words` is the union of the strings that the ranks voted for. `news` has the step metrics from
-    the last rank, and `peak_memory` is the highest peak GPU memory of any rank.
+    `words` names every action that at least one rank voted for. `news` has the encoded step metrics
+    from the last rank, and `peak_memory` is the highest peak GPU memory of any rank.
     """
 
     words: frozenset[str]
@@ -49,10 +49,10 @@ class Votes:
         news: Callable[[], bytes] = bytes,
         peak_memory: int = 0,
     ) -> Future[Result]:
-        """Vote for the strings `words` in the vote `name`, and return a future of the result.
+        """Submit this rank's ballot for the vote called `name`, and return a future of the result.
 
-        `words` must be among `choices`, which must be the same on all ranks. The last rank, which
-        has the loss, also sends the other ranks the bytes that `news` returns.
+        The ballot, `words`, is a subset of `choices`, which must be the same on all ranks. The last
+        rank, which has the loss, also calls `news` and sends the returned bytes to all others.
         """
         key = f"everstep/{name}"
         return self._thread.submit(self._count, key, choices, words, news, peak_memory)

@@ -1,13 +1,13 @@
-"""Reports a rank's activity and GPU speed to the agent, and fires injected faults.
+"""Reports a rank's activity and GPU speed to the node's agent, and fires injected faults.
 
 everstep cannot see when Megatron waits for other ranks. A rank therefore reports all its time as
-waiting, and no agent kills it for being slow. If all ranks wait past their learned deadline, the
-controller finds the rank at fault from their stack snapshots. Each microbatch that is read counts
-as progress. Only the wait for the data loader is charged to the rank itself, and is limited by
-health.data_timeout_seconds.
+waiting, so that no agent kills it for being slow. Reading a microbatch counts as progress. If no
+rank progresses within a timeout learned from earlier steps, the controller finds the hung rank from
+the ranks' stack traces. The exception is time in the data loader, which counts against the rank
+itself and is limited by health.data_timeout_seconds.
 
-The ranks of a reduced-TP guest replica are monitored in the same way, but have no deadline while
-they await a step.
+The ranks of a replica at a reduced TP degree are monitored in the same way, but have no timeout
+while they wait for their next step.
 """
 
 from __future__ import annotations
@@ -131,10 +131,10 @@ class Watch:
         self._fault_points = FaultPoints(self._faults, self.step)
 
     def with_faults(self, schedule: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap Megatron's `schedule`, so that injected faults fire in a reduced-TP guest replica.
+        """Add fault injection to Megatron's forward-backward function, `schedule`.
 
-        A guest never calls `train_step`, where faults otherwise fire. Call the result with keyword
-        arguments.
+        Faults normally fire in `train_step`, which replicas at a reduced TP degree never call. Call
+        the returned function with keyword arguments.
         """
         return self._fault_points.in_schedule(schedule, self.step)
 
@@ -178,10 +178,10 @@ class Watch:
         self.show(before)
 
     def own_seconds(self) -> Callable[[], float]:
-        """End the step's timing, and return a function for a background thread to call.
+        """Stop timing the step, and return a function that reads the time for straggler detection.
 
-        The function returns this GPU's time for work that is equal on its peers, or 0 if that is
-        unknown.
+        Call that function in a background thread. It returns the seconds that this GPU took for an
+        operation that is the same in every replica, or 0 if nothing was timed.
         """
         return self._own_time.step_ends()
 

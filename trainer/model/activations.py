@@ -22,10 +22,10 @@ from everstep.trainer.config.run import RunConfig
 def activation_bytes(
     config: RunConfig, model: ModelMetadata, pipeline_stage: int, degree: int, samples: int
 ) -> int:
-    """Return the peak activation memory of the fullest GPU of a pipeline stage.
+    """Estimate the peak activation memory per GPU in a pipeline stage, for the largest TP shard.
 
-    The replica has TP `degree`, and computes `samples` samples per step. `model` must be divided
-    into the job's sharding units (see `trainer.model.metadata.sharded`).
+    `degree` is the replica's TP size, and `samples` is its local batch size. `model` must come from
+    `trainer.model.metadata.sharded`.
     """
     parallel, train = config.parallel, config.train
     grid = parallel.pipeline, parallel.virtual_pipeline

@@ -22,9 +22,10 @@ class Inconclusive(ModelRefused):
 
 
 def refusal_for(error: BaseException, message: str) -> ModelRefused:
-    """Return a ModelRefused with `message` for `error`, or an Inconclusive for an I/O error.
+    """Convert `error` to an Inconclusive if it is an I/O error, and otherwise to a ModelRefused.
 
-    A library may wrap the error of a file system that fails temporarily, so causes count too.
+    The new exception has the text `message`. The error's causes are checked too, because a library
+    may wrap a temporary file system error in its own exception.
     """
     is_io = type(error) in (OSError, TimeoutError) or (isinstance(error, OSError) and error.errno)
     cause = error.__cause__ or error.__context__

@@ -223,12 +223,13 @@ def cluster_devices(config: RunConfig) -> tuple[DeviceId, ...]:
 
 
 def element_bytes(config: RunConfig) -> ElementBytes:
-    """Return the bytes of state per parameter. State is float32, or float64 in a float64 job.
+    """Return the bytes of GPU memory that one parameter needs, including its optimizer state.
 
-    A TP rank keeps the gradient, the master weight and Adam's two moments. The model computes with
-    an extra copy of the weight if it uses half precision or the distributed optimizer. The experts
-    of an EP group do not use the distributed optimizer, and their backups (mirrors) have no extra
-    copy. A frozen parameter has only its weights.
+    A TP rank keeps the gradient, the master weight and Adam's two moments, all in float32 (float64
+    in a float64 job). Half precision or the distributed optimizer adds a copy of the weight for
+    computing. With expert parallelism, experts do not use the distributed optimizer, and their
+    backup copies on other ranks need no weight for computing. A frozen parameter has neither a
+    gradient nor moments.
     """
     word = 8 if config.train.dtype == "float64" else 4
     copy = 2 if config.train.dtype in ("bfloat16", "float16") else 0

@@ -34,7 +34,10 @@ only a little."""
 
 
 class Checked(msgspec.Struct, frozen=True):
-    """The largest relative errors between TP `degree` and TP 1 over `steps` training steps."""
+    """The result of comparing a model at TP size `degree` with the same model at TP size 1.
+
+    `loss` and `gradient` are the largest relative errors in `steps` training steps.
+    """
 
     degree: int
     steps: int
@@ -60,7 +63,10 @@ def model_metadata(config: RunConfig, *, checked: bool = False) -> ModelMetadata
 
 
 def sharded(config: RunConfig) -> ModelMetadata:
-    """Return the metadata of a job's model, with KV groups and experts split as the job needs."""
+    """Return the metadata of a job's model, in the units that the job shards across TP ranks.
+
+    KV groups may be split into query heads, and experts into blocks.
+    """
     model, parallel = model_metadata(config), config.parallel
     is_cut = parallel.split_kv_groups or model.counts.kv_groups < parallel.tensor
     return (model.by_heads() if is_cut else model).by_blocks(expert_blocks(config))
@@ -109,9 +115,9 @@ def file_digest(path: str | Path) -> str:
 
 
 def _encoded(request: Request) -> bytes:
-    """Encode a model's settings (`Request`) without the fused-kernel options.
+    """Serialize a model's settings to JSON, omitting the options that enable fused kernels.
 
-    These options change no tensor, and are off while a model is measured.
+    These options do not affect the model's tensors, and are off while its metadata is computed.
     """
     options = {n: v for n, v in request.options.items() if n not in NOT_IN_FLOAT64}
     return msgspec.json.encode(msgspec.structs.replace(request, options=options), order="sorted")

@@ -166,10 +166,10 @@ def changes(
 def changes_within(
     before: Mapping[str, Any], now: Mapping[str, Any], steps: int, lag: int = 0
 ) -> dict[str, tuple[Value, Value]]:
-    """Return the changed settings that would have altered the first `steps` of the run.
+    """Return the changed settings that would have affected the run's first `steps` steps.
 
-    Settings that a training stage may change are excluded. With `train.batch_tolerance`, these
-    steps have consumed `lag` fewer batches of the data.
+    Settings that may vary between training stages are excluded. `lag` is the number of batches by
+    which these steps fell behind in the data, which `train.batch_tolerance` allows.
     """
     found, unused = changes(before, now), {*STAGED, STAGES}
     if LEAVE_OUT in found:

@@ -64,7 +64,7 @@ def revised(config: RunConfig, stored: Iterable[Mapping[str, Any]]) -> RunConfig
 
 
 def has_fixed_microbatches(config: RunConfig) -> bool:
-    """Return `train.fixed_microbatches`, with its default resolved."""
+    """Return the setting `train.fixed_microbatches`, or its default for this model if unset."""
     train = config.train
     if train.fixed_microbatches is not None or train.revision == 1 or config.model.is_plain:
         return bool(train.fixed_microbatches)
@@ -106,7 +106,7 @@ def refusals(fields: Mapping[str, str], layers: str | None, is_megatrons: bool) 
 
 
 def _balancing(fields: Mapping[str, str]) -> set[str]:
-    """Return the load balancing losses that have a nonzero coefficient."""
+    """Return the names of the MoE load balancing losses that have a nonzero coefficient."""
     kinds = fields.get("moe_router_load_balancing_type", "aux_loss")
     factors = literal_eval(fields.get("moe_aux_loss_coeff", "0"))
     if kinds.isidentifier():

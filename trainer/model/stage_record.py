@@ -1,8 +1,9 @@
-"""The record of a run's training stages, which may include stages that its job file lacks.
+"""Records a run's training stages: ranges of steps with their own data, batch size or the like.
 
-The journal's `start` and `restart` entries contain the record, and `update_applied` entries extend
-it. Each checkpoint stores the part that does not depend on the command. Runs and checkpoints that
-predate training stages have no record, so it is derived from their stored settings.
+The record may have stages that are not in the job file. The journal's `start` and `restart` entries
+contain the record, and `update_applied` entries extend it. Each checkpoint stores the record too,
+except for the fields that depend on the launch command. For runs and checkpoints of versions
+without training stages, the record is derived from their stored settings.
 """
 
 from __future__ import annotations
@@ -39,7 +40,10 @@ class StageRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The `id`, `step` and `settings` of an `everstep update` that is not part of `trained`."""
 
     def flattened(self) -> StageRecord:
-        """Return a copy with the settings from `everstep update` merged into `trained`."""
+        """Return a copy in which the changes from `everstep update` are ordinary settings.
+
+        The changes move from the field `update` into the field `trained`.
+        """
         if self.update is None:
             return self
         settings = dict(self.update["settings"])
@@ -48,7 +52,10 @@ class StageRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return StageRecord(self.trained | settings, sources, asked, self.update["step"])
 
     def moved(self, found: Mapping[str, str]) -> StageRecord:
-        """Return a copy with the new paths of moved data, matched by the fingerprints `found`."""
+        """Return a copy with updated paths for the data sets that have been moved.
+
+        `found` maps the current paths to fingerprints of their content, which identify the data.
+        """
         free = [path for path in found if path not in self.sources]
         names = {}
         for path, fingerprint in self.sources.items():
@@ -93,9 +100,9 @@ def of_run(earlier: EarlierRun) -> StageRecord:
 
 
 def may_have_other_stages(config: RunConfig, run_dir: Path) -> bool:
-    """Return whether the job may have to start with other training stages than its job file has.
+    """Return whether the run's training stages might differ from those in its job file.
 
-    This reads only config.yaml, so thousands of agents can call it.
+    The check reads only config.yaml, so it is cheap enough for thousands of nodes to run.
     """
     if config.checkpoint.new_stage:
         return True

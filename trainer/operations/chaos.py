@@ -166,10 +166,10 @@ class Campaign:
         return self._await_recovery(job, max(heals_at, job.step) + 1)
 
     def _await_recovery(self, job: RunningJob, step: int = 0) -> bool:
-        """Wait until the job trains past `step` with no rank missing, and knows its step time.
+        """Wait until the job has recovered, has passed `step`, and has measured its step time.
 
-        On Megatron's loop, as many ranks as before the fault are enough, so that reduced-TP guest
-        replicas get faults too.
+        A job has recovered when no rank is missing. On Megatron's loop, it only needs as many ranks
+        as before the fault, so that faults are also injected while replicas run at reduced TP.
         """
         stats = job.stats
 
@@ -214,7 +214,7 @@ class Campaign:
 
 
 def _step_seconds(job: RunningJob) -> float:
-    """Return the job's usual step time, or its last one if the job has never had all its GPUs."""
+    """Return the job's usual step time with all GPUs, or else its latest step time."""
     stats = job.stats
     return stats.time_breakdown.usual_seconds or (
         float(stats.line["seconds"]) if stats.line else 0.0

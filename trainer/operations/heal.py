@@ -92,7 +92,10 @@ def heal(run_dir: Path, target: Mapping[str, int]) -> ExitCode:
 
 
 def _held(job: RunningJob) -> dict[int, _FiredFault]:
-    """Return the unhealed injected faults that fired since the job's last start, by number."""
+    """Return the injected faults that may still affect a GPU, keyed by fault number.
+
+    Faults that fired before the job's latest start are ignored.
+    """
     active: dict[int, _FiredFault] = {}
     places: dict[str, str] = {}
     for entry in read_journal(job.run_dir):

@@ -63,7 +63,7 @@ def check_node(level: str) -> Iterator[Finding]:
 
 
 def compare_speeds(findings: Sequence[Finding]) -> list[Finding]:
-    """Mark the slow GPUs in the results of a long health check, and save the other GPUs' speeds."""
+    """Mark the slow GPUs in a health check's results, and save healthy speeds for later checks."""
     history = history_file()
     known: dict[str, list[float]] = {}
     with suppress(OSError, ValueError):

@@ -104,10 +104,11 @@ class RunningJob:
         return {name for name, holds in facts.items() if holds}
 
     def dispensable_nodes(self) -> list[int]:
-        """Return the active nodes whose loss would leave some replica or EP group untouched.
+        """Return the active nodes that the job could lose without losing training state.
 
-        On Megatron's loop, that is every node if there are at least two, since another node has a
-        copy of each node's snapshots.
+        On everstep's loop, at least one replica or EP group must have no GPU on the node. On
+        Megatron's loop, every node qualifies if there are at least two, because each node's
+        in-memory snapshots are copied to another node.
         """
         parallel, touched = self.config.parallel, defaultdict(set)
         size = parallel.ep_group if parallel.shares_experts else 1

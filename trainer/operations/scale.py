@@ -103,7 +103,7 @@ class ScaleProgress:
         return max(0.0, min(PROGRESS_SECONDS, self._began + self._seconds - time.monotonic()))
 
     def still_waiting(self, how: str) -> None:
-        """Print `how` the job is doing, or give up if the timeout has expired."""
+        """Print the time waited and the status message `how`, or give up after the timeout."""
 
         waited = time.monotonic() - self._began
         if waited < self._seconds:

@@ -17,11 +17,11 @@ from everstep.trainer.views.status import open_run
 
 
 def calibrate(run_dir: Path) -> dict[str, float]:
-    """Return the mean of each duration that a run has measured, by its name in `Costs`.
+    """Measure a real run's mean step, save and recovery times, keyed by the fields of `Costs`.
 
-    The run's own start counts as a restart. Otherwise the cheap recoveries of a small job would be
-    compared with the published restart times of a large one. Raises ValueError for a run that has
-    measured no step or no recovery.
+    The run's startup time serves as the cost of a restart. The default cost comes from published
+    large jobs, and would make the recoveries of a small job look too good. Raises ValueError if the
+    run has no measured step or no recovery.
     """
     time_breakdown, measured, plans = TimeBreakdown(), defaultdict[str, list[float]](list), []
     started_at: float | None = None

@@ -1,13 +1,13 @@
-"""Locates silent data corruption by comparing the state digests of all ranks.
+"""Locates silent data corruption by comparing checksums (digests) of all ranks' training state.
 
-This module does no I/O. Replicated tensors must have the same digest in every TP slot of a pipeline
-stage, and the sharded tensors of a stage must add up to the same digest in every replica. The
-majority is taken to be right. In a corrupt replica, the corrupt slot is found by comparison with a
-healthy replica of the same layout. Without such a replica, all its slots count as corrupt.
+This module does no I/O. Replicated tensors must have the same digest on every TP rank of a pipeline
+stage. The digests of a stage's sharded tensors must have the same sum in every replica. The
+majority is assumed to be right. Within a corrupt replica, the corrupt rank is found by comparison
+with a healthy replica of the same layout. If there is none, all its TP ranks count as corrupt.
 
-A rank whose own digest changed between its last update and the next use of the state is corrupt
-whatever the others have, which decides between two replicas. If nothing decides, the result is a
-tie.
+A rank is also corrupt if its own digest changed between an optimizer step and the next use of the
+state. This rule works with only two replicas, where there is no majority. If no rule identifies the
+corrupt ranks, the result is a tie.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ def find_corruption(
     altered: Iterable[Coordinate],
     shards: Mapping[int, ShardMap],
 ) -> Corruption:
-    """Compare the digests of all ranks, and return the corrupt ranks.
+    """Find the ranks with corrupt training state, by comparing the checksums of all ranks.
 
-    `altered` are the ranks whose digest changed without an update, and `shards` has the layout of
-    each replica.
+    `altered` are the ranks whose checksum changed outside an optimizer step. `shards` has the shard
+    layout of each replica.
     """
     wrong, is_tied = set(altered), False
     for stage in sorted({coordinate.stage for coordinate in digests}):

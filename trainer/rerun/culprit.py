@@ -19,10 +19,10 @@ from everstep.ntp.layout.groups import Coordinate
 
 @dataclass(frozen=True, slots=True)
 class FirstWrong:
-    """The first wrong tensor in one rank's run of a step.
+    """The first incorrect tensor, such as one with a NaN, that a rank exchanged during a step.
 
-    `number` is its sequence number, or None if no tensor was wrong. `is_foreign` is true if the
-    tensor came from another pipeline stage.
+    `number` is its position among the tensors that the rank exchanged, or None if all were correct.
+    `is_foreign` is true if the tensor came from another pipeline stage.
     """
 
     number: int | None

@@ -88,7 +88,7 @@ class Next(Enum):
 
     @property
     def is_a_run(self) -> bool:
-        """Whether the step runs once more."""
+        """Whether this action computes the training step again."""
         return self in (Next.RUN_IN_PLACE, Next.RUN_ELSEWHERE, Next.RUN_TO_APPLY)
 
 
@@ -117,11 +117,12 @@ class Ruling:
 
 
 class RerunMachine:
-    """The state machine that decides on reruns of suspect steps in one plan generation.
+    """The state machine that decides whether to rerun a step with a NaN or a spike.
 
-    The job has `replicas` replicas. `pending_rerun` is a rerun that an earlier generation left
-    open. `patience` is the number of consecutive finite spikes before a rollback. `rounding` is the
-    relative difference that two layouts may cause, and 0 if all replicas have the same layout.
+    A new one is created whenever the job is reconfigured, and `pending_rerun` is a rerun left over
+    from before. `replicas` is the number of data-parallel replicas. `patience` is the number of
+    consecutive finite spikes that cause a rollback. `rounding` is the relative rounding error
+    allowed between replicas with different layouts, and is 0 if all have the same layout.
     """
 
     def __init__(
@@ -148,7 +149,7 @@ class RerunMachine:
         self.forget()
 
     def forget(self) -> None:
-        """Forget all runs of the current step."""
+        """Reset the state machine, discarding the results of the current step and its reruns."""
         self.state = RerunState.NOT_RUNNING_YET
         self._kind: AnomalyKind | None = None
         self._result: StepResult | None = None
@@ -183,11 +184,11 @@ class RerunMachine:
         in_a_row: int = 1,
         is_whole: bool = True,
     ) -> Ruling:
-        """Decide the next action from the `result` of a commit vote and its `anomaly`, if any.
+        """Decide whether to apply, rerun or abandon a step, given its `result` and `anomaly`.
 
         `in_a_row` counts the consecutive anomalous steps, including this one. `is_whole` is false
-        if the result includes gradients computed before a failure interrupted the step. No rerun
-        can reproduce such a result bitwise, so the next run counts as the first.
+        if the result includes gradients from before a failure interrupted the step. Such a result
+        cannot be reproduced bitwise, so the next rerun is treated as the step's first run.
         """
         match self.state:
             case RerunState.INITIAL_RUN:
@@ -282,7 +283,7 @@ class RerunMachine:
         return self._end(Next.GIVE_UP, status, Diagnosis.UNDECIDED, Remedy.REDO, reason)
 
     def _blame_for_sums(self, status: RerunValidationStatus, replica: int | None) -> Ruling:
-        """Diagnose all-reduced gradients that still differ between replicas in a rerun."""
+        """Decide what to do when the replicas' all-reduced gradients still differ after a rerun."""
         reason = "the all-reduced gradients differ between replicas, even in a rerun of the step"
         if replica is None:
             return self._accept(Diagnosis.UNDECIDED, status, reason)
@@ -295,7 +296,10 @@ class RerunMachine:
         anomaly: AnomalyKind | None,
         in_a_row: int,
     ) -> Ruling:
-        """Diagnose a suspect step that was rerun after a recovery, on other GPUs if possible."""
+        """Diagnose an anomalous step from the result of its rerun after a recovery.
+
+        The rerun used other GPUs if any were available.
+        """
         self._pending_rerun, self._holds_gradients = None, True
         self._result, self._kind, self._in_a_row = result, anomaly or pending_rerun.kind, in_a_row
         if anomaly is not None and pending_rerun.has_moved:
@@ -314,7 +318,10 @@ class RerunMachine:
         return self._end(Next.COMMIT, status, Diagnosis.TRANSIENT, Remedy.REDO, reason)
 
     def _accept(self, diagnosis: Diagnosis, status: RerunValidationStatus, reason: str) -> Ruling:
-        """Apply the configured policy to a suspect step for which no GPU is known to be faulty."""
+        """Halt, roll back, skip or apply an anomalous step that cannot be blamed on a GPU.
+
+        The `rerun` settings determine the choice.
+        """
         assert self._result is not None
         may_apply, policy = self._result.is_applicable, self._settings.on_correct_result
         # A job that was restarted for this step would otherwise exit at the same step forever.

@@ -28,9 +28,9 @@ class LocalBatchResult:
 
 @dataclass(frozen=True, slots=True)
 class StepResult:
-    """The outcome of a step, such as its loss and gradient norm, as all ranks know it.
+    """The results of a training step that all ranks share, such as its loss and gradient norm.
 
-    The ranks learn it from the commit vote, the all-reduce that ends the step.
+    The ranks get them from the all-reduce that ends the step.
     """
 
     losses: tuple[float, ...]
@@ -44,7 +44,10 @@ class StepResult:
     """The index of the replica whose all-reduced gradients differ from the majority's."""
 
     def anomaly(self, bounds: Bounds | None) -> AnomalyKind | None:
-        """Return the step's anomaly, if it has one. Spikes are detected only with `bounds`."""
+        """Return the kind of anomaly in this result, such as a NaN or a spike, or None.
+
+        `bounds` are the spike thresholds. Without them, spikes are not detected.
+        """
         if not self.sums_agree:
             return AnomalyKind.GRAD_SUM
         values = (self.loss, self.grad_norm)
@@ -91,10 +94,10 @@ def differ(first: LocalBatchResult, second: LocalBatchResult, tolerance: float) 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The outcome of comparing two runs of each local batch.
+    """The outcome of computing each replica's batch on two replicas and comparing the results.
 
-    `disputed` is true if any two runs differ. `replica` is the index of the faulty replica, or None
-    if there is none or it cannot be identified.
+    `disputed` is true if the two results differ for any batch. `replica` is the index of the faulty
+    replica, or None if there is none or it cannot be identified.
     """
 
     disputed: bool
@@ -104,13 +107,13 @@ class Verdict:
 def arbitrate(
     own: Sequence[LocalBatchResult], others: Sequence[LocalBatchResult], tolerance: float
 ) -> Verdict:
-    """Decide which replica is faulty, from two results for every local batch.
+    """Identify the faulty replica, after each replica's batch was computed on two replicas.
 
-    ``own[i]`` is replica i's result for its local batch, and ``others[i]`` is the next replica's
-    result for the same samples. The first replica follows the last. A faulty replica disagrees in
-    two comparisons, and each of its neighbors in one. With two replicas, or if only some samples
-    trigger the fault, the non-finite or larger result counts against its replica, because too large
-    a value caused the rerun.
+    ``own[i]`` is replica i's result for its own batch, and ``others[i]`` is the result of replica i
+    + 1 (wrapping around) for that batch. A faulty replica is part of two mismatches, and each of
+    its neighbors of only one. That is not decisive with two replicas, or if only some samples
+    trigger the fault. The replica with the larger or non-finite result is then blamed, because the
+    rerun was caused by too large a value.
     """
     count = len(own)
     against = [0] * count
@@ -136,9 +139,10 @@ def _larger(first: LocalBatchResult, second: LocalBatchResult) -> int | None:
 
 
 def _excess(first: LocalBatchResult, second: LocalBatchResult) -> float:
-    """Return the larger of the loss ratio and the norm ratio of `first` to `second`.
+    """Return the factor by which `first` exceeds `second` in loss or in gradient norm.
 
-    A ratio is infinite if only the first value is not finite.
+    The larger of the two factors counts. A factor is infinite if only the value of `first` is NaN
+    or infinite.
     """
     pairs = (first.loss, second.loss), (first.grad_norm, second.grad_norm)
     return max(map(_ratio, pairs))

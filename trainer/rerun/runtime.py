@@ -1,8 +1,9 @@
 """Connects the rerun state machine with the training loop, and finds the GPU that caused an error.
 
-Every rank has a `Reruns` object, and all reach the same rulings. The collectives in this module run
-only after a suspect result. With expert or context parallelism, the state machine treats a whole EP
-group as one replica, because no smaller unit can rerun a local batch by itself.
+Every rank has a `Reruns` object, and all of them reach the same decisions. The collectives in this
+module run only after an anomaly, such as a NaN or a spike. With expert or context parallelism, the
+state machine treats a whole EP group as one replica, because no smaller set of ranks can rerun a
+batch by itself.
 """
 
 from __future__ import annotations
@@ -33,11 +34,12 @@ gradient norm average their rounding errors."""
 
 
 class Reruns:
-    """The driver of suspect steps' reruns in one plan generation, on the rank at `place`.
+    """One rank's part in rerunning steps with a NaN or a spike, and in finding the faulty GPU.
 
-    `sums` records what this rank sends in the current run. `patience` is the number of consecutive
-    spikes before a rollback. `rounding` is the relative difference that another layout may cause in
-    the model's precision.
+    A new one is created whenever the job is reconfigured. `place` is the rank's coordinate. `sums`
+    records checksums of the tensors that the rank exchanges. `patience` is the number of
+    consecutive spikes that cause a rollback. `rounding` is the relative rounding error to expect
+    between parallel layouts in the model's precision.
     """
 
     def __init__(
@@ -86,7 +88,7 @@ class Reruns:
 
     @property
     def difference(self) -> float | None:
-        """The relative difference between the last step's two runs, if every step runs twice."""
+        """The relative difference between the last step and its rerun, if all steps are rerun."""
         return self._machine.difference
 
     def begin(self, step: int, again: bool) -> None:
@@ -127,9 +129,9 @@ class Reruns:
         local_results: tuple[LocalBatchResult, ...],
         is_whole: bool,
     ) -> Ruling:
-        """Decide the next action after a commit vote, as `RerunMachine.judge` does.
+        """Decide whether to apply, rerun or abandon a step, using `RerunMachine.judge`.
 
-        `local_results` has each replica's result for its own local batch, if that is known.
+        `local_results` has each replica's loss and gradient norm for its own batch, if known.
         """
         ruling = self._machine.judge(result, anomaly, in_a_row, is_whole)
         if ruling.next is not Next.COMMIT or ruling.finding is not None:
@@ -140,9 +142,9 @@ class Reruns:
         return ruling
 
     def compare(self, computed: Sequence[LocalBatchResult]) -> Ruling:
-        """Decide the next action after each replica has computed its predecessor's local batch.
+        """Decide the next action after each replica has recomputed another replica's batch.
 
-        `computed` has the results in the layout's order of replicas.
+        ``computed[i]`` is the result of replica i for the batch of replica i - 1.
         """
         self._elsewhere = self._sums.trace()
         return self._machine.compare(self._local_results, (*computed[1:], computed[0]))
@@ -187,19 +189,21 @@ class Reruns:
         return found or whole_ep_group
 
     def _first_difference(self, other: Trace) -> tuple[int | None, bool]:
-        """Return where this rank's checksums first differ between two runs, and whether by much.
+        """Find the first tensor whose checksum differs between two runs of a step on this rank.
 
-        An error within the tolerance spreads to all ranks and grows. Any rank may then be the first
-        to exceed the tolerance, and will do so narrowly.
+        Returns its position, and whether it exceeds the tolerance by a wide margin. A narrow margin
+        does not show that this rank is faulty, because a small error spreads to all ranks and grows
+        until any of them exceeds the tolerance.
         """
         first = self._own.first_difference(other, self._trace_tolerance)
         return first, first == self._own.first_difference(other, CLEARLY * self._trace_tolerance)
 
     def _culprit(self, first: int | None, is_clear: bool = True) -> tuple[Member, ...]:
-        """Return the worker that first sent a wrong tensor, if it can be identified.
+        """Return the worker that first sent an incorrect tensor, if it can be identified.
 
-        `first` is the sequence number of this rank's first wrong tensor. A difference that is not
-        clear is treated like one that came from another pipeline stage.
+        `first` is the position of this rank's first incorrect tensor among those that it exchanged.
+        `is_clear` is false if that tensor barely exceeded the tolerance. The rank is then not
+        blamed, as if the tensor had come from another pipeline stage.
         """
         table = torch.zeros(len(self._plan.placement), 2, dtype=torch.float64, device=self._device)
         coordinates = [coordinate for coordinate, _ in self._plan.placement]
@@ -217,9 +221,9 @@ class Reruns:
         return tuple(member for coordinate, member in self._plan.placement if coordinate == culprit)
 
     def _trace_of(self, ep_group: int) -> Trace:
-        """Fetch the tensor checksums of this rank's counterpart in the EP group `ep_group`.
+        """Fetch tensor checksums from the rank that has this rank's position in `ep_group`.
 
-        The checksums are from the counterpart's rerun of the previous EP group's local batch.
+        That rank recorded them while its EP group recomputed the batch of the preceding EP group.
         """
         mine = self._elsewhere
         length = torch.tensor([len(mine.sums)], device=self._device)

@@ -58,10 +58,11 @@ class Bounds:
 
 
 class SpikeDetector:
-    """A spike detector that observes steps in order. `in_a_row` counts consecutive recent spikes.
+    """Detects spikes in the loss and the gradient norm, from their values in earlier steps.
 
-    Two detectors may start at different steps. They agree if they have observed the same steps
-    since they first had bounds.
+    `in_a_row` counts the consecutive spikes up to the latest step. Two detectors that started at
+    different steps agree if they have observed the same steps since they first had enough history
+    to set thresholds (`bounds`).
     """
 
     def __init__(self, settings: SpikeConfig) -> None:
@@ -104,7 +105,7 @@ class _Series(Protocol):
 
 
 class _Scatter:
-    """The recent values of a series, and their scatter around its trend."""
+    """A spike threshold based on how far a metric's recent values deviate from their trend."""
 
     def __init__(self, settings: SpikeConfig) -> None:
         self.bound: float | None = None
@@ -118,7 +119,7 @@ class _Scatter:
         self._nears: deque[bool] = deque(maxlen=2)
 
     def observe(self, value: float, is_spike: bool) -> None:
-        """Record the value of one step."""
+        """Add one step's loss or log gradient norm to the history, and update the threshold."""
         if len(self._values) == self._values.maxlen:
             above = value - _middle(self._values)
             self._nears.append(above > self._near)
@@ -148,7 +149,7 @@ def _middle(values: Iterable[float]) -> float:
 
 
 class _OfLogarithm:
-    """A series whose spikes are detected in its logarithm, which scatters evenly."""
+    """Spike detection on a metric's logarithm, whose noise is more uniform than the metric's."""
 
     def __init__(self, logarithm: _Series) -> None:
         self._logarithm = logarithm
@@ -163,7 +164,7 @@ class _OfLogarithm:
 
 
 class _LargestOfFirst:
-    """megatron-core's rule: the bound is a multiple of the largest of the first 100 magnitudes."""
+    """megatron-core's spike threshold: a multiple of the peak magnitude in the first 100 steps."""
 
     def __init__(self, settings: SpikeConfig) -> None:
         self.bound: float | None = None

@@ -47,11 +47,12 @@ parameters."""
 
 
 class StateCheck:
-    """The checks for silent data corruption in one plan generation, on the rank at `place`.
+    """One rank's checks for silent data corruption, which compare checksums between replicas.
 
-    `every` is the number of steps between state checks, or None for no checks. `states` has the
-    replica's state, and then this rank's copies of experts. Unless they are None, `gradients` are
-    checked in every vote, and the gathered `parameters` together with the state.
+    A new one is created whenever the job is reconfigured. `states` is the dense weights and
+    optimizer state, followed by those of each copy of experts on this rank. They are compared every
+    `every` steps, or never if that is None. The all-gathered `parameters`, if given, are compared
+    in the same steps. The `gradients`, if given, are compared in every step.
     """
 
     def __init__(
@@ -87,11 +88,11 @@ class StateCheck:
         return self._every is not None and step > 0 and step % self._every == 0
 
     def has_digests(self, step: int) -> bool:
-        """Return whether `claim` computes digests in `step`, and so waits for the GPU."""
+        """Return whether `claim` computes checksums in `step`, which synchronizes the GPU."""
         return self._gradients is not None or self.is_due(step)
 
     def updated(self, step: int) -> None:
-        """Digest the weights and moments after `step`, if the next step compares them."""
+        """Checksum the updated weights and Adam moments, if the next step checks for corruption."""
         self._after = self._digests() if self.is_due(step + 1) else None
 
     def claim(self, step: int) -> list[float]:
@@ -123,10 +124,11 @@ class StateCheck:
         return total * EXPERTS
 
     def _balance(self, digests: Digests, holders: Holders) -> int:
-        """Return this rank's term of a checksum that is zero if all replicas' states agree.
+        """Return this rank's term of a sum over all ranks that is zero if their states agree.
 
-        The `holders` of each optimizer shard must agree on that shard, and all TP slots on the
-        replicated tensors. The first holder subtracts what all the others add.
+        `holders` lists the replicas that hold each optimizer shard, which must agree on it. All TP
+        ranks must agree on the replicated tensors. In each such set, the first member subtracts its
+        checksum once for every other member, and the others add theirs.
         """
         if not digests:
             return 0
@@ -160,11 +162,18 @@ class StateCheck:
         return _together(found)
 
     def find_wrong_sums(self) -> Corruption:
-        """Find the ranks with deviating gradients. All ranks must call this if `sums_differ`."""
+        """Find the ranks whose all-reduced gradients differ from those of the other replicas.
+
+        All ranks must call this if `sums_differ` is true.
+        """
         return _together(self._compare(self._reduced, self._holders, False))
 
     def _compare(self, here: Digests, holders: Holders, is_altered_here: bool) -> list[Corruption]:
-        """Compare the digests of replicated tensors on all ranks, and of each shard's copies."""
+        """Find corrupt ranks by comparing checksums between the ranks that hold the same data.
+
+        Replicated tensors are compared across all ranks, and each optimizer shard across its
+        `holders`.
+        """
         digests, altered = self._gathered(here, is_altered_here)
         shards = {layout.replica: layout.shards for layout in self._plan.layout.replicas}
         replicated = {p: tuple((0, whole) for _, whole in pairs) for p, pairs in digests.items()}

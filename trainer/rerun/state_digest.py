@@ -23,7 +23,10 @@ to 2**37 limbs is exact."""
 
 
 class Compared(NamedTuple):
-    """A rank's parameters, gradients or Adam moment, split into TP-sharded and replicated parts."""
+    """One kind of tensors to checksum, such as a rank's parameters or its gradients.
+
+    `own` has the TP-sharded tensors, and `replicated` those that all TP ranks have in common.
+    """
 
     own: Sequence[Tensor]
     replicated: Sequence[Tensor]
@@ -35,7 +38,7 @@ class Compared(NamedTuple):
 
 
 def state_digest(kinds: Sequence[Compared]) -> tuple[tuple[int, int], ...]:
-    """Return the digests of the TP-sharded and of the replicated part of each of `kinds`."""
+    """Return two checksums per item of `kinds`: of its TP-sharded and its replicated tensors."""
     parts = [part for kind in kinds for part in kind]
     found = iter(torch.stack([_sum(tensor.detach()) for part in parts for tensor in part]).tolist())
     sums = [sum(islice(found, len(part))) % MODULUS for part in parts]

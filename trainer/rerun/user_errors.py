@@ -40,7 +40,7 @@ class BatchGroup(NamedTuple):
 
 
 def batch_groups(plan: Plan) -> list[BatchGroup]:
-    """Return all groups of ranks that share a batch."""
+    """Partition the job's ranks into the groups of TP, PP and CP ranks that read the same batch."""
     return [
         BatchGroup(
             ep_group, number, tuple(p for layout in group for p, _ in plan.rows[layout.replica])
@@ -52,7 +52,7 @@ def batch_groups(plan: Plan) -> list[BatchGroup]:
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """The failures of user code in one run of a step."""
+    """The ranks on which the user's code failed during one attempt at a training step, and why."""
 
     raised: frozenset[Coordinate] = frozenset()
     """The ranks on which user code failed."""
@@ -71,7 +71,10 @@ class Attempt:
         return self.raised | self.differing
 
     def first_group(self, plan: Plan) -> BatchGroup:
-        """Return the first group of ranks whose batch failed. All groups retry that batch."""
+        """Return the first group of ranks that share a batch and had an error in user code.
+
+        All groups then retry that batch to diagnose the error.
+        """
         groups = batch_groups(plan)
         return next((group for group in groups if self.failed & {*group.places}), groups[0])
 
@@ -114,10 +117,11 @@ def callback_warning(step: int, what: str) -> Finding:
 def judge_callback(
     plan: Plan, step: int, repeated: Attempt, in_a_row: int
 ) -> tuple[Finding, tuple[Member, ...]] | None:
-    """Diagnose a callback error after the last rank has `repeated` the callback of `step`.
+    """Diagnose an error in the `on_step` callback, after the last rank has retried the call.
 
-    `in_a_row` counts the consecutive steps in which the callback failed on the first rank. Returns
-    the finding and the workers to replace, or None if the job continues unchanged.
+    `repeated` is the outcome of that retry. `in_a_row` counts the consecutive steps in which the
+    callback failed on the first rank. Returns the diagnosis and the workers to replace, or None if
+    the job continues unchanged.
     """
     if repeated.raised:
         how = "again on another worker" if len(plan.placement) > 1 else "twice"

@@ -110,7 +110,7 @@ def start_calculator(train: Any, replicas: int, length: int) -> Any:
 
 
 def _batches(train: Any, replicas: int, length: int) -> dict[str, Any]:
-    """Return the step count and the batch sizes that Megatron's microbatch calculator gives."""
+    """Compute the number of steps and the batch size ramp with Megatron's microbatch calculator."""
     sizes = start_calculator(train, replicas, length)
 
     def size_after(samples: int) -> int:

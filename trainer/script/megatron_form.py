@@ -60,7 +60,11 @@ def fit_to_packages(given: Any, notes: list[str]) -> None:
 
 
 def world_size(least: int) -> int:
-    """Return the world size, which must be a multiple of `least`, and store it in WORLD_SIZE."""
+    """Return WORLD_SIZE from the environment, after setting it to `least` if it is 0.
+
+    Raises ModelRefused unless it is a multiple of `least`, the smallest size that fits the model's
+    parallel sizes.
+    """
     size = int(os.environ["WORLD_SIZE"]) or least
     if size % least:
         raise ModelRefused(
@@ -174,7 +178,8 @@ def data_of(provider: Callable[[list[int]], Any], train: Any, settings: Any) -> 
 def loss_of(forward_step: Callable[[Any, Any], Any], *told: Any) -> Callable[[Any, Any], Any]:
     """Wrap Megatron's `forward_step` as a loss function for `everstep.train`.
 
-    Before each call, the step and the microbatch size are written into every object in `told`.
+    `told` are the objects, such as Megatron's arguments, from which the script reads its progress.
+    Their iteration, consumed samples and microbatch size are updated before each call.
     """
     from megatron.core.rerun_state_machine import RerunStateMachine
 

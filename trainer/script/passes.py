@@ -115,7 +115,10 @@ class ScriptPasses(ForwardBackward):
         )
 
     def _counted(self, given: Any, batch: MicroBatch) -> Tensor:
-        """Add the loss function's token count and metrics to `counts`, and return its loss."""
+        """Unpack the return value of the user's loss function, and return the loss in it.
+
+        The token count and the metrics are added to `counts`.
+        """
         match given:
             case (Tensor() as total, tokens, *rest) if total.numel() == 1 and self.model.calls:
                 self.reported = tuple(metrics := rest[0] if rest else {})

@@ -87,9 +87,10 @@ def _stand_in_for_a_gpu() -> None:
 
 
 def _second_call(called: Called) -> str | None:
-    """Return the line at which the script would start training a second time, or None.
+    """Return the file and line at which the script would start training a second time, or None.
 
-    This searches the source for a repetition of any of the calls that led to `called`.
+    For each of the user's frames in the traceback of `called`, this searches the source for a loop
+    around that frame's call, or for a later call of the same function.
     """
     for frame in users_frames(called):
         with suppress(OSError, SyntaxError):
@@ -99,7 +100,10 @@ def _second_call(called: Called) -> str | None:
 
 
 def _repeated(tree: ast.AST, line: int) -> int | None:
-    """Return the line of a loop around the call in `line`, or of a later call of that function."""
+    """Return the line number at which the function call in `line` is repeated, or None.
+
+    That is the line of an enclosing `for` loop, or of a later call of the same function.
+    """
     calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call) and node.lineno == line]
     for node in ast.walk(tree) if calls else ():
         body = getattr(node, "body", None)

@@ -35,7 +35,10 @@ LOOKED_AT = 8
 
 
 class Sample(NamedTuple):
-    """The item at index `number` of a script's data set, with its hash and its step in the data."""
+    """One item of a script's data set, with its hash.
+
+    `number` is its index in the data set, and `data_step` is the index of its global batch.
+    """
 
     value: Any
     digest: bytes

@@ -42,10 +42,10 @@ class Task:
         return open_samples(self._config), open_validation(self._config)
 
     def restaged(self, first: Samples, train: TrainConfig, sources: Mapping[str, str]) -> Samples:
-        """Reopen the training data for the training stages of `train`.
+        """Reopen the training data after the schedule of training stages has changed to `train`.
 
-        `first` is the data as it was first opened. Raises DataError if a file does not have its
-        fingerprint in `sources`.
+        `first` is the data that was opened at startup. `sources` maps data paths to their expected
+        fingerprints. Raises DataError if the data at a path does not match.
         """
         config = self._config.model_copy(update={"train": train})
         known = [path for path in paths_of(config) if path in sources]
@@ -74,9 +74,10 @@ class Task:
         return ForwardBackward
 
     def failure(self, passes: ForwardBackward, thorough: bool) -> UserError | None:
-        """Return the loss function's error, if any.
+        """Return the error that the user's loss function raised in `passes`, if any.
 
-        With `thorough`, also wait for the GPU and check for out-of-vocabulary token ids.
+        With `thorough`, also wait for the GPU and check for out-of-vocabulary token ids. The
+        built-in task has no user code, and always returns None.
         """
         return None
 
@@ -96,7 +97,10 @@ class ScriptTask(Task):
         return thread.open(partial(open_script_data, self._recipe, self._config.train))
 
     def restaged(self, first: Samples, train: TrainConfig, sources: Mapping[str, str]) -> Samples:
-        """Return the open data set with new batch sizes, all that a training stage can change."""
+        """Return the already open data set, set up for the batch sizes in `train`.
+
+        A later training stage cannot change anything else about a script's data.
+        """
         return cast(ScriptSamples, first).with_batches_of(train)
 
     def placeholder(self, samples: Samples, seq_length: int) -> Any:

@@ -17,7 +17,10 @@ IGNORED_LABEL: Final = -100
 
 
 class Checked(NamedTuple):
-    """Validated token ids. `safe` is clamped to the vocabulary, and `wrong` is 0 at valid ids."""
+    """Token ids that were checked against the vocabulary size.
+
+    `safe` has the ids clamped to the vocabulary. `wrong` has the invalid ids, and 0 elsewhere.
+    """
 
     kind: str
     safe: Tensor

@@ -48,10 +48,10 @@ def of_module(entry: str, module: str) -> Snapshot:
 
 
 def completed(snapshot: Snapshot, files: Iterable[str], search_path: Sequence[str]) -> Snapshot:
-    """Complete a snapshot with the `files` that a trial run of the job imported.
+    """Add the `files` that a trial run of the job imported to a snapshot of the user's code.
 
-    Imports are searched again along `search_path`, the `sys.path` at the end of the trial. Files
-    that are already in the snapshot are not read again.
+    The import statements are also followed again, using `search_path`, which is the `sys.path` at
+    the end of the trial run. Files that are already in the snapshot are not read again.
     """
     search = _Search(snapshot, [*search_path, snapshot.home])
     known = list(snapshot.imported.values())

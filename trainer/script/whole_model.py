@@ -35,7 +35,10 @@ class _Lone(FakeGroup):
 
 @cache
 def lone_groups() -> Any:
-    """Set all groups of `parallel_state` to a single-rank group, and return their collection."""
+    """Fill Megatron's `parallel_state` with process groups that contain only this rank.
+
+    Returns the matching ProcessGroupCollection.
+    """
     from megatron.core import parallel_state
     from megatron.core.process_groups_config import ProcessGroupCollection
 

@@ -29,7 +29,10 @@ class AnomalyReports:
         self.count = 0
 
     def continues_after(self, anomaly: Anomaly) -> bool:
-        """Report an anomaly. Return whether the step continues without the controller."""
+        """Report an anomaly, such as a NaN, and return whether the step can continue.
+
+        The step is abandoned if the controller must act on the anomaly.
+        """
         if anomaly.needs_controller:
             self._worker.give_up_step(anomaly)
         else:
@@ -37,9 +40,10 @@ class AnomalyReports:
         return not anomaly.needs_controller
 
     def find_outvoted(self) -> int | None:
-        """Find the workers whose all-reduced gradients differ from the majority's.
+        """Find the workers whose all-reduced gradients differ from those of most replicas.
 
-        Returns the index of their EP group, or None unless they are all in one group.
+        If these workers all belong to one expert-parallel group, returns the index of that group.
+        Otherwise returns None.
         """
         plan, found = self._current().plan, self._current().check.find_wrong_sums()
         self._outvoted = tuple(
@@ -81,7 +85,10 @@ class AnomalyReports:
         return self.of(finding, wrong, self._config.sdc.every_steps or 0)
 
     def of(self, finding: Finding, suspects: tuple[Member, ...], steps_back: int = 0) -> Anomaly:
-        """Build the report of an anomaly whose cause may be up to `steps_back` steps old."""
+        """Build the message that reports an anomaly in the current step to the controller.
+
+        `steps_back` is how many steps earlier the fault may have occurred.
+        """
         machine = self._worker.machine
         step = machine.session.step
         self.count += 1

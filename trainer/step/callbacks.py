@@ -44,7 +44,10 @@ class Callbacks:
     _printed: list[str] = field(default_factory=list)
 
     def after(self, current: TrainState, step: int, metrics: StepMetrics) -> str:
-        """Call the callback for an applied step, and return its output since the previous step."""
+        """Call the user's `on_step` callback on the first rank, after an optimizer step.
+
+        Returns the text that the callback has printed on this rank since the previous step.
+        """
         if self.on_step is None:
             return ""
         self._newest = {"step": step, **asdict(metrics), "metrics": dict(metrics.metrics)}
@@ -57,9 +60,10 @@ class Callbacks:
         return "\n".join(printed)
 
     def repeat(self, current: TrainState, user_code: UserCode, errors: int) -> Anomaly | None:
-        """Repeat the previous step's callback on the last rank.
+        """Retry the `on_step` callback on the last rank, after it failed on the first rank.
 
-        Returns the anomaly to report, or None if the job continues unchanged.
+        The retry uses the previous step's metrics. Returns the anomaly to report to the controller,
+        or None if the job continues unchanged.
         """
         step = self.worker.machine.session.step - 1
         if current.place == current.plan.placement[-1].coordinate:
@@ -68,7 +72,10 @@ class Callbacks:
         return self.reports.of(*verdict) if verdict else None
 
     def _call(self, step: int) -> UserError | None:
-        """Call the callback with the metrics of `step`, unless this worker joined after it."""
+        """Call the user's `on_step` callback for `step`, and return its error, if any.
+
+        Nothing is called if this worker joined the job later, and so lacks that step's metrics.
+        """
         if self.on_step is None or self._newest.get("step") != step:
             return None
         # The callback may use the data set, or the random generators that are seeded for it.

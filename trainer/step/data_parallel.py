@@ -33,10 +33,11 @@ def connect(
     specs: Sequence[TensorSpec],
     is_tied: bool,
 ) -> GradientSync:
-    """Build the gradient sync of the dense tensors and the experts `held` by the rank at `place`.
+    """Set up the data-parallel gradient reduction for the rank at `place`.
 
-    `specs` are all tensors of the pipeline stage. `is_tied` is true if another stage holds the
-    embedding too.
+    `held` has the rank's optimizer for dense tensors, followed by its optimizers for experts.
+    `specs` describes all tensors of the pipeline stage. `is_tied` is true if another stage also
+    holds the embedding.
     """
     dense, *experts = held
     roles = Roles.of(plan.layout, plan.holders)
@@ -82,10 +83,11 @@ def _tensor_parallel(
 
 
 def _replicated(bucket: DdpBucket, groups: ProcessGroups, is_first_slot: bool) -> BucketSync:
-    """Build the sync of a bucket of replicated tensors.
+    """Set up the gradient all-reduce for a DDP bucket of tensors that are not TP-sharded.
 
-    All ranks of the stage reduce the bucket together, so that all get the same bits. One TP slot of
-    each replica contributes a complete gradient, and every slot contributes a partial gradient.
+    All ranks of the pipeline stage take part, so that all get bitwise equal results. If each TP
+    rank has only a partial gradient of a tensor, all of them contribute. If each has the complete
+    gradient, only one TP rank per replica contributes.
     """
     names = (spec.name for spec in bucket.specs if not is_first_slot and not spec.partial_gradient)
     copies = groups.stage if groups.stage.size() > 1 else None

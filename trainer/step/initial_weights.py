@@ -56,13 +56,15 @@ def initialize(
     by_counters: bool = True,
     own: Mapping[str, Tensor] | None = None,
 ) -> None:
-    """Give the parameters of `state` their initial values.
+    """Initialize the master weights in `state`.
 
     Norm weights are 1 and biases are 0. All other weights are normal with standard deviation
-    `deviation`, which is divided by sqrt(2 * layers) for projections back to the residual stream
-    (Megatron's scaled initialization). `layers` counts the layers of the whole model. If
-    `by_counters` is false, torch's generator draws each tensor whole, for runs that started that
-    way. `own` is the result of `own_values`.
+    `deviation`. As in Megatron, that is divided by sqrt(2 * layers) for projections back to the
+    residual stream, where `layers` counts the layers of the whole model. `own` overrides these
+    rules for tensors with a custom initialization (see `own_values`).
+
+    `by_counters` selects the counter-based random generator. It is false for older runs, which drew
+    each unsharded tensor from torch's generator.
     """
     middles = (torch.arange(QUANTILES, dtype=torch.float64) + 0.5) / QUANTILES
     quantiles = (torch.special.ndtri(middles) * ONE).round().to(state.master.device, torch.int32)
@@ -86,7 +88,10 @@ def initialize(
 
 
 def _held(state: ShardState) -> Iterator[tuple[TensorSpec, list[StateBlock]]]:
-    """Yield each saved tensor of which `state` holds master weights, with the blocks it holds."""
+    """Yield each model tensor's spec, with the slices of its master weights that `state` holds.
+
+    The tensors have the shapes that they have in a checkpoint.
+    """
     for spec, blocks in groupby(
         as_saved(state.shards.blocks(state.master)), lambda block: block.spec
     ):
@@ -101,9 +106,9 @@ def _copy(whole: Tensor, blocks: Sequence[StateBlock]) -> None:
 
 
 def own_values(model: Definition, specs: Sequence[TensorSpec], seed: int) -> dict[str, Tensor]:
-    """Return the whole initial values of the tensors that their own modules initialize.
+    """Return the unsharded initial values of the tensors that have a custom initialization.
 
-    The values are those of the model built from `seed` at TP degree 1.
+    The values come from building the model with `seed` at TP size 1.
     """
     wanted = [spec for spec in specs if spec.own_values]
     if not wanted:
@@ -120,9 +125,10 @@ def own_values(model: Definition, specs: Sequence[TensorSpec], seed: int) -> dic
 
 
 def _counters(spec: TensorSpec, box: Box, seed: int) -> tuple[Tensor, Tensor]:
-    """Return the random generator's states for a slice (box) of a tensor, by row and by column.
+    """Return the RNG counters for the elements in the slice `box` of a tensor.
 
-    An element's state is the sum of its row's term, ``[rows, 1]``, and its column's, ``[columns]``.
+    The result is two tensors of shapes ``[rows, 1]`` and ``[columns]``, whose broadcast sum gives
+    each element's counter.
     """
     rows = torch.tensor([[xxh3_64_intdigest(spec.name.encode(), seed) >> 1]])
     columns = torch.tensor([0])

@@ -73,10 +73,10 @@ DTYPES = {
 
 
 class LayoutSwitch:
-    """A rank's model and optimizer state under the current plan, and the shards for the next.
+    """Holds a rank's model and optimizer state, and reshards them when the layout changes.
 
-    `token` is the job's authentication token. `spikes` observes the recent steps, and `sums`
-    records what this rank sends in the current run of a step.
+    `token` is the job's authentication token. `spikes` is the loss spike detector, and `sums`
+    records checksums of the tensors that this rank exchanges during a step.
     """
 
     def __init__(
@@ -139,7 +139,7 @@ class LayoutSwitch:
         return self._config.train.dtype == "float16"
 
     def donate(self, plan: Plan, place: Coordinate) -> None:
-        """Send this worker's shards to the ranks that need them, when `plan` gives it no work."""
+        """Hand this worker's state to the ranks that need it, as the worker is not in `plan`."""
         self._resharding.exchange(plan, self._had, None)
         self._agree_on_loss_scale(self.loss_scale)
 
@@ -207,7 +207,10 @@ class LayoutSwitch:
         )
 
     def _agree_on_loss_scale(self, known: LossScale | None) -> LossScale:
-        """Agree on the loss scale, which only some ranks know. All resharding ranks call this."""
+        """Share the loss scale with the ranks that lack it, such as new workers, and return it.
+
+        All ranks that take part in resharding must call this.
+        """
         if not self._has_loss_scale:
             return self.loss_scale
         fields = torch.tensor(known or NO_SCALE, dtype=torch.float64)
@@ -239,7 +242,7 @@ class LayoutSwitch:
     def _promoted(
         self, following: NextState, had: Sequence[Optimizer], keeps_model: bool
     ) -> tuple[Optimizer, ...]:
-        """Build the new layout's optimizers, reusing the memory of those that this worker `had`."""
+        """Build the optimizers for the new layout, reusing memory of the old optimizers (`had`)."""
         masters = [state.master for state in following.states if state.persistent]
         stay = {n for n, e in enumerate(had) if any(e.state.master is it for it in masters)}
         for number, optimizer in enumerate(had):
@@ -292,7 +295,7 @@ class LayoutSwitch:
         totals: Totals,
         chunks: tuple[nn.Module, ...],
     ) -> TrainState:
-        """Build the TrainState of `plan`, connected with the other ranks."""
+        """Build the TrainState for `plan`, and set up its communication with the other ranks."""
         groups, parallel = self._groups, self._config.parallel
         self._link(plan, place, chunks)
         groups.gathers = bool(plan.holders)
@@ -327,7 +330,7 @@ class LayoutSwitch:
         )
 
     def _link(self, plan: Plan, place: Coordinate, chunks: Sequence[nn.Module]) -> None:
-        """Connect the model with its EP group, and apply the settings of the training stage."""
+        """Set up the model's expert and context parallelism, and set its current rotary base."""
         slot, model = cast(Slot, chunks[0].slot), self._definition.config
         config = self._config.model_copy(update={"train": self.stage.train})
         link_to_ep_group(slot, plan, place, self._groups, config, model, self._device)
@@ -361,14 +364,18 @@ class LayoutSwitch:
 
     @cached_property
     def _is_tied_across_stages(self) -> bool:
-        """Whether two pipeline stages have gradients of the embedding."""
+        """Whether a trainable embedding is tied between the first and last pipeline stages."""
         is_trained = any(e.name == EMBEDDING and not e.is_frozen for e in self._model.tensors)
         return is_trained and self._model.shares_embedding and self._config.parallel.pipeline > 1
 
     def _states_of(
         self, plan: Plan, place: Coordinate, buffers: Sequence[Tensor] | None
     ) -> list[ShardState]:
-        """Create the dense optimizer state of the rank at `place`, and one per copy of experts."""
+        """Create the optimizer states of the rank at `place`.
+
+        The first is for the dense tensors. One more follows for each set of experts that the rank
+        owns or backs up.
+        """
         parallel, chunks = self._config.parallel, self._chunks_of(place.stage)
         specs = stage_specs(self._model, chunks, parallel.sequence_parallel)
         expert_axes = (EXPERT, EXPERT_BLOCK) if parallel.shares_experts else ()

@@ -119,9 +119,10 @@ class StepLoop:
                 worker.repeat_step()
 
     def _attempt(self, again: bool) -> None:
-        """Compute the step, and commit it, or report an anomaly that the controller must handle.
+        """Compute one training step, rerun it if its result is anomalous, and apply the update.
 
-        Raises UserCodeFailed on all ranks if user code failed on any rank.
+        If the controller must handle an anomaly, the step is abandoned instead. Raises
+        UserCodeFailed on all ranks if user code failed on any rank.
         """
         worker, current = self._worker, self.training.current
         self._begin_attempt()
@@ -157,9 +158,10 @@ class StepLoop:
         self._worker.begin_computing(self._clock.now() - began if self._validation.tokens else 0.0)
 
     def _run_local_batch(self, again: bool = False) -> tuple[Vote, Ruling]:
-        """Run the step on this replica's local batch, up to and including the commit vote.
+        """Run forward, backward, the gradient reduction and the step's final all-reduce.
 
-        With `again`, all samples are computed, and no gradients of an interrupted attempt are kept.
+        `again` marks a rerun, which recomputes all of this replica's samples instead of reusing
+        gradients from before a failure.
         """
         worker, current = self._worker, self.training.current
         step = worker.machine.session.step
@@ -189,10 +191,11 @@ class StepLoop:
         )
 
     def _compute(self, batches: Sequence[LocalBatch], again: bool) -> ReplicaBatch:
-        """Run forward and backward on this replica's local batch.
+        """Run forward and backward on this replica's share of the global batch.
 
-        `batches` has one local batch for each CP group of this rank's EP group. With `again`,
-        nothing is sent to other replicas yet, so that the gradients stay local.
+        `batches` has the samples of each context-parallel group in this rank's expert-parallel
+        group. `again` marks a rerun, in which no gradient reduction starts during backward, so that
+        this replica's own gradients can be inspected.
         """
         worker, current = self._worker, self.training.current
         totals, step = current.totals, worker.machine.session.step
@@ -224,7 +227,10 @@ class StepLoop:
         return batch
 
     def _run_previous_groups_batch(self) -> Ruling:
-        """Rerun the previous EP group's local batch without a gradient all-reduce, and compare."""
+        """Recompute the batch of a neighboring replica, and compare results to find a faulty GPU.
+
+        Each EP group takes the batch of the preceding EP group. Gradients are not all-reduced.
+        """
         worker, current = self._worker, self.training.current
         plan, ep_groups = current.plan, list(current.plan.by_ep_group)
         before = ep_groups[ep_groups.index(current.ep_group) - 1]
@@ -243,9 +249,9 @@ class StepLoop:
         )
 
     def _compute_unsynced(self, batches: Sequence[LocalBatch]) -> Tensor:
-        """Compute local batches without a gradient all-reduce, for their loss and gradient norm.
+        """Run forward and backward on `batches` without all-reducing the gradients.
 
-        Returns `Voting.numbers`.
+        Returns the loss and the squared gradient norm, in the format of `Voting.numbers`.
         """
         worker, current = self._worker, self.training.current
         self._compute(batches, again=True)
@@ -256,7 +262,10 @@ class StepLoop:
         return numbers
 
     def _user_code_anomaly(self, round_: int) -> Anomaly:
-        """Diagnose a failure of user code by running the first failed batch on all replicas."""
+        """Diagnose an error in user code by retrying the batch that caused it on all replicas.
+
+        If several batches failed, the first one is retried.
+        """
         current, step = self.training.current, self._worker.machine.session.step
         self._note_loss_errors(thorough=True)
         # For validation data and kept gradients, only the count of invalid token IDs is left.

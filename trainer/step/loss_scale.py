@@ -50,10 +50,11 @@ class LossScale(NamedTuple):
         return tuple(self) if self.overflows else self[:3]
 
     def factor(self, train: TrainConfig) -> float:
-        """Return the factor that multiplies the summed token losses of a microbatch.
+        """Return the factor by which to multiply the sum of a microbatch's token losses.
 
-        The scale applies to the mean loss. The token count is rounded down to a power of 2, so that
-        scaling costs the gradients no precision.
+        In float16, the factor is the loss scale divided by the microbatch's token count, because
+        the scale is meant for the mean loss. The count is rounded down to a power of 2, so that the
+        multiplication causes no rounding error. In other precisions, the factor is 1.
         """
         if train.dtype != "float16":
             return 1.0

@@ -29,7 +29,7 @@ class NumericalFaults:
 
     @property
     def is_persistent(self) -> bool:
-        """Whether a persistent fault corrupts everything that this GPU computes."""
+        """Whether an injected fault permanently corrupts the results of this GPU."""
         return self._persistent is not None
 
     def begin(self) -> None:
@@ -54,7 +54,7 @@ class NumericalFaults:
         return hidden
 
     def flip(self, optimizer: Optimizer) -> None:
-        """Flip a bit of the state or of the all-reduced gradients, if such a fault is due."""
+        """Inject any scheduled bit flip into the weights, Adam moments or reduced gradients."""
         fault = self._take((FaultInjection.BITFLIP,))
         if fault is None:
             return

@@ -63,11 +63,11 @@ def adam_settings(train: TrainConfig) -> AdamSettings:
 
 
 class Optimizer:
-    """The optimizer of one `state`, which copies the updated parameters to the model's `tensors`.
+    """Runs Adam on the master weights in `state`, and copies them to the model's `tensors`.
 
-    The model computes in `dtype`. A backup copy (mirror) of experts has no tensors, because nothing
-    computes with it. `before` is the previous optimizer of the same tensors: its gradients are
-    kept, and it is closed.
+    `dtype` is the model's compute precision. `tensors` is empty if `state` is only a backup of
+    another rank's experts. `before` is an optimizer of the same tensors that this one replaces. The
+    new optimizer takes over its gradients and closes it.
     """
 
     def __init__(
@@ -115,8 +115,9 @@ class Optimizer:
     ) -> None:
         """Run one Adam step with the gradients multiplied by `gradient_scale`.
 
-        `updates` is the number of earlier updates. `rates` has the default learning rate, and then
-        that of each parameter group. `between` is called once the update has begun.
+        `updates` is the number of earlier Adam steps. `rates` lists the default learning rate,
+        followed by the rate of each parameter group. `between` is a hook for fault injection, which
+        is called partway through the update.
         """
         for placement in self._counted:
             values = self.state.master[placement.offset : placement.stop]
@@ -211,10 +212,10 @@ def _copy(targets: list[Tensor], sources: list[Tensor]) -> None:
 
 
 def _follows_counts(spec: TensorSpec, settings: AdamSettings) -> bool:
-    """Return whether a router buffer is updated from token counts.
+    """Return whether a tensor is an MoE router buffer that is updated from token counts.
 
-    An expert bias is frozen with its router. Tokens are counted in backward, and whether backward
-    reaches a frozen router depends on the pipeline stages.
+    The expert bias of a frozen router is not updated. Tokens are counted in the backward pass,
+    which reaches a frozen router only under some pipeline layouts.
     """
     if spec.update is not Update.EXPERT_BIAS:
         return spec.counts_tokens

@@ -1,11 +1,12 @@
-"""Moves a worker's state from one plan's layout to the next.
+"""Reshards a worker's weights and optimizer state when the job's parallel layout changes.
 
-A worker has one state for its replica's dense tensors, and one for each copy of experts that it
-holds. The plan lists the moves of dense state, unless the optimizer is sharded before or after, in
-which case `elastic.protocol.shard_moves` derives them. `elastic.protocol.expert_moves` derives the
-moves of experts. All moves are converted to boxes of global tensors, and run in one exchange per
-pipeline stage among the ranks of the reshard group. Sending only reads the state, so it stays valid
-until the caller drops it.
+A worker has one `ShardState` for its dense tensors, and one for each set of experts that it owns or
+backs up. The controller's plan lists the transfers of dense state. If the old or the new layout
+uses the distributed optimizer, `elastic.protocol.shard_moves` computes them instead.
+`elastic.protocol.expert_moves` computes the transfers of experts.
+
+All transfers are converted to slices of the unsharded tensors, and run in one exchange per pipeline
+stage. Sending does not modify the old state, which stays valid until the caller drops it.
 """
 
 from __future__ import annotations
@@ -50,10 +51,12 @@ class Resharding:
     def exchange(
         self, plan: Plan, had: StageStates | None, wanted: StageStates | None
     ) -> list[LayoutChange]:
-        """Send other ranks shards of the old states `had`, and receive what the new `wanted` lack.
+        """Exchange weights and optimizer state with other ranks to reach the layout of `plan`.
 
-        A wanted state without buffers gets new ones, or the old ones if nothing changes. If it
-        keeps only some of its old elements, it gets its buffers from one of the returned changes.
+        This worker sends from its old states, `had`, and receives what is missing from its new
+        states, `wanted`. A new state without buffers reuses the old buffers if its shard is
+        unchanged, and gets new ones if it receives everything. If it keeps only part of its old
+        data, one of the returned LayoutChange objects builds its buffers later.
 
         Raises RuntimeError if a peer is lost, and the received state is then undefined.
         """
@@ -77,9 +80,10 @@ class Resharding:
     def _prepare(
         self, state: ShardState, before: Sequence[ShardState], gained: Sequence[Boxes]
     ) -> LayoutChange | None:
-        """Give the new layout's `state` its buffers, or return a LayoutChange that will build them.
+        """Allocate or reuse the buffers of `state`, a shard of the new layout.
 
-        `before` has the state in the previous layout, from which the change starts, or is empty.
+        If `state` keeps only part of its old data, this returns a LayoutChange that builds the
+        buffers later. `before` has the corresponding old state, or is empty if there is none.
         """
         if state.persistent:
             return None

@@ -1,22 +1,22 @@
-"""Reads a TP slot's state from a checkpoint, while all other ranks wait.
+"""Loads weights and optimizer state from a checkpoint, while the ranks that do not read wait.
 
-Workers that the plan does not supply from their peers read their whole state directly into its
-buffers. With the distributed optimizer, all workers do. Each worker reads in a thread, because
-storage may answer late or never, and meanwhile repeats a small all-reduce with all ranks. So no
-single wait lasts as long as the read, and slow storage is not mistaken for a hang. Once all readers
-are done, the other workers get their state through the plan's moves, as joining workers do
-(`trainer.step.resharding`).
+The controller's plan says which workers read the checkpoint. With the distributed optimizer, all of
+them do. Each reads its whole state directly into its buffers, in a thread, because storage may
+answer late or never. Meanwhile all ranks repeat a small all-reduce, so that no single wait is long
+and slow storage is not mistaken for a hang. The other workers then receive their state from the
+readers (`trainer.step.resharding`).
 
-In its last all-reduce, a reader also contributes the digest of what it read. The sum must equal the
-digest of the saved weights. Checksums show that each chunk is intact, and the digest shows that
-each chunk was loaded into the right position.
+In the last all-reduce, each reader adds a digest of what it has read. The sum must equal the digest
+of the saved weights. The checkpoint's checksums show that each chunk is intact, and the digest
+shows that each chunk was loaded into the right position.
 
 A rank that finds the checkpoint unusable rejects it. The other ranks need not be told, because they
-wait for that rank until the controller announces the next plan generation.
+wait for that rank until the controller reconfigures the job.
 
-An agent that serves a node-local checkpoint may end while its disk is intact, which counts as a
-lost peer. The restarted agent has a new address, which the next plan names. If that plan names the
-same addresses again, the agents are unreachable and the checkpoint is rejected.
+A checkpoint on a node's local disk is served by that node's agent. If the agent dies, the disk may
+be intact, so this counts as a lost peer and not as a bad checkpoint. The next plan has the address
+of the restarted agent. If the addresses in that plan are unchanged, the agents are unreachable and
+the checkpoint is rejected.
 """
 
 from __future__ import annotations
@@ -79,13 +79,15 @@ class Restoring:
         states: Sequence[ShardState],
         experts: Sequence[ShardState] = (),
     ) -> Manifest | None:
-        """Fill `states` from the plan's checkpoint if this worker reads it, and await all ranks.
+        """Load the checkpoint that `plan` names, and wait until all ranks have finished.
 
-        The first EP group also reads its `experts`. Returns the manifest if this worker has read
-        it.
+        `states` are filled only on the workers that the plan chose as readers, and `experts` only
+        in the first EP group. Returns the checkpoint's manifest, or None if this worker read
+        nothing.
 
-        Every rank of the reshard group must call this. Raises CheckpointUnusable, or RuntimeError
-        if a peer or a serving agent is lost. The contents of `states` are then undefined.
+        Every rank that takes part in resharding must call this. Raises CheckpointUnusable, or
+        RuntimeError if a peer or a node that serves the checkpoint is lost. The contents of
+        `states` are then undefined.
         """
         reading = None
         states = states if plan.reads(place) else ()
@@ -164,11 +166,12 @@ class _Abandoned(Exception):
 
 
 class _Reading(threading.Thread):
-    """The thread that reads `states` and `experts` from a checkpoint.
+    """The thread that loads this rank's dense `states` and its `experts` from a checkpoint.
 
-    `done` is set at the end, even after a `problem` or a `lost_agent`. `digest` is their signed
-    contribution to the model's digest, if the manifest has a digest. `source` names the storage in
-    messages.
+    The event `done` is set when the thread ends, even if it failed. `problem` or `lost_agent` then
+    describes the failure. `digest` is this rank's term, a signed integer, of the checksum of the
+    loaded weights. It is computed only if the manifest has such a checksum. `source` names the
+    storage in messages.
     """
 
     def __init__(
@@ -237,11 +240,11 @@ class _Reading(threading.Thread):
         self.manifest = manifest
 
     def _counted_digest(self) -> int:
-        """Return this rank's part of the loaded weights' digest, in which each element counts once.
+        """Return this rank's term of the checksum of all loaded weights.
 
-        The owner of an optimizer shard counts that shard. Without the distributed optimizer, the
-        first replica counts all sharded tensors. The first TP slot of the first replica counts the
-        replicated tensors.
+        Each weight must be included by exactly one rank. An optimizer shard is included by its
+        owner. Without the distributed optimizer, the first replica includes all sharded tensors.
+        Replicated tensors are included by the first TP rank of the first replica.
         """
         plan, place = self._plan, self._place
         first = plan.layout.replicas[0]

@@ -25,13 +25,14 @@ def state_dtype(model_dtype: torch.dtype) -> torch.dtype:
 
 
 class ShardState:
-    """One TP rank's master parameters and Adam moments in one layout, as flat tensors.
+    """One TP rank's master parameters and Adam moments, as three flat tensors.
 
-    The tensors are zero unless they are given. `persistent` has the master parameters and the two
-    moments, or is empty until resharding adds them. `shards.kinds` has the map of each tensor.
+    `persistent` has these tensors, and defaults to zeros. It may be empty until resharding fills
+    it. `shards.kinds` says where each model tensor lies in each flat tensor.
 
-    `copies` names the tensors that another pipeline stage also holds, and counts in norms and
-    digests. With a `part`, this state is one shard of the distributed optimizer.
+    `copies` names the tied tensors that are omitted from norms and checksums here, because another
+    pipeline stage includes them. If `part` is set, this state is one shard of the distributed
+    optimizer.
     """
 
     def __init__(
@@ -61,21 +62,24 @@ class ShardState:
 
     @property
     def blocks(self) -> list[list[StateBlock]]:
-        """Views of all elements of the master parameters, and of each Adam moment."""
+        """Views of the tensor slices in each flat buffer: master parameters and Adam moments."""
         return [shards.blocks(flat) for shards, flat in self.kinds]
 
     @property
     def kinds(self) -> list[tuple[LocalShards, torch.Tensor]]:
-        """The flat master parameters and Adam moments, each with the map of its elements."""
+        """A (layout, flat buffer) pair for the master parameters and for each Adam moment."""
         return list(zip(self.shards.kinds, self.persistent, strict=False))
 
     @property
     def flat(self) -> FlatState:
-        """The map of this rank's elements, and the flat master parameters and Adam moments."""
+        """The layout of this rank's flat buffers, and the buffers of weights and Adam moments."""
         return self.shards, self.persistent
 
     def local_part(self, spec: TensorSpec, whole: torch.Tensor) -> torch.Tensor:
-        """Return this TP slot's part of a saved global tensor, in local order."""
+        """Extract this TP rank's shard from an unsharded checkpoint tensor.
+
+        The shard's elements are in the order in which this rank stores them.
+        """
         if spec.axis is None:
             return whole
         dim = spec.atom_dim

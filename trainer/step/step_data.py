@@ -73,11 +73,11 @@ class OpenedLater:
 
 
 class StepData:
-    """The data of a `task`, and the source of this rank's microbatches.
+    """Reads the training and validation data, and builds this rank's microbatches.
 
-    The constructor opens the data, and passes on any error. `user_code` is told of each batch and
-    each read error. `copies` has the digests of the data files, and `sources` the fingerprints that
-    the launcher found for the data of all training stages.
+    The constructor opens the data of `task`, and does not catch errors. Each batch and each read
+    error is reported to `user_code`. `copies` has the checksums of the data files. `sources` has
+    the expected fingerprints of all training stages' data, as the launcher computed them.
     """
 
     def __init__(
@@ -122,9 +122,9 @@ class StepData:
     def _guarded(
         self, samples: Samples, first: Samples, is_validation: bool = False
     ) -> GuardedSamples:
-        """Wrap `samples` so that a failed read returns placeholders.
+        """Wrap a data set so that a failed read returns dummy samples instead of raising.
 
-        The placeholders come from `first`, which is the data that was opened at the start.
+        The dummy samples are derived from `first`, the data set that was opened at startup.
         """
         return GuardedSamples(
             ReadAhead(samples, self._thread, self._retry_seconds),
@@ -141,7 +141,11 @@ class StepData:
         step: int = 0,
         bad_samples: Callable[[int, Collection[int]], Mapping[int, float]] = lambda *_: {},
     ) -> ReplicaBatch:
-        """Return this replica's microbatches, given a local batch per CP group of its EP group."""
+        """Build this replica's microbatches for a step.
+
+        `ep_group` lists the samples of each context-parallel group in this rank's expert-parallel
+        group.
+        """
         local_batch, stages, chunks = (
             ep_group[current.group],
             current.plan.stages,

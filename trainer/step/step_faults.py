@@ -19,9 +19,10 @@ from everstep.trainer.step.train_state import TrainState
 
 
 class StepFaults:
-    """The trigger of the faults that `hook` injects. `current` returns the training state.
+    """Triggers injected faults at their scheduled points in a training step.
 
-    `run` counts the runs of the current step. There are several if the step is rerun.
+    `hook` holds the scheduled faults, and `current` returns the training state. `run` is 1 when a
+    step is first computed, and increases with each rerun.
     """
 
     def __init__(
@@ -32,7 +33,7 @@ class StepFaults:
         self._worker, self._clock, self._current = worker, clock, current
 
     def begin_step(self) -> None:
-        """Arm injected faults for a step's first run, and fire the parameter all-gather's."""
+        """Set up a new step's injected faults, and fire any aimed at the parameter all-gather."""
         self._arm()
         self.run = 1
         self.fire(FaultPhase.GATHER)
@@ -41,7 +42,7 @@ class StepFaults:
         )
 
     def after_gradient_sync(self) -> None:
-        """Flip a bit of the state or of the gradients, if such a fault is due."""
+        """Inject any scheduled bit flip into the weights, Adam moments or reduced gradients."""
         if not self.hook.is_empty:
             self.numerical_faults.flip(self._current().held[0])
 
@@ -73,7 +74,10 @@ class StepFaults:
         return self.hook.take(kinds, machine.coordinate, step, self._clock.now())
 
     def _had_predecessor(self, plan: Plan, step: int) -> bool:
-        """Return whether another worker ran `step` in this rank's place, and got its faults."""
+        """Return whether this worker redoes `step` in a position that another worker had before.
+
+        In that case, the faults injected for this position and step have already fired.
+        """
         redone = plan.redone and step == plan.resume_step
         return redone and plan.has_new_position(self._worker.machine.member)
 

@@ -82,13 +82,13 @@ class TrainState:
 
     @cached_property
     def leads(self) -> bool:
-        """Whether this is the first rank of its pipeline stage that computes its samples."""
+        """Whether this rank is the first of the TP and CP ranks in its stage that share a batch."""
         first = self.plan.context_groups(self.ep_group)[self.group][0]
         return self.place.slot_ref == (first.replica, first.active[0])
 
     @property
     def gives_loss(self) -> bool:
-        """Whether this rank reports the loss of its local batch."""
+        """Whether this is the one rank that reports the loss, of those that share its samples."""
         return self.leads and self.place.stage == self.plan.stages - 1
 
     def share(self, step: int) -> LocalBatch:
@@ -97,11 +97,17 @@ class TrainState:
 
     @cached_property
     def data_train(self) -> TrainConfig:
-        """The training settings, with each training stage's start adjusted for skipped batches."""
+        """The training settings, with each training stage's first step given as a batch index.
+
+        Steps and batch indices differ once batches have been skipped.
+        """
         return in_data_steps(self.train, self.plan.left_out)
 
     def samples_in(self, share: LocalBatch, step: int) -> LocalBatch:
-        """Map a local batch from positions in the plan's global batch to the samples of `step`."""
+        """Convert a replica's share of the global batch to the sample indices of `step`.
+
+        The plan divides the job's largest batch, so the share is scaled to this step's batch size.
+        """
         # With train.batch_tolerance, the plan has fewer positions than a full batch has samples.
         positions = 0 if self.train.batch_tolerance else self._batch_positions
         return thinned(share, self.data_train, data_step(step, self.plan.left_out), positions)
@@ -111,7 +117,10 @@ class TrainState:
         return sum(self.plan.batch_split)
 
     def for_all_groups(self, share: LocalBatch) -> list[LocalBatch]:
-        """Repeat one local batch for every CP group of this rank's EP group."""
+        """Return a list that assigns the same samples to every context-parallel group.
+
+        The list covers the groups within this rank's expert-parallel group.
+        """
         return [share.all_fresh] * len(self.plan.context_groups(self.ep_group))
 
     def clear_gradients(self) -> None:
@@ -145,12 +154,15 @@ class TrainState:
 
     @cached_property
     def local_gradients(self) -> list[Tensor]:
-        """The gradients of which no other rank of the EP group has a copy."""
+        """The gradients of this rank's own shards, excluding replicated tensors and backups."""
         buckets = (bucket for optimizer in self.held[:2] for bucket in self._trained(optimizer))
         return [bucket.gradients for bucket in buckets if not bucket.is_replicated]
 
     def _trained(self, optimizer: Optimizer) -> list[DdpBucket]:
-        """Return an optimizer's trained buckets, except a tied weight that another stage counts."""
+        """Return the optimizer's DDP buckets that are trained by gradient descent.
+
+        A tied weight is omitted if another pipeline stage includes it in the gradient norm.
+        """
         return [
             bucket
             for bucket in optimizer.buckets
@@ -160,10 +172,11 @@ class TrainState:
 
 @dataclass(frozen=True, slots=True)
 class NextState:
-    """The shards received in resharding, which become the TrainState of `plan`.
+    """The state that a rank has received in resharding, but does not train with yet.
 
-    `states` are in the order of `TrainState.held`, and some get their buffers from `changes`.
-    `chunks` have no parameters yet, unless they are the chunks of the current state.
+    It becomes the TrainState for `plan`. `states` are in the order of `TrainState.held`, and
+    `changes` builds the buffers that some of them still lack. The model `chunks` have no parameters
+    yet, unless the current chunks are reused.
     """
 
     plan: Plan

@@ -36,11 +36,12 @@ MOST_UNFINALIZED = 16
 
 
 class Training(LayoutSwitch):
-    """The implementation of `elastic.worker.trainable.Trainable` for a megatron-core GPT.
+    """A worker's megatron-core GPT model and optimizer, with methods to update and save them.
 
-    `saver` is None if checkpoints are off. `token` is the job's authentication token, and
-    `data_seconds` returns how long the step waited for data. `on_step` is called for each applied
-    step, and returns what the script's callback printed.
+    This implements `elastic.worker.trainable.Trainable`. `saver` is None if checkpoints are off.
+    `token` is the job's authentication token, and `data_seconds` returns how long the step waited
+    for data. `on_step` is called after each optimizer step, and returns the text that the script's
+    callback printed.
     """
 
     def __init__(
@@ -107,9 +108,9 @@ class Training(LayoutSwitch):
         self._prepare_to_save()
 
     def _learn(self, step: int, fields: Vote) -> None:
-        """Pass a step's loss and gradient norm to the spike detector, except during warm-up.
+        """Pass a step's loss and gradient norm to the spike detector.
 
-        Losses behave differently during warm-up.
+        Steps in the learning rate warm-up are skipped, because their losses are not typical.
         """
         origin, rates = schedule_at(self.current.train, step)
         updates = step - (origin or self.loss_scale.overflows)
@@ -216,7 +217,10 @@ class Training(LayoutSwitch):
             self._saver.drop()
 
     def finalize(self, plan: Plan, finalize: Finalize) -> None:
-        """Finalize a checkpoint that was saved under `plan`. Any thread may call this."""
+        """Start writing the manifest that completes a checkpoint saved under `plan`.
+
+        Any thread may call this.
+        """
         assert self._saver is not None, "Checkpoints are off."
         scale = self._saved_scales.get(finalize.checkpoint.step)
         self._saver.finalize(plan.layout, finalize, scale, plan.trial or plan.update)
@@ -227,7 +231,7 @@ class Training(LayoutSwitch):
             self._current.sync.abandon()
 
     def begin_gradients(self, step: int) -> None:
-        """Start `step` with zero gradients, or with those kept from before a failure."""
+        """Zero the gradients for `step`, unless it reuses gradients from before a failure."""
         plan, place = self.current.plan, self.current.place
         if step != plan.resume_step or not plan.kept_from(place.replica):
             self.current.clear_gradients()
@@ -238,9 +242,8 @@ class Training(LayoutSwitch):
     def sum_tied_gradients(self) -> None:
         """Sum the gradients of a tied weight between the two pipeline stages that hold it.
 
-        This exchange is within one replica, so it comes before the point after backward at which
-        ranks stop for a failure. Later, a stage could wait for a stage that has stopped because
-        another replica was lost.
+        Call this right after backward, before the ranks check whether another replica has failed.
+        Otherwise one stage could stop for that failure while the other still waits for it here.
         """
         tied = self._tied_gradient()
         if tied is not None:

@@ -31,9 +31,9 @@ class UserCodeFailed(Exception):
 
 
 class UserCode:
-    """The user code errors and batch digests of the current run of a step.
+    """Records errors in the user's code, and a checksum of the samples read, during one step.
 
-    `left_out` is the value of `data.leave_out`.
+    `left_out` lists the batches that the setting `data.leave_out` already skips.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class UserCode:
 
     @property
     def has_failed(self) -> bool:
-        """Whether user code raised, so that this rank's gradients come from placeholders."""
+        """Whether the user's code raised in this step, which makes the gradients invalid."""
         return self._problem is not None
 
     def record(self, failure: UserError | None, remedy: str = "") -> None:
@@ -70,14 +70,15 @@ class UserCode:
         self._problem, self._is_unreadable = (describe(failure), remedy or skip), failure.is_reading
 
     def add_batch(self, batch: ReplicaBatch) -> None:
-        """Add a batch that this rank computes to the digest of the attempt."""
+        """Add a batch to the checksum of the samples that this rank has read in this step."""
         # 32 bits, so that the sums of the vote are exact in float64.
         self._digest = (self._digest + sum(batch.digests)) % 2**32
 
     def balance(self, current: TrainState) -> float:
-        """Return this rank's term of a checksum that is 0 if ranks sharing a batch read equal data.
+        """Return this rank's term of a sum that checks that all ranks read the right samples.
 
-        The first rank of each group adds its digest once for each peer, and each peer subtracts its
+        The sum is 0 if the ranks that share a batch have read identical data. The first of these
+        ranks adds its checksum once for each of the others, and each of the others subtracts its
         own.
         """
         if not current.leads or current.place.stage:

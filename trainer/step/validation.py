@@ -19,7 +19,10 @@ from everstep.trainer.step.user_code import UserCode
 
 @dataclass(slots=True)
 class Validation:
-    """The validation of one rank. `totals` and `tokens` cover the current attempt of a step."""
+    """Computes the validation loss on one rank.
+
+    `totals` and `tokens` are the loss sums and the token count of the current step's validation.
+    """
 
     train: TrainConfig
     worker: Worker

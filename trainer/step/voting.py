@@ -1,9 +1,11 @@
-"""Runs the commit vote: builds a rank's input to the all-reduce, and reads the sums.
+"""Runs the all-reduce that ends a step, by which the ranks agree to apply it (the commit vote).
 
-No rank may complete the vote before every rank is prepared (`elastic.protocol.session`). Over gloo,
-a rank therefore prepares before the all-reduce. Over NCCL, it queues the all-reduce after the
-gradient sync, so that one wait serves both. It then prepares before the ack, without which no rank
-trusts the sums. Until then, an interrupted rank keeps its replica's process groups.
+No rank may complete the vote until every rank has its reduced gradients
+(`elastic.protocol.session`). With gloo, a rank therefore waits for its gradients before it joins
+the all-reduce. With NCCL, it queues the all-reduce behind the gradient reduction, and waits once
+for both. It then records that it has its gradients, and joins a second small all-reduce as an
+acknowledgment. No rank uses the result before that acknowledgment. A rank that is interrupted
+before it has recorded its gradients keeps its replica's process groups.
 """
 
 from __future__ import annotations
@@ -50,9 +52,10 @@ class Voting:
     def hold(
         self, batch: ReplicaBatch, numbers: Tensor | None
     ) -> tuple[Vote, tuple[LocalBatchResult, ...]]:
-        """Run the all-reduce that commits a step, and return it with each EP group's result.
+        """Run the all-reduce that ends a step, and return the global and the per-group results.
 
-        The results are the sums of `numbers`. Without `numbers`, they have only the losses.
+        The per-group results are each EP group's loss and gradient norm, summed from the ranks'
+        `numbers`. If `numbers` is None, only the losses are computed.
         """
         worker, check, counted = (
             self.worker,
@@ -85,10 +88,10 @@ class Voting:
         return vote, local_batch_results(results.view(-1, 2))
 
     def numbers(self, with_norm: bool = True) -> Tensor:
-        """Return this rank's terms of each EP group's loss and gradient norm, ``[ep_groups, 2]``.
+        """Return this rank's contribution to a table of losses and norms with a row per EP group.
 
-        A result is the mean loss of the last run, and the squared norm of that loss's gradient in
-        the TP-sharded tensors.
+        Summed over all ranks, each row has the group's mean loss in the latest pass, and the
+        squared norm of that loss's gradient over the TP-sharded tensors.
         """
         current = self.training.current
         plan, totals = current.plan, current.totals
@@ -115,9 +118,9 @@ class Voting:
         self.prepared()
 
     def _fields(self, batch: ReplicaBatch) -> Vote:
-        """Return the commit vote's fields that are known on the CPU.
+        """Return this rank's inputs to the step's final all-reduce that are known on the CPU.
 
-        One rank per CP group reports the batch.
+        Of the ranks that share a batch, only one contributes its token count and checksum.
         """
         current, spikes = self.training.current, self.training.spikes
         machine, bounds = self.worker.machine, spikes.bounds
@@ -144,9 +147,10 @@ class Voting:
         )
 
     def _packed(self, own: list[float], numbers: Tensor | None) -> Tensor:
-        """Build this rank's input to the commit vote on the GPU, without waiting for the GPU.
+        """Build this rank's input tensor for the step's final all-reduce, without a GPU sync.
 
-        The CPU's fields are uploaded, and the values computed on the GPU are added there.
+        The CPU values in `own` are copied to the GPU, where the loss and the gradient norm are
+        filled in.
         """
         current, counted = self.training.current, self.training.task.counted
         host = torch.tensor(own + [0.0] * 2 * counted, dtype=torch.float64)

@@ -84,7 +84,7 @@ def what_would_help(config: RunConfig, failed: Sequence[Coordinate], own: Plans)
 
 
 def _other_shapes(config: RunConfig, shape: JobShape) -> dict[str, JobShape]:
-    """Return variants of the job with settings that could raise its throughput, by label."""
+    """Return variants of the job that may lose less throughput in a failure, keyed by setting."""
     others = {}
     if not shape.batch_tolerance:
         others[f"train.batch_tolerance={TOLERANCE}"] = replace(shape, batch_tolerance=TOLERANCE)

@@ -38,7 +38,10 @@ def amount(count: int) -> str:
 
 
 def owned_ranges(pieces: Iterable[Range]) -> str:
-    """Format a rank's ranges of sharding units (atoms), with its original shard first: 0-1 + 4."""
+    """Format the index ranges that a TP rank owns, such as ``0-1 + 4``.
+
+    The first range is the rank's original shard, and the others were taken over from lost ranks.
+    """
     return " + ".join(
         f"{span.start}-{span.stop - 1}" if len(span) > 1 else f"{span.start}" for span in pieces
     )

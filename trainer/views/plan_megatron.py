@@ -41,10 +41,10 @@ OF_MODULES = (
 def forecast_losses(
     config: RunConfig, failed: Sequence[Coordinate], lose: int | None, seeds: int
 ) -> tuple[Group, bool]:
-    """Return a forecast of losing the GPUs at `failed`, and whether the job would keep training.
+    """Predict the effect of GPU failures. Return the report, and whether training would continue.
 
-    If `failed` is empty, the forecast is for `lose` random GPUs in each of `seeds` random draws. If
-    `lose` is None too, it is for any one GPU and any one node.
+    `failed` lists the GPUs that fail. If it is empty, `lose` random GPUs fail in each of `seeds`
+    trials. If `lose` is also None, the report covers the loss of a single GPU and of a single node.
     """
     shape, devices, saves = job_shape(config), cluster_devices(config), config.checkpoint.is_on
     homes = home_devices(shape, devices)

@@ -52,11 +52,11 @@ class Memory(NamedTuple):
 def stage_report(
     config: RunConfig, ahead: Forecast, devices: Sequence[DeviceId], gpu_bytes: int | None
 ) -> tuple[Group, bool]:
-    """Return the tables of the training stages, and whether each fits in memory while no GPU fails.
+    """Return tables of each training stage's settings and GPU memory, and whether all stages fit.
 
-    The tables also show the memory after the forecast's failure or, if it has none, after losing
-    one GPU without a spare. Without `gpu_bytes`, a stage that exceeds `USUAL_GPU_BYTES` only gets a
-    warning.
+    Whether they fit is judged with all GPUs working. The tables also show the memory after the
+    failure in `ahead`, or after losing one GPU without a spare if `ahead` has no failure. If
+    `gpu_bytes` is None, exceeding the default limit `USUAL_GPU_BYTES` only causes a warning.
     """
     after: Plan | None = ahead.after
     if not ahead.failed:
@@ -93,7 +93,7 @@ def stage_report(
 
 
 class _Gpus:
-    """A memory estimator for the GPUs of a job, under one plan's assignment of shards."""
+    """Estimates the memory use of a job's GPUs in the parallel layout of `plan`."""
 
     def __init__(self, config: RunConfig, shape: JobShape, plan: Plan) -> None:
         self._model, self._places = sharded(config), sum(plan.batch_split)
@@ -112,9 +112,7 @@ class _Gpus:
                     self._state[key] = max(self._state[key], *slots)
 
     def fullest(self, config: RunConfig) -> Memory:
-        """Return the memory of the fullest GPU, with the batch size and sequence length of
-        `config`.
-        """
+        """Return the highest memory use of any GPU at `config`'s batch size and sequence length."""
         found = []
         for (number, degree, share), state in self._state.items():
             samples = -(-share * config.train.global_batch_size // self._places)

@@ -203,10 +203,10 @@ def _tallest(alike: ReplicasAlike) -> float:
 
 @dataclass(frozen=True, slots=True)
 class _Arrow:
-    """An arrow for a transfer of shard data between two TP slots in the drawing.
+    """An arrow in the layout drawing, which shows shard data moving from one TP rank to another.
 
-    `card` and `to_card` number the groups of identical replicas. `home` is the slot that owns the
-    data while no GPU has failed.
+    `card` and `to_card` are the indices of the source and target boxes, each of which stands for a
+    group of identical replicas. `home` is the TP rank that owned the data before any failure.
     """
 
     card: int
@@ -217,7 +217,10 @@ class _Arrow:
 
 
 def _arrows(forecast: Forecast) -> dict[_Arrow, int]:
-    """Return the tensor elements that each transfer arrow carries, over all identical replicas."""
+    """Return the drawing's transfer arrows, each with the number of tensor elements that it moves.
+
+    Identical replicas share their arrows, so their transfers are added up.
+    """
     cards = {
         replica: card for card, alike in enumerate(forecast.alike) for replica in alike.replicas
     }

@@ -135,7 +135,10 @@ class Fitted(WeightSource):
         )
 
     def _rows_of(self, spec: TensorSpec) -> _Rows | None:
-        """Return the stored rows of an embedding or output tensor, if they are to be kept."""
+        """Describe the checkpoint's vocabulary rows for an embedding or output layer.
+
+        Returns None for any other tensor, or if the stored rows are not to be loaded.
+        """
         if spec.axis != VOCAB_ROW or spec.atom_dim or len(spec.shape) < 2:
             return None
         name = next(iter(self._source.cuts(spec, torch.empty(spec.shape, device="meta")))).name

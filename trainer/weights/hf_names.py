@@ -38,11 +38,12 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 
 class Cut(NamedTuple):
-    """The mapping from one checkpoint tensor to a view of one of everstep's tensors.
+    """The correspondence between a checkpoint tensor and (part of) one of the model's tensors.
 
-    `name` and `shape` describe the checkpoint tensor, and `view` has its elements. If `rows` is
-    set, the checkpoint tensor also contains other everstep tensors. Its rows are then divided among
-    ``rows[0]`` heads, and `view` corresponds to the slice ``rows[1]`` of each head's rows.
+    `name` and `shape` describe the checkpoint tensor, and `view` is the matching view of the
+    model's tensor. `rows` is set if the checkpoint tensor fuses several model tensors. It is then a
+    pair: the number of heads that the rows are grouped into, and the slice of each head's rows that
+    belongs to `view`.
     """
 
     name: str
@@ -51,14 +52,14 @@ class Cut(NamedTuple):
     rows: tuple[int, slice] | None = None
 
     def within(self, stored: Tensor) -> Tensor:
-        """Return the elements of the `stored` tensor that belong to `view`, in the view's shape."""
+        """Extract the part of the checkpoint tensor `stored` that matches `view`, in its shape."""
         if self.rows is not None:
             heads, rows = self.rows
             stored = stored.unflatten(0, (heads, -1))[:, rows]
         return stored.view(self.view.shape)
 
     def put(self, tensors: dict[str, Tensor]) -> None:
-        """Add the elements of `view` to the exported `tensors`, under their checkpoint name."""
+        """Export this part of a model tensor into `tensors`, under its checkpoint name."""
         if self.rows is None:
             tensors[self.name] = self.view.contiguous().view(self.shape)
             return
@@ -124,9 +125,10 @@ def _halves(
 
 
 def _blocks(packed: Packed, name: str, whole: Tensor) -> Iterator[Cut]:
-    """Map the blocks of a fused Mamba or gated delta net parameter to Hugging Face tensors.
+    """Split a fused Mamba or gated delta net parameter into its Hugging Face tensors.
 
-    `whole` is one block, or all blocks if they have the same size.
+    The parameter concatenates several projections. `whole` has one of them, or all of them if they
+    have the same size.
     """
     parameter, _, number = name.partition("#")
     mixer, module, leaf = parameter.rsplit(".", 2)

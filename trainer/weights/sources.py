@@ -37,8 +37,10 @@ class WeightSource:
     """The vocabulary size without padding, if the weights are known to be padded."""
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """Return the stored tensors that make up one of the model's tensors, as views of
-        `whole`."""
+        """Map each checkpoint tensor that a model tensor needs to its slice of `whole`.
+
+        `whole` is the unsharded model tensor that `spec` describes.
+        """
         return [Cut(spec.name, whole, spec.shape)]
 
     def fill(self, cut: Cut) -> None:
@@ -164,9 +166,9 @@ class HuggingFace(WeightSource):
 
 
 def _check_family(name: str, family: str, model: ModelConfig) -> None:
-    """Raise ModelRefused unless the job's model can have the checkpoint's architecture (`family`).
+    """Raise ModelRefused if the job's model does not have the checkpoint's architecture, `family`.
 
-    A model from a custom provider function is assumed to be a Llama, because its settings are not
+    A model that a user's function builds is assumed to be a Llama, because its settings are not
     compared with the checkpoint's.
     """
     wanted = family if family in FAMILIES and not model.provider else "llama"

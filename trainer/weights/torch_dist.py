@@ -68,7 +68,11 @@ _OF_OPTIMIZER: Final = {
 
 
 def as_megatron(spec: TensorSpec, whole: Tensor) -> Cut:
-    """Return a tensor under Megatron's name and shape, ignoring fused norms and stacked layers."""
+    """Map one of the model's tensors to the name and shape that it has in a Megatron checkpoint.
+
+    The caller must handle norms that are fused into linear layers, and layers stacked in one
+    tensor.
+    """
     name = re.sub(r"experts\.weight(\d)", r"experts.experts.linear_fc\1.weight", spec.name)
     name = re.sub(r"experts\.fc(\d)_bias", r"experts.experts.linear_fc\1.bias", name)
     lead = int(spec.axis == EXPERT)
@@ -112,7 +116,7 @@ class Megatron(WeightSource):
                 self.shapes[name], self._keys[name] = size, (key, ())
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """Map a model tensor to its checkpoint tensors, whose vocabulary padding may differ."""
+        """Map a model tensor to its checkpoint tensor, allowing for other vocabulary padding."""
         cut = as_megatron(spec, whole)
         rows = self.shapes.get(cut.name, (0,))[0]
         is_padded = spec.axis == VOCAB_ROW and rows >= self._vocabulary

@@ -123,8 +123,7 @@ def _bare_job(manifest: Manifest) -> RunConfig:
 
 
 def _in_stage(config: RunConfig, manifest: Manifest) -> RunConfig:
-    """Return the job with the rotary base and sequence length of the checkpoint's training
-    stage."""
+    """Return `config` with the rotary base and sequence length in use at the checkpoint's step."""
     stage = stage_of(manifest, config)
     model = with_staged(config, of_checkpoint(manifest.settings).trained).model
     if stage.rotary_base is not None:

@@ -44,7 +44,10 @@ class Tokens:
 
     @property
     def ids(self) -> dict[str, Any]:
-        """The special token ids for config.json. A null stops transformers from using a default."""
+        """The BOS, EOS and padding ids for config.json.
+
+        An unknown id is None, because transformers would use a default if its key were missing.
+        """
         return {key: self.generation.get(key) for key in (BOS, EOS, PAD)}
 
     @property
@@ -57,8 +60,9 @@ class Tokens:
 class _Source:
     """The tokenizer and the special token ids of the Hugging Face model that a run is based on.
 
-    `generation` merges the ids of config.json and generation_config.json. `gave_weights` is true if
-    the run started from that model's weights, with data that was assumed to use its tokenizer.
+    `generation` has the ids from both config.json and generation_config.json. `gave_weights` is
+    true if the run started from that model's weights. The run's data was then assumed to use the
+    same tokenizer.
     """
 
     tokenizer: HfTokenizer | None
@@ -200,9 +204,10 @@ def _made(tokenizer: HfTokenizer, record: SetRecord) -> bool:
 
 
 def _completed(tokenizer: HfTokenizer, source: _Source, ends: list[int]) -> HfTokenizer:
-    """Fill in which tokens of a bare tokenizer.json are BOS, EOS and the like.
+    """Add the roles of special tokens, such as BOS and EOS, to a tokenizer that lacks them.
 
-    They are taken from the Hugging Face model that the run is based on, or from the data.
+    A tokenizer.json alone does not name these roles. They are taken from the Hugging Face model
+    that the run is based on, or from the data set.
     """
     theirs = source.tokenizer
     if theirs and theirs.digest == tokenizer.digest and tokenizer.id_of("eos_token") is None:
@@ -236,9 +241,10 @@ def _end_of_answer(prefix: str, tokenizer: HfTokenizer) -> int | None:
 def _generation(
     tokenizer: HfTokenizer | None, source: _Source, ends: list[int], size: int
 ) -> dict[str, Any]:
-    """Return the generation_config.json to export: the base model's entries that are still valid.
+    """Build the generation_config.json for an exported model.
 
-    The data's end tokens, `ends`, are added to the EOS ids.
+    It keeps the entries of the original Hugging Face model that are still valid. `ends` are the ids
+    that end a document or an answer in the training data, and are added to the EOS ids.
     """
     holds = partial(_holds, tokenizer, source, ends)
     ids = {
