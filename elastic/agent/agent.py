@@ -208,10 +208,11 @@ class _Life:
     async def run(
         self, asked_to_leave: asyncio.Event, hardware: HardwareHealth | None
     ) -> Departure | None:
-        """Serve the node until this registration of the agent ends.
+        """Run the node's workers until the agent's registration in the store ends.
 
-        Returns None if the job continues without this node. `hardware` is the hardware state from
-        the previous registration. No worker survives this call, however it ends.
+        Returns why the agent exits, or None if the job has dropped the node and the agent must
+        register again. `hardware` is the hardware's health as of the previous registration. All
+        workers are dead when this call ends, however it ends.
         """
         store, spec = self._store, self._spec
         self.machine = AgentMachine(

@@ -142,12 +142,12 @@ class NodeDevices:
 
     @property
     def needs_progress(self) -> bool:
-        """Whether the agent must follow all nodes' steps to know when an injected fault ends."""
+        """Whether an injected fault ends at a set step, so the agent must watch job progress."""
         return any(fault.heal_at_step for fault in self._faults.values())
 
     @property
     def awaits_healing(self) -> bool:
-        """Whether a device is out until the training step at which its injected fault ends."""
+        """Whether an injected fault keeps a GPU disabled until training reaches a given step."""
         return any(device.heals_at is not None for device in self.by_id.values())
 
     # Workers.
@@ -335,7 +335,7 @@ class NodeDevices:
         return [events.Inject(member.device, fault.id)]
 
     def exclude_fault(self, notice: FaultFiredNotice) -> None:
-        """Keep an injected fault that is meant for one worker from firing again on this node."""
+        """Prevent an injected single-worker fault that has fired from firing again here."""
         known = self._faults.get(notice.fault)
         if notice.everywhere or (known is not None and known.fires_once):
             self._may_fire -= {notice.fault}

@@ -121,10 +121,10 @@ class WorkerHangs:
 
 @dataclass(frozen=True, slots=True)
 class FaultAdded:
-    """The message `order` added a fault to inject into the running job.
+    """The event that a user has injected a new fault into the running job.
 
-    `waits` means that the fault is for a later step, so it also applies to workers that start
-    later.
+    `order` is the message that added the fault. `waits` is true if the fault is due at a later
+    step, so that workers that start later must get it too.
     """
 
     fault: InjectedFault
@@ -277,9 +277,9 @@ class LookAtDisk:
 
 @dataclass(frozen=True, slots=True)
 class ReportWithSnapshots:
-    """Write the node's report to the store, with a list of the snapshots in the node's memory.
+    """An order to write the node's report to the store, listing its in-memory snapshots.
 
-    Ranks of earlier plan generations are first barred from adding snapshots
+    Before the list is made, the agent stops accepting snapshots from the ranks of earlier plans
     (`elastic.snapshots.held_shards`).
     """
 
@@ -288,7 +288,10 @@ class ReportWithSnapshots:
 
 @dataclass(frozen=True, slots=True)
 class KeepSnapshot:
-    """Drop the in-memory snapshots of earlier plan generations, except `restore` and `fallback`."""
+    """An order to free the in-memory snapshots that were taken before plan `generation`.
+
+    The snapshots `restore` and `fallback` are kept.
+    """
 
     generation: int
     restore: SnapshotId | None

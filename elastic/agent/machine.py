@@ -1,22 +1,23 @@
-"""The decisions of an agent during one registration in the store, which is called a *life*.
+"""The decision logic of a node's agent, as a state machine without I/O.
 
-This pure state machine turns events into an ordered list of actions (effects).
-`elastic.agent.agent` and `elastic.agent.processes` deliver the events and perform the effects.
-`elastic.agent.devices` makes the decisions about failures, hardware and injected faults.
+One instance lasts for one registration of the agent in the store, which is called a *life*. It
+turns events into an ordered list of actions (effects). `elastic.agent.agent` and
+`elastic.agent.processes` deliver the events and perform the effects. `elastic.agent.devices` makes
+the decisions about failures, hardware and injected faults.
 
-In each life, the agent registers, catches up on the store, waits for a fork server, and then
-serves. If the fork server exits, workers keep running, and new workers start once the next fork
+In each life, the agent registers, catches up on the store, waits for a fork server, and then runs
+workers. If the fork server exits, workers keep running, and new workers start once the next fork
 server is ready. While the agent drains, workers keep running and no new ones start. A life can end
-in any state: when the record is lost, the job ends, the leader dismisses the node, or the drain
-times out.
+in any state: when the registration is lost, the job ends, the leader dismisses the node, or the
+drain times out.
 
 - **Announcements** (`Quiesce`, the controller's order to stop for a new plan) are answered with one
-  report, once every worker that was ready at the time has answered or died. The controller may
-  order a worker killed as hung although the worker has answered and only waits for the rest of its
-  node. The agent then spares the worker, and writes the report with the answers so far.
-- **Plans** have their own watch and may arrive before their announcement, so the agent holds them
-  until it arrives. A worker that becomes ready gets the latest complete plan, because the next plan
-  is a change to it.
+  report, once every worker that was ready at the time has answered or died. Until then, the
+  controller may mistake a worker that has already answered for a hung one, and order it killed. The
+  agent then keeps that worker alive, and writes the report with the answers so far.
+- **Plans** are read separately and may arrive before their announcement, so the agent holds a plan
+  until its announcement arrives. A worker that becomes ready gets the latest plan in full, because
+  the next plan is sent only as a difference.
 - **Node-local checkpoints** are listed in the agent's record. The agent rewrites the record when a
   worker has finalized such a checkpoint, and when checkpoints are removed.
 - **Snapshots** of a job on Megatron's loop are listed in each answer to an announcement. Only then
@@ -150,12 +151,13 @@ class _Answers:
 
 
 class AgentMachine:
-    """The state machine of a node's agent for one registration (life). Lives are counted from 1.
+    """The state machine of a node's agent, for the duration of one registration in the store.
 
-    The arguments `rendezvous`, `files`, `kube_node`, `parts`, `snapshots`, `rack` and `host` go
-    into the `AgentRecord`. `faults` are the injected faults that may fire in any worker of the job.
-    `rules` classify hardware problems. `hardware` carries over what an earlier life of this process
-    knew, and `failures` counts the failures of all lives by device and kind.
+    `life` numbers the node's registrations, from 1. The arguments `rendezvous`, `files`,
+    `kube_node`, `parts`, `snapshots`, `rack` and `host` go into the `AgentRecord`. `faults` are the
+    injected faults that may fire in any worker of the job. `rules` classify hardware problems.
+    `hardware` is the hardware's health as of this process's previous registration, and `failures`
+    counts the failures in all registrations by device and kind.
 
     The attribute `fault_has_fired` says whether an injected fault has fired on the node.
     """

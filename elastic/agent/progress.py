@@ -144,11 +144,10 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
 def is_awaited(report: WorkerReport) -> bool:
     """Return whether a worker's report must go to the store at once instead of in a batch.
 
-    A worker marks a step as awaited if the step is the job's last or has a weights digest. The
-    first and the last rank mark every step, because their reports stand for all ranks
-    (`elastic.run_files.steps`). The controller learns what other ranks committed from the reports
-    that accompany the answers to its next order to stop. These steps may be missing for a worker
-    that died.
+    The report of a step is urgent if the step is the job's last or has a checksum of the weights.
+    All step reports of the first and the last rank are urgent, because the step log uses them for
+    all ranks (`elastic.run_files.steps`). The other ranks' step reports reach the controller at the
+    latest when it next stops the workers, and may be missing for a worker that died.
     """
     return report.awaited if isinstance(report, StepDone) else not isinstance(report, UserCodeSlow)
 

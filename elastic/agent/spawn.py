@@ -188,7 +188,10 @@ class Spawner:
     def begin(
         self, connection: Connection, main: Callable[..., None], log: Path, *arguments: Any
     ) -> Child:
-        """Start `main` in the process that `fork` requested, once its connection is readable."""
+        """Run `main` in a newly forked process.
+
+        `connection` is the result of `fork`, and must already be readable.
+        """
         return Child(connection, main, log, *arguments)
 
     def replace_server(self) -> None:

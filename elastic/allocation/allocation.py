@@ -33,7 +33,7 @@ class Allocation:
     def fit(
         self, cluster: ClusterConfig, parallel: ParallelConfig, *, keeps_replicas: bool = False
     ) -> dict[str, dict[str, int]]:
-        """Return the settings, by section, that fit a job onto these nodes.
+        """Return the `cluster` and `parallel` settings that fit a job onto the allocated nodes.
 
         Surplus GPUs become spares. On too few nodes, the job gets fewer replicas, in whole
         expert-parallel groups. Raises ValueError if the job does not fit.

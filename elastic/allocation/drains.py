@@ -37,7 +37,10 @@ class SlurmNode(NodeState, frozen=True):
 
 
 class Spares:
-    """The decision of which draining nodes the spares can replace, in a job of `needed` workers."""
+    """A check of which draining nodes can be replaced by spare GPUs.
+
+    `needed` is the number of workers in the job at its full size.
+    """
 
     def __init__(self, needed: int) -> None:
         self._needed = needed

@@ -265,7 +265,10 @@ class _Node:
             await asyncio.sleep(self._patience / 20)
 
     async def _watch_leader(self, store: Store) -> None:
-        """End the job once all controller nodes are gone, as no other node starts a controller."""
+        """End the job if all nodes that run a controller are lost.
+
+        The other nodes never start a controller, so the job could not continue.
+        """
         while True:
             await asyncio.sleep(self._patience / 4)
             is_led = await store.get(leader_key(self._job))

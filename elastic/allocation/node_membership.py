@@ -42,7 +42,10 @@ class NodeInfo(msgspec.Struct, frozen=True):
 
 
 class End(msgspec.Struct, frozen=True):
-    """The result of a job in an allocation. `again` means that requeuing it would make progress."""
+    """The exit code and final message of a job in a Slurm or torchrun allocation.
+
+    `again` is true if the job would make progress after being requeued.
+    """
 
     exit_code: int
     says: str
@@ -50,9 +53,9 @@ class End(msgspec.Struct, frozen=True):
 
 
 class NodeMembership(msgspec.Struct, frozen=True):
-    """The nodes that joined `allocation`, in order, as the node `caller` found them.
+    """The result of the startup rendezvous: the nodes that joined the job, in order.
 
-    If `end` is set, the job does not start.
+    `caller` is the node that made the list. If `end` is set, it says why the job does not start.
     """
 
     allocation: str
@@ -67,17 +70,21 @@ class NodeMembership(msgspec.Struct, frozen=True):
 
     @property
     def members(self) -> tuple[NodeInfo, ...]:
-        """The nodes that run the private etcd: three or one, because two tolerate no failure."""
+        """The nodes that run the job's own etcd cluster.
+
+        There are three or just one, because a cluster of two would tolerate no failure either.
+        """
         return self.servers if len(self.node_infos) >= SERVERS else self.node_infos[:1]
 
 
 def verdict(
     infos: Sequence[NodeInfo], missing: Sequence[NodeState], needed: int | None, where: str
 ) -> End | None:
-    """Return why the job does not start, or None if it does.
+    """Return why the job cannot start on the nodes that joined, or None if it can.
 
-    `needed` is the number of nodes without spares, or None if the job may start with fewer.
-    `where` says where the `missing` nodes were expected, for the error message.
+    `needed` is the number of nodes that the job needs, not counting spares, or None if it may start
+    with fewer. `where` names the place at which the `missing` nodes failed to register, for the
+    error message.
     """
     if problems := list(_problems(infos)):
         return End(REFUSED, "refused: " + "\n".join(few(problems)))
@@ -97,7 +104,10 @@ def verdict(
 
 
 def without_unfit(infos: Sequence[NodeInfo], nodes: int, needed: int | None) -> Sequence[NodeInfo]:
-    """Drop the nodes that report a problem, if the job has a checkpoint and does not need them."""
+    """Return the nodes to start on, leaving out those that report a problem if possible.
+
+    Nodes are left out only if the job already has a checkpoint and enough nodes remain.
+    """
     fit = [info for info in infos if not info.problem]
     return fit if _has_run(fit) and len(fit) >= max(needed or 0, nodes // 2 + 1) else infos
 

@@ -76,7 +76,10 @@ class StartFolder:
             os.utime(self._file(NodeMembership))
 
     def lives(self) -> bool:
-        """Return whether the job is running. This takes `STALE_SECONDS` if it was just killed."""
+        """Return whether the job is running, judging by its heartbeat file.
+
+        If the job was just killed, the call blocks for up to `STALE_SECONDS`.
+        """
         before = _changed_at(self._file(NodeMembership))
         while self.read(End) is None and self._now() - before < STALE_SECONDS:
             time.sleep(LOOK_SECONDS)
@@ -91,10 +94,10 @@ class StartFolder:
         seconds: float,
         call: Callable[[Sequence[NodeInfo]], NodeMembership],
     ) -> NodeMembership:
-        """Join the rendezvous, and return the list of nodes that joined (the membership).
+        """Join the startup rendezvous, and return the list of all nodes that joined.
 
-        If this node decides the membership, it passes `call` the nodes that registered within
-        `seconds`. Raises OSError.
+        One node makes that list. If it is this node, it waits up to `seconds` for the others to
+        register, and then builds the list with the function `call`. Raises OSError.
         """
         directory = self.path / f"cards-{xxh3_64_hexdigest(allocation.name.encode())}"
         directory.mkdir(parents=True, exist_ok=True)
@@ -137,7 +140,10 @@ class StartFolder:
 
 
 def current_start(run_dir: Path) -> StartFolder:
-    """Return the rendezvous directory of the running launch, or else the next. Raises OSError."""
+    """Return the rendezvous directory of the running job, or a new one if no job is running.
+
+    Raises OSError.
+    """
     parent = run_dir.absolute() / "allocations"
     numbers = sorted(int(path.parent.name) for path in parent.glob("[0-9]*/roll.json"))
     folders = (StartFolder(parent / str(number)) for number in reversed(numbers))

@@ -15,8 +15,8 @@ import msgspec
 class Seat(msgspec.Struct, frozen=True):
     """The registration of a live torchrun agent, which serves a TCPStore at `host` and `port`.
 
-    `id` changes each time the agent joins. The agent waits for the next round unless the latest
-    round contains this exact registration.
+    `id` changes each time the agent joins. An agent belongs to the latest rendezvous round only if
+    that round lists it with its current `id`, and otherwise waits for the next round.
     """
 
     id: str

@@ -168,10 +168,11 @@ async def follow_drains(
     workers: int,
     settings: SlurmConfig,
 ) -> None:
-    """Make the job leave the draining nodes that are faulty or that spares can replace.
+    """Watch Slurm for draining nodes, and move the job off them where appropriate.
 
-    This acts only while `controller` is the leader. `workers` is the job's full size. The job uses
-    a node again once the reason to leave it is gone.
+    The job leaves a draining node if the node is faulty or if spares can replace it, and uses the
+    node again once that reason is gone. This function acts only while `controller` is the leader.
+    `workers` is the number of workers in the job at its full size.
     """
     spares = Spares(workers)
     while settings.sinfo_seconds:
@@ -206,7 +207,10 @@ async def _replaceable(
     leaving: set[int],
     asked: Mapping[int, str],
 ) -> set[int]:
-    """Return the `draining` nodes that spares can replace without using the `leaving` nodes."""
+    """Return the `draining` nodes whose work can move to spare GPUs.
+
+    Spares on the `leaving` nodes do not count.
+    """
     found = (await store.get_prefix(job_prefix(job))).values
     messages = (decode(job, key, value) for key, value in found.items())
     now = read_snapshot([message for message in messages if message is not None])

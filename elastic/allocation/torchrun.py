@@ -66,9 +66,10 @@ def parse_command_line(words: Sequence[str], own: Mapping[str, bool]) -> Command
 
 
 def torchrun_allocation(gpus: int | None) -> Allocation | None:
-    """Return this process's allocation, or None unless it is the first process on its node.
+    """Describe the nodes that torchrun or Kubeflow Trainer has given to this job.
 
-    `gpus` is the number of GPUs on the node. Raises ValueError if there is no allocation.
+    Returns None in all processes but the first one on each node. `gpus` is the number of GPUs on
+    the node. Raises ValueError if the environment describes no such allocation.
     """
     environment = dict(os.environ)
     # Workers inherit the environment, and these variables would be wrong for them.

@@ -207,9 +207,10 @@ class TensorRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class PendingRerunRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A suspect step that ended a job, because no other GPUs could rerun it.
+    """A step with a suspicious result, which must be rerun on other GPUs when the job resumes.
 
-    `kind` is the anomaly (`elastic.protocol.anomalies`), and `devices` computed the suspect result.
+    The job ended because it had no other GPUs for the rerun. `kind` says what was suspicious
+    (`elastic.protocol.anomalies`), and `devices` are the GPUs that computed the result.
     """
 
     step: int

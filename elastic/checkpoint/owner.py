@@ -105,7 +105,10 @@ class Owner:
 
     @contextmanager
     def renewed(self) -> Iterator[None]:
-        """Keep renewing the owner file in a thread, so that the block never waits for storage."""
+        """Periodically rewrite the owner file for the duration of the `with` block.
+
+        A background thread does the writing, so slow storage never delays the caller.
+        """
         over = threading.Event()
 
         def renew() -> None:

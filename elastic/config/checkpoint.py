@@ -151,8 +151,9 @@ class CheckpointConfig(Settings):
     def under(self, run_dir: Path) -> Self:
         """Return a copy whose paths are resolved against the run directory.
 
-        Each location gets its own subdirectory of the local directory, so that a run never mistakes
-        another run's node-local checkpoints for its own.
+        The directory for node-local checkpoints gets a subdirectory that is unique to
+        checkpoint.location, so that a run never mistakes another run's node-local checkpoints for
+        its own.
         """
         location, local = self.location, self.local
         if "://" not in location:

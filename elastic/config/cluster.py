@@ -23,7 +23,7 @@ MOST_DEVICES = 1_000_000
 
 
 def _without_default(schema: dict[str, Any]) -> None:
-    """Remove the default from the schema of a setting that is nearly always derived."""
+    """Hide a setting's default in the JSON schema, because its value is usually computed."""
     schema.pop("default", None)
 
 
@@ -95,7 +95,10 @@ class ClusterConfig(Settings):
         return self.nodes * self.devices_per_node
 
     def nodes_with(self, further: int) -> int:
-        """Return the number of nodes needed for `further` more GPUs, which may be negative."""
+        """Return the number of nodes that the cluster needs after adding `further` GPUs.
+
+        A negative `further` removes GPUs.
+        """
         return self.nodes + -(-further // self.devices_per_node)
 
 
@@ -212,7 +215,10 @@ def check_cluster(cluster: ClusterConfig, parallel: ParallelConfig) -> None:
 
 
 def _remedy(cluster: ClusterConfig, parallel: ParallelConfig, needed: int) -> str:
-    """List one-setting changes that fit the job's GPU count to the cluster, simplest first."""
+    """Suggest settings that would make the job and the cluster have equally many GPUs.
+
+    Each suggestion changes a single setting, and the simplest comes first.
+    """
     choices: list[str] = []
     if needed % cluster.nodes == 0:
         choices.append(f"cluster.devices_per_node to {needed // cluster.nodes}")

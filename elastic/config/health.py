@@ -163,7 +163,7 @@ class HealthConfig(Settings):
 
     @property
     def slow_user_code_seconds(self) -> float:
-        """The time after which a worker reports that it is waiting for data or running a callback.
+        """How long data loading or a callback may take before the worker reports the delay.
 
         The controller must get this report before the other workers time out.
         """

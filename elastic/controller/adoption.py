@@ -68,5 +68,8 @@ class Adoption:
         self._deadline += seconds
 
     def overdue(self, now: float) -> str | None:
-        """Return the cause for a recovery if no failure explained a lost connection in time."""
+        """Return why a recovery must start, if a worker's lost connection is still unexplained.
+
+        The result is None until the deadline for a failure report that would explain the loss.
+        """
         return None if now < self._deadline else self._cause

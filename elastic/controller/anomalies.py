@@ -75,7 +75,7 @@ class Anomalies:
         return [RunsComparedEntry(step=done.step, difference=done.difference)]
 
     def may_roll_back(self, step: int) -> bool:
-        """Return whether the job may roll back because of `step`, and count that rollback."""
+        """Count a rollback for a bad `step`, or return False if the rollback limit is reached."""
         since = step - self.settings.rollback_window_steps
         if sum(earlier > since for earlier in self._rollbacks) >= self.settings.max_rollbacks:
             return False

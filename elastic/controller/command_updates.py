@@ -2,7 +2,8 @@
 
 `elastic.controller.updates` describes the steps of an update. On this loop, the ranks restart with
 the new command, which may change the job's parallel layout and sizes (`JobShape`). The new command
-is on trial until its first commit, which the ranks delay by `elastic.protocol.updates.TRIAL_STEPS`.
+becomes permanent once it has committed a step, and is reverted if it fails sooner. The ranks delay
+that first commit by `elastic.protocol.updates.TRIAL_STEPS` steps.
 """
 
 from __future__ import annotations
@@ -50,14 +51,18 @@ class CommandUpdates(Updates):
         self._use(self._next_trial or self._current)
 
     def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
-        """Add the training command to `plan`, and revert an update that was still on trial.
+        """Return `plan` with the training command that its ranks must run.
 
-        `cause` says what interrupted the trial before it committed a step.
+        If the previous plan tried an `everstep update` and committed no step, that update is
+        reverted. `cause` says what interrupted it.
         """
         return self._with_trial(plan, self._next_trial, cause)
 
     def recall(self, requests: Iterable[UpdateRequested], journaled: Journaled) -> list[Effect]:
-        """Restore the previous leader's `everstep update` state and its command's `JobShape`."""
+        """Restore the state of `everstep update` after a change of leader.
+
+        This includes the parallel layout and sizes (`JobShape`) of the current training command.
+        """
         if (plan := self._job.plan) is not None and plan.snapshots is not None:
             self._use(plan.snapshots.command)
         return super().recall(requests, journaled)

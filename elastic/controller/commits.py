@@ -12,10 +12,11 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Commits:
-    """The committed steps of the training (`placed`) workers of a job whose final step is `last`.
+    """A record of the last step that each worker has committed.
 
-    `steps` has each worker's last known committed step, or -1 if it has none. `newest` is the
-    latest of these steps, or `before` until a worker is known to have committed one.
+    `placed` are the workers that train, and `last` is the job's final step. `steps` has each
+    worker's last known committed step, or -1 if it has none. `newest` is the latest of these steps,
+    and equals `before` until a worker is known to have committed one.
     """
 
     def __init__(

@@ -199,7 +199,7 @@ class Controller:
         return result + self._draining.improve(now) if self.phase is Phase.RUNNING else result
 
     def _agent_record(self, event: AgentRecord, now: float) -> list[Effect]:
-        """Add a node's ready workers. Recover if needed workers died with its previous agent."""
+        """Register a node's ready workers. Start a recovery if an agent restart killed ranks."""
         job = self._job
         saved = job.tiers[Tier.LOCAL].record_local_checkpoints(event.parts)
         if event.life > (job.members.life(event.node) or 0):
@@ -216,14 +216,17 @@ class Controller:
         return result
 
     def _agent_record_quiescing(self, event: AgentRecord, now: float) -> list[Effect]:
-        """Add ready workers. Recover from an agent restart, and plan once all workers stopped."""
+        """Register a node's ready workers. Make the next plan if all workers have stopped.
+
+        Start another recovery if the node's agent has restarted and ranks died with it.
+        """
         result = self._agent_record(event, now)
         return (
             result if self._job.phases.is_interrupted else result + self._job.plan_if_quiesced(now)
         )
 
     def _agent_record_running(self, event: AgentRecord, now: float) -> list[Effect]:
-        """Add ready workers. Replan if their agent restarted or a better plan is possible."""
+        """Register a node's ready workers. Replan if ranks died or a better plan is possible."""
         result = self._agent_record(event, now)
         return result if self._job.phases.is_interrupted else result + self._draining.improve(now)
 
@@ -371,9 +374,10 @@ class Controller:
         return self._updates.record_commit(job.commits.newest) + result
 
     def _node_progress_adopting(self, event: NodeProgress, now: float) -> list[Effect]:
-        """Record commits, saves, stalls and recovery phases. End the job after its last step.
+        """Record a node's progress during a recovery. End the job if its last step is done.
 
-        Start another recovery if a worker cannot resume from the plan's checkpoint.
+        The progress includes committed steps, saves, stalls and finished recovery phases. Start
+        another recovery if a worker cannot resume from the plan's checkpoint.
         """
         result = self._node_progress(event, now)
         if self._job.phases.is_interrupted:
@@ -383,7 +387,11 @@ class Controller:
         return result + self._job.complete_if_done(now)
 
     def _node_progress_running(self, event: NodeProgress, now: float) -> list[Effect]:
-        """Record commits, saves and stalls. End a finished or diverged job, or improve its plan."""
+        """Record a node's training progress. End the job or switch to a better plan if due.
+
+        The progress includes committed steps, saves and stalls. The job ends if it has finished or
+        diverged.
+        """
         result = self._node_progress(event, now)
         if self._job.phases.is_interrupted:
             return result
@@ -408,9 +416,10 @@ class Controller:
         return self._job.saves.record_problem(event.problem)
 
     def _tick_quiescing(self, event: Tick, now: float) -> list[Effect]:
-        """Restart the recovery if agents are silent or workers deadlock. Kill late workers.
+        """Enforce timeouts while the workers stop for a new plan, and kill late workers.
 
-        Before the first plan, start without the late workers if spares can replace them.
+        The recovery restarts if an agent does not answer or the workers deadlock. When the job is
+        first starting, it starts without the late workers if spares can replace them.
         """
         job, limits = self._job, self._job.limits
         await_first_agent(job, now)

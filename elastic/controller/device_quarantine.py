@@ -1,9 +1,11 @@
 """The quarantine of GPUs that fail too often, and its journal entries. This module is pure.
 
-`health.quarantine` judges a GPU by when it failed and when it returned to service, which a leader
-times with its own clock. The failures are in the store, so a new leader judges by the same
-failures, with the times that their hosts recorded. A quarantine therefore keeps its remaining time,
-apart from the skew between the hosts' clocks. Returns of GPUs and losses of nodes are not stored.
+A quarantined GPU gets no work for a while. `health.quarantine` decides that from the times at which
+the GPU failed and returned to service, which the leading controller measures with its own clock.
+
+The failures are kept in the store, with the times that their hosts recorded. A quarantine therefore
+survives a change of leader with the same remaining time, apart from clock skew between hosts. The
+store does not record when a GPU returned or when a node was lost.
 """
 
 from __future__ import annotations

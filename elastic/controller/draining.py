@@ -28,7 +28,10 @@ GPUs."""
 
 
 class Draining:
-    """The voluntary changes of plan considered so far for `job`, and the deadline of drains."""
+    """The logic for reconfiguring `job` without a failure, such as to drain a node.
+
+    It remembers which changes it has already considered, and how long a drain may wait.
+    """
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -112,7 +115,11 @@ class Draining:
         return []
 
     def _give_up_draining(self, situation: Situation, plan: Plan, now: float) -> list[Effect]:
-        """Replan without all draining nodes if possible, or else without those that must leave."""
+        """Start a change of plan that moves the job off its draining nodes.
+
+        If the job cannot do without all of them, it tries to give up only the nodes whose agents
+        are shutting down, and keeps those that only have a hardware warning or a drain request.
+        """
         waits: list[Effect] = []
         while nodes := self._placed_nodes(situation.leaving):
             needed = still_needed(self._job.shape, situation, plan)

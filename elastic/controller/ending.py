@@ -52,11 +52,11 @@ class Ending:
         timeout_seconds: float,
         now: float,
     ) -> list[Effect]:
-        """Request the last checkpoint, and end the job when it is complete or impossible.
+        """Request the final checkpoint, and end the job once that save succeeds or cannot.
 
-        `committed` is the latest committed step. `running` is the plan generation that all workers
-        run, or None during a recovery. Without a deadline, the workers have `timeout_seconds` for
-        the save.
+        `committed` is the latest committed step. `running` is the number of the plan that all
+        workers run, or None during a recovery. If the job has no deadline for ending, the save may
+        take `timeout_seconds`.
         """
         if saves.holds(self.after) and not saves.holds(committed - 1):
             # That save began before the request, so the workers continued to train.

@@ -110,9 +110,10 @@ class ForgetPlan:
 
 @dataclass(frozen=True, slots=True)
 class CleanCheckpoints:
-    """An order to the leader to remove `surplus` checkpoints and partial saves before `before`.
+    """An order to the leader to delete the `surplus` checkpoints and old incomplete saves.
 
-    `kept` has all other checkpoints that the controller knows to be complete.
+    An incomplete save is deleted if it is older than the checkpoint `before`. `kept` has all other
+    checkpoints that the controller knows to be complete.
     """
 
     kept: frozenset[CheckpointId]

@@ -86,7 +86,7 @@ class Failures:
         )
 
     def with_first_failure(self, reason: str) -> str:
-        """Return `reason`, followed by the first failure since the job last ran."""
+        """Append to `reason` a description of the first failure that interrupted training."""
         first = self._first_failure
         return reason if first is None else f"{reason}; {describe_first(first)}"
 

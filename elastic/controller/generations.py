@@ -149,12 +149,15 @@ class Job:
         self.commits = Commits(self.placed, known, self._last_step, before)
 
     def _prepare(self, checkpoints: CheckpointConfig, now: float) -> None:
-        """Set up the state that a subclass adds or replaces."""
+        """Do nothing. Subclasses override this hook to initialize their own state."""
 
     def recall(
         self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
     ) -> list[Effect]:
-        """Restore a subclass's state on a new leader, beyond `elastic.controller.takeover`."""
+        """Do nothing. Subclasses override this hook to restore state after a change of leader.
+
+        `elastic.controller.takeover` restores the state that all jobs have.
+        """
         return []
 
     @property
@@ -169,7 +172,7 @@ class Job:
 
     @property
     def survives_a_pause(self) -> bool:
-        """Whether the training state survives when the workers stop for a new plan."""
+        """Whether the workers can be stopped and reconfigured without losing training state."""
         return True
 
     def involved(self) -> frozenset[Member]:
@@ -185,9 +188,9 @@ class Job:
         return frozenset(member.device.node for member in self.involved())
 
     def suspect(self, member: Member, now: float, building: str = "") -> None:
-        """Record that the worker `member` lost a connection under the current plan.
+        """Record that the worker `member` lost its connection to another worker.
 
-        `building` is the error, if the loss occurred while process groups were being created.
+        If that happened while it was creating process groups, `building` is the error message.
         """
         cause = f"{member} lost a connection that no failure explains"
         if slow := self.slow_user_code.reason:
@@ -217,10 +220,10 @@ class Job:
         return [entry, *self.announce(cause, True, now, ask_agents=True, abort_all=True)]
 
     def _reported(self, plan: Plan) -> int:
-        """Return the last committed step, for counting how many steps `plan` loses.
+        """Return the last step committed before `plan`, to count the steps that are lost.
 
-        If `plan` repeats a committed step without a rollback, only the commits of live workers
-        count.
+        If `plan` repeats a committed step and is not a rollback, steps that only dead workers
+        committed are ignored.
         """
         if self.commits.newest < plan.resume_step or plan.rolls_back:
             return self.commits.newest
@@ -239,10 +242,11 @@ class Job:
     ) -> list[Effect]:
         """Start a recovery or another change of plan by telling the plan's live workers to stop.
 
-        This begins the next plan generation. If no worker has to stop, the plan is made at once.
-        `ask_agents` makes all agents answer, because it is unknown which worker is gone.
-        `abort_all` discards all process groups, because it is unknown which one is at fault.
-        `consolidates` makes the plan consolidate the failed GPUs into as few replicas as possible.
+        This increments the plan number (generation). If no worker has to stop, the plan is made at
+        once. With `ask_agents`, all agents must answer, which finds a lost worker that nobody has
+        reported. With `abort_all`, all process groups are discarded, for when the broken one is
+        unknown. `consolidates` makes the plan consolidate the failed GPUs into as few replicas as
+        possible.
         """
         self.generation += 1
         self._consolidates = consolidates
@@ -391,7 +395,7 @@ class Job:
         return speeds_by_devices(self.shape, plan.layout, plan.rows, slowness)
 
     def begin_after(self, generation: int) -> None:
-        """Number this run's plans after `generation`, which an earlier run of the job used."""
+        """Continue the plan numbering of an earlier run, whose last plan was `generation`."""
         self.generation = self.recoveries.first_generation = max(self.generation, generation + 1)
 
     def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
@@ -408,9 +412,10 @@ class Job:
         return result + self.announce(cause, True, now)
 
     def _quarantined(self, now: float) -> frozenset[DeviceId]:
-        """Return the quarantined GPUs, except those with a live worker that the plan needs.
+        """Return the GPUs that the next plan must avoid because they failed too often.
 
-        A quarantine never removes a running worker, and the first plan uses all GPUs.
+        A GPU whose worker is still running in the job is never included, and the job's first plan
+        avoids no GPU.
         """
         held = self.quarantine.held(now)
         if not held or not self.plans:
@@ -453,7 +458,10 @@ class Job:
         return [effect for effects in checks for effect in effects]
 
     def clean_after(self, report: SaveReport) -> list[Effect]:
-        """Remove an abandoned save's files, if `report` is the last worker report about it."""
+        """Delete the files of an abandoned save once all workers have finished writing them.
+
+        `report` is one worker's report about that save.
+        """
         if not isinstance(report, ShardWritten | SaveFailed):
             return []
         if self.ending is not None or report.checkpoint.step == self.shape.steps - 1:
@@ -492,7 +500,8 @@ class Job:
         """End the job with a checkpoint of the current step.
 
         The outcome is ``saved`` if the checkpoint is complete within the grace period, and
-        otherwise `outcome`. A job that is already ending only gets that deadline.
+        otherwise `outcome`. If the job is already shutting down, this call can only shorten its
+        deadline.
         """
         deadline = now + self.checkpoint_settings.grace_seconds
         if self.ending is None:
@@ -503,9 +512,9 @@ class Job:
         return self.end_if_saved(now)
 
     def resume_ending(self, request: SaveRequested | None) -> None:
-        """Continue ending the job, if the previous leader had requested a last checkpoint.
+        """Continue a shutdown for which the previous leader had requested a final checkpoint.
 
-        A request that was made because all steps are committed is ignored.
+        This applies only to an early stop, and not to the save after the job's last step.
         """
         if request is not None and request.last and request.after < self.shape.steps - 2:
             deadline = request.at + self.checkpoint_settings.grace_seconds
@@ -514,10 +523,10 @@ class Job:
             self.ending = Ending(self.phases, "interrupted", request.reason, after, deadline)
 
     def _rewind_ending(self, step: int) -> None:
-        """Adjust where a job that is ending stops, after a rollback to `step`.
+        """Adjust a shutdown in progress after the job has rolled back to `step`.
 
-        A job that had finished lost its last steps before they were saved, and repeats them. A job
-        that was asked to stop ends after `step`.
+        If the job had finished training, the shutdown is canceled, because the unsaved last steps
+        must be repeated. If the job was asked to stop, it ends after `step`.
         """
         if self.ending is not None and self.ending.outcome == "completed":
             self.ending = None
@@ -525,7 +534,7 @@ class Job:
             self.ending.after = min(self.ending.after, step)
 
     def end_if_saved(self, now: float) -> list[Effect]:
-        """Finish a job that is ending, once its last checkpoint is complete or impossible."""
+        """Complete a shutdown once the final checkpoint is saved or cannot be saved."""
         if self.ending is None:
             return []
         if not self.plans:

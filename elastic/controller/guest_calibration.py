@@ -1,11 +1,12 @@
-"""Calibration of the estimated speed of reduced-TP guest replicas. This module is pure.
+"""Corrects the estimated speed of reduced-TP replicas from step times. This module is pure.
 
-All replicas wait for a guest that is slower than `elastic.planning.guest_costs` predicts. No rank
-measures that wait, so the step time of a plan with guests is compared with that of an earlier plan
-without guests. Each plan is compared once, so only a restart can lead to another correction.
+A replica that lost a GPU may continue at a reduced TP degree, as a *guest*. If it is slower than
+`elastic.planning.guest_costs` predicts, all other replicas wait for it. No rank measures that wait,
+so the step time is compared with the step time from before the job had guests. The comparison is
+made once after each restart of the ranks.
 
-Slow data loading or a slow GPU would also make steps longer, so the restart serves as a test. If
-less work for the guests does not shorten the step, the correction is withdrawn.
+Slow data loading or a slow GPU would also make steps longer. So the correction is tested by
+restarting the ranks with less work for the guests, and is undone if steps do not get shorter.
 """
 
 from __future__ import annotations
@@ -41,9 +42,10 @@ Later ones need less, because slow transfers do not shrink with fewer microbatch
 
 
 class _Uncorrected(NamedTuple):
-    """The step time and the reduced-TP guests' `slowdown` before their estimate was corrected.
+    """The values from before the speed estimate of reduced-TP replicas was last corrected.
 
-    The correction has helped if a step takes the expected time, or less than `to_beat`.
+    `seconds` is the measured step time, and `slowdown` is the old estimate. The correction is kept
+    if a step then takes the expected time, or less than `to_beat` seconds.
     """
 
     seconds: float
@@ -52,9 +54,9 @@ class _Uncorrected(NamedTuple):
 
 
 class GuestCalibration:
-    """The step times of `job`, measured to correct the estimated speed of reduced-TP guests.
+    """The measurement of step times that corrects the estimated speed of reduced-TP replicas.
 
-    Each plan carries the results for the next leader.
+    The results are stored in each plan, so that they survive a change of leader.
     """
 
     def __init__(self, job: Job) -> None:
@@ -87,7 +89,10 @@ class GuestCalibration:
             self._seconds.append(report.compute_seconds)
 
     def hand_to(self, plan: Plan) -> Plan:
-        """Return `plan` with the measured full-speed step time and reduced-TP guest slowdown."""
+        """Return `plan` with the speed measurements added.
+
+        These are the step time with all GPUs, and the slowdown factor of reduced-TP replicas.
+        """
         before, finding = self._job.plan, self._finding
         if before is not None and not before.guests and len(self._seconds) >= MEASURED_STEPS:
             self._full_seconds = median(self._seconds) * before.throughput
@@ -112,7 +117,10 @@ class GuestCalibration:
         return replace(plan, snapshots=snapshots, reason=reason)
 
     def calibrate(self, now: float) -> list[Effect]:
-        """Check the latest plan's step time once, and restart the ranks if another is faster."""
+        """Compare the measured step time with the estimate, once for each plan.
+
+        The ranks restart if the measurement shows that a different plan would be faster.
+        """
         job, plan = self._job, self._job.plan
         if (
             plan is None
@@ -139,9 +147,9 @@ class GuestCalibration:
     def _correct(
         self, plan: Plan, expected: float, before: _Uncorrected, now: float
     ) -> list[Effect]:
-        """Correct the estimated speed of reduced-TP guest replicas from a measured step time.
+        """Correct the estimated speed of reduced-TP replicas from a measured step time.
 
-        The slowest guest is assumed to need the whole step time.
+        The slowest of these replicas is assumed to be busy for the whole step.
         """
         seconds = before.seconds
         estimated = max(running_step(self._job.shape, plan).guest_times) * self._full_seconds
@@ -158,9 +166,10 @@ class GuestCalibration:
     def _withdraw(
         self, plan: Plan, seconds: float, expected: float, before: _Uncorrected, now: float
     ) -> list[Effect]:
-        """Undo the last correction of the reduced-TP guests' speed, because it did not help.
+        """Restore the previous speed estimate of reduced-TP replicas.
 
-        The replicas at full TP must have become slower, so their step time is the new reference.
+        Giving them less work did not shorten the step, so the other replicas must have become
+        slower. The measured step time therefore becomes the new baseline.
         """
         job = self._job
         self._full_seconds = seconds * plan.throughput
@@ -177,7 +186,10 @@ class GuestCalibration:
         return result
 
     def _restart(self, plan: Plan, seconds: float, finding: str, now: float) -> list[Effect]:
-        """Restart the ranks if a new plan gains enough, and more than the last restart cost."""
+        """Restart the ranks under a faster plan, if the time saved is worth a restart.
+
+        The cost of a restart is estimated from the previous one.
+        """
         job, shape = self._job, self._job.shape
         situation = job.situation(now).with_degraded()
         refused = situation.guests_refused or situation.guests_paused

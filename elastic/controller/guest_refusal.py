@@ -1,8 +1,8 @@
-"""Why a job on Megatron's loop cannot run reduced-TP guest replicas. This module is pure.
+"""Tracks why reduced TP is disabled for a job on Megatron's loop. This module is pure.
 
-A refusal holds until the job is started again, perhaps with other flags. Every later plan carries
-the reason. Until such a plan exists, a new leader finds the reason in the workers' statuses or in
-the journal.
+Once disabled, reduced TP stays off until the job is started again, perhaps with other flags. The
+reason is stored in every later plan. If the leader changes before there is such a plan, the new
+leader finds the reason in the workers' statuses or in the journal.
 """
 
 from __future__ import annotations
@@ -17,16 +17,20 @@ from everstep.elastic.protocol.plan import Plan
 
 
 class GuestRefusal:
-    """The reason why a job cannot run reduced-TP guest replicas, at first taken from its flags.
+    """The reason why a replica that loses a GPU cannot continue at a reduced TP degree.
 
-    `reason` says why replicas that lost a GPU are dropped. If it is empty, they may run as guests.
+    `reason` initially comes from the job's Megatron flags. If it is empty, reduced TP is allowed,
+    and otherwise such replicas are dropped.
     """
 
     def __init__(self, reason: str) -> None:
         self.reason = self._of_flags = reason
 
     def follow_flags(self, reason: str) -> None:
-        """Take the reason against reduced-TP guests from new flags, unless ranks reported one."""
+        """Update the reason why reduced TP is disabled, after the Megatron flags have changed.
+
+        A reason that the ranks reported takes precedence.
+        """
         if self.reason == self._of_flags:
             self.reason = reason
         self._of_flags = reason

@@ -116,7 +116,10 @@ def probe_entry(change: ProbeChanged) -> JournalEntry:
 
 
 def describe_first(failure: FailureEvent) -> str:
-    """Describe the first failure, which may have caused the others, for the reason of a halt."""
+    """Describe the job's first failure, for the message that explains why the job halted.
+
+    That failure may have caused all later ones.
+    """
     member = Member(failure.device, failure.incarnation)
     lost_with_node = failure.kind is FaultKind.NODE_LOST
     log = (
@@ -146,7 +149,10 @@ def component_fault_entry(fault: ComponentFault) -> JournalEntry:
 
 
 def fault_refused_entry(fault: ComponentFault) -> JournalEntry:
-    """Return the journal entry that rejects an injected fault that the job was not started with."""
+    """Return the journal entry saying that an unknown injected fault was rejected.
+
+    A fault is unknown if it was not among the job's faults at startup.
+    """
     return FaultRefusedEntry(fault=fault.fault, component=fault.component)
 
 
@@ -175,7 +181,10 @@ def profile_entry(note: ProfileProgress) -> JournalEntry:
 
 
 def fault_entries(event: object) -> list[JournalEntry]:
-    """Return journal entries for the injected faults, lost fork servers and profiles in `event`."""
+    """Return the journal entries for the diagnostic reports in `event`.
+
+    These reports cover injected faults, crashed fork servers and profiler traces.
+    """
     match event:
         case ComponentFault():
             return [component_fault_entry(event)]
@@ -211,10 +220,10 @@ def plan_entries(
     answers: Answers,
     lost_steps: int,
 ) -> list[JournalEntry]:
-    """Return the journal entry for a plan, together with its related entries.
+    """Return the journal entries that record a new plan.
 
-    If workers had to stop, the first entry says when the last one did. If healthy replicas lose
-    their process groups, the last entry says why.
+    If workers had to stop for the plan, the first entry says when all of them had stopped. If
+    replicas that lost no GPU must rebuild their process groups, the last entry says why.
     """
     entries: list[JournalEntry] = [plan_entry(plan, before, sizes, lost_steps)]
     if answers.last_at:
@@ -232,7 +241,8 @@ def plan_entry(
 ) -> PlanEntry:
     """Return the journal entry for a plan.
 
-    `sizes` has the sizes of the sharding units (atoms) of each pipeline stage.
+    `sizes` gives, for each pipeline stage, the size of the smallest shardable units, such as KV
+    groups. It is used to count the elements that resharding moves.
     """
     kept = plan.kept_gradients.kept_samples if plan.kept_gradients else 0
     moved = list(zip(plan.moves_of_stages, sizes, strict=True))
@@ -279,9 +289,10 @@ def plan_entry(
 
 
 def _with_snapshots(entry: PlanEntry, plan: Plan) -> PlanEntry:
-    """Add to a plan's journal entry what the ranks of Megatron's loop load.
+    """Add to a plan's journal entry which snapshot or checkpoint the restarted ranks load.
 
-    The entry also says on how many nodes the ranks keep each snapshot.
+    This applies only to Megatron's loop. The entry also says how many nodes keep a copy of each
+    snapshot.
     """
     if (snapshots := plan.snapshots) is None:
         return entry
@@ -298,7 +309,7 @@ def _with_snapshots(entry: PlanEntry, plan: Plan) -> PlanEntry:
 
 
 def guests_of(plan: Plan) -> list[PlannedGuest]:
-    """Return the replica numbers, TP degree and local batch size of each reduced-TP guest."""
+    """Describe each reduced-TP replica by its replica numbers, TP degree and local batch size."""
     samples = dict(zip(plan.rows, plan.batch_split, strict=True)) if plan.guests else {}
     return [
         PlannedGuest(
@@ -312,7 +323,11 @@ def guests_of(plan: Plan) -> list[PlannedGuest]:
 
 
 def _with_ep_groups(entry: PlanEntry, plan: Plan) -> PlanEntry:
-    """Add to a plan's journal entry each EP group's active and full GPU count per stage."""
+    """Add the sizes of the expert-parallel groups to a plan's journal entry.
+
+    The entry gets each group's current GPU count and the count without failures, per pipeline
+    stage.
+    """
     if (ep_groups := plan.ep_groups) is None:
         return entry
     members = (
@@ -354,9 +369,10 @@ def restored_entry(plan: Plan) -> JournalEntry:
 
 
 def _without_groups(plan: Plan, before: Plan, answers: Answers) -> Iterator[str]:
-    """Yield where in the step workers stopped if their intact replica lost its process groups.
+    """Describe the workers whose replica lost no GPU but must rebuild its process groups.
 
-    One worker represents all workers that reported the same progress.
+    Each description says where in the step a worker stopped. Of the workers that stopped at the
+    same point, only one is described.
     """
     kinds = [alike for alike in answers.groups if not alike[0].replica_groups_intact]
     if not kinds:

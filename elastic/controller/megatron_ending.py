@@ -50,7 +50,7 @@ class MegatronEnding:
         """The reason why no further generation tries to save the last checkpoint, if any."""
 
     def record_script_end(self, ended: ScriptEnded, now: float) -> None:
-        """Record that a rank's script has ended, unless it is in a reduced-TP guest replica."""
+        """Record that a rank's training script has ended. Ignore ranks of reduced-TP replicas."""
         plan = self._job.plans[ended.generation]
         # The first rank reports its checkpoint before it reports the end.
         if ended.member == plan.whole_placement[0].member:
@@ -74,7 +74,7 @@ class MegatronEnding:
         return self.store(now) + job.announce(reason, True, now)
 
     def begin(self, outcome: str, reason: str) -> None:
-        """Mark the job as ending. A job that was asked to stop keeps its deadline."""
+        """Begin shutting the job down. The deadline of an earlier stop request still applies."""
         job = self._job
         if job.ending is None or job.ending.outcome not in FINAL_OUTCOMES:
             deadline = math.inf if job.ending is None else job.ending.deadline
@@ -93,8 +93,8 @@ class MegatronEnding:
     def store(self, now: float, generation: int = 0) -> list[Effect]:
         """Ask the ranks of plan `generation` to save a checkpoint and exit.
 
-        The request also tells the next leader that the job is ending, so it is stored even without
-        ranks.
+        The request is written to the store even if no ranks are running, because a new leader
+        learns from it that the job is shutting down.
         """
         ending = self._job.ending
         if ending is None or (ending.asked_at < math.inf and generation in (0, ending.asked_in)):
@@ -140,12 +140,15 @@ class MegatronEnding:
         return self.store(now)
 
     def _is_short_of_time(self, now: float) -> bool:
-        """Return whether all time until the deadline is needed to write the snapshot to disk."""
+        """Return whether the shutdown deadline leaves only enough time to write the snapshot."""
         seconds = WRITING_FRACTION * self._checkpoints.grace_seconds
         return self._job.ending is not None and now >= self._job.ending.deadline - seconds
 
     def without_ranks(self, state: State, now: float) -> list[Effect]:
-        """End the job without restarting ranks. Return no actions if new ranks must save first."""
+        """Try to end the job without restarting its stopped ranks.
+
+        The result is empty if the ranks must be restarted to save a checkpoint first.
+        """
         assert self._job.ending is not None
         has_deadline = self._job.ending.deadline < math.inf
         # torchrun cannot load a snapshot, so the time that is left is used to make it a checkpoint.
@@ -157,12 +160,18 @@ class MegatronEnding:
         return self._write(state, now) if has_deadline else []
 
     def _write(self, state: State, now: float) -> list[Effect]:
-        """Have the agents write the in-memory snapshot to disk, unless they have or cannot."""
+        """Tell the agents to write the in-memory snapshot to disk.
+
+        Nothing happens if the snapshot is already on disk or cannot be written.
+        """
         order = self._states.writes.begin(state, now) if self._states.is_unsaved(state) else []
         return self.store(now) + order if order else []
 
     def _why_not_save(self, now: float) -> str:
-        """Return why ranks should not restart to save the last checkpoint, or an empty string."""
+        """Return why the ranks must not be restarted to save a final checkpoint.
+
+        The result is an empty string if they may be restarted.
+        """
         if self._is_short_of_time(now):
             return "saving took too long"
         newest_first = (self._job.plans[number] for number in sorted(self._job.plans, reverse=True))
@@ -190,10 +199,10 @@ class MegatronEnding:
         return self.finish(State(ended.step))
 
     def finish(self, state: State | None, problem: str = "") -> list[Effect]:
-        """End the job now, and report whether its training `state` is saved.
+        """End the job now, and report whether the training state was saved to disk.
 
-        None stands for the state of the last committed step. If the state is not saved, `problem`
-        says why.
+        If `state` is None, the last committed step is checked. `problem` is the reason to report if
+        the state was not saved.
         """
         job = self._job
         assert job.ending is not None

@@ -3,16 +3,17 @@
 Such a job has the same phases as any `Job`, with these differences:
 
 - **Training state** is in the agents' memory (`megatron_states`), so a plan waits for every agent's
-  report. It waits for a silent agent for health.lease_seconds, or for
-  health.quiesce_timeout_seconds if committed steps depend on that agent.
-- **A new plan restarts all ranks**, so it is worth waiting for `replacements`. The job grows only
-  if steps become shorter, a reduced-TP replica returns to full TP, or scaling was requested.
+  report. The wait for an agent that does not answer lasts health.lease_seconds, or
+  health.quiesce_timeout_seconds if committed steps would be lost without that agent.
+- **A new plan restarts all ranks**, so the job first waits for workers that are starting
+  (`replacements`). The job grows only if steps become shorter, a reduced-TP replica returns to full
+  TP, or scaling was requested.
 - **With too few GPUs**, the agents write the snapshot to disk. The job waits for GPUs for
-  cluster.return_timeout_seconds, and then ends as saved.
-- **Reduced-TP guest replicas** hold no optimizer state, and their speed is measured
-  (`guest_calibration`). A plan has no guests if it only saves, or if it reruns a step on other
-  GPUs.
-- **Guests are given up** until the job's next start (`guest_refusal`) if a rank rejects them, after
+  cluster.return_timeout_seconds, and then ends. It can resume from that snapshot.
+- **A replica that lost a GPU** may continue at a reduced TP degree without optimizer state, as a
+  *guest*. Its speed is measured (`guest_calibration`). There are no guests when the ranks restart
+  only to save a checkpoint, or to rerun a step on other GPUs.
+- **Guests are disabled** until the job's next start (`guest_refusal`) if a rank rejects them, after
   `GUEST_ATTEMPTS` plans in a row without a committed step, or before the job would halt for a
   repeated error. No GPU is blamed, and replicas that lost a GPU are then dropped.
 - **The command may change** while the job runs (`updates`).
@@ -156,7 +157,10 @@ class MegatronJob(Job):
         return []
 
     def _fail_trial(self, reason: str, traceback: str = "") -> None:
-        """Blame an error on the `everstep update` being tried, not on a GPU or the old command."""
+        """Record that a newly tried `everstep update` has failed, so that it is reverted.
+
+        The error is not counted against any GPU or against the previous training command.
+        """
         self.updates.record_failure(reason, traceback)
         self._restart_for = self._restart_for or reason
 
@@ -176,8 +180,8 @@ class MegatronJob(Job):
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
         """Record a wrong result that Megatron's rerun state machine found.
 
-        `complete_if_done` acts on it. The report counts even if a failure has started a recovery in
-        the meantime, because no rank survives to remember it.
+        `complete_if_done` acts on the report. The report is accepted even if an unrelated recovery
+        has begun, because a recovery restarts all ranks and none would report the result again.
         """
         if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
             self._fail_trial(f"{describe(anomaly)}: {anomaly.reason}")
@@ -220,7 +224,10 @@ class MegatronJob(Job):
     def recall(
         self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
     ) -> list[Effect]:
-        """Restore the ranks' reports to the previous leader from their statuses and the journal."""
+        """Restore what the ranks have reported so far, after a change of leader.
+
+        The reports are read from the workers' statuses and from the journal.
+        """
         self.saves.recall(journaled)
         self._errors.recall(journaled, self.plans.keys())
         if not self.plans:
@@ -250,7 +257,7 @@ class MegatronJob(Job):
         return result
 
     def complete_if_done(self, now: float) -> list[Effect]:
-        """Act on the ranks' reports: end the job with its script, or restart ranks that stopped."""
+        """End the job if its script has ended, or restart the ranks if their reports need it."""
         result = self._judge_suspects() + self.end_if_saved(now)
         if self._announced or self.phases.is_interrupted:
             return result
@@ -262,7 +269,10 @@ class MegatronJob(Job):
         return result + self.announce(self._restart_for, True, now)
 
     def _judge_suspects(self) -> list[Effect]:
-        """Readmit or remove the GPUs suspected of an error, once other GPUs have rerun the step."""
+        """Decide whether GPUs suspected of an error may stay, once the step has been rerun.
+
+        The rerun takes place on other GPUs. A suspect is then either used again or removed.
+        """
         plan = self.plan
         if plan is None or self.committed < plan.resume_step:
             return []
@@ -287,10 +297,11 @@ class MegatronJob(Job):
         return []
 
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
-        """Break a deadlock, and also kill (fence) the hung ranks that all others wait for.
+        """Start a recovery from a deadlock, and report the ranks that caused it as hung.
 
-        Otherwise their worker processes would kill those ranks and report a normal stop, and a GPU
-        that hangs repeatedly would never be quarantined.
+        The controller orders these ranks killed. Otherwise they would be stopped like healthy
+        ranks, no failure would be counted, and a GPU that hangs repeatedly would never be
+        quarantined.
         """
         hang, generation = self.stalls.hang, self.generation
         result = super().break_stall(awaited, now)
@@ -329,7 +340,11 @@ class MegatronJob(Job):
         )
 
     def nodes_in_use(self) -> frozenset[int]:
-        """Return the nodes with ranks and, until the ranks run, the nodes with their snapshot."""
+        """Return the nodes that may not leave the job.
+
+        These are the nodes that run ranks and, during a restart, the nodes that hold the snapshot
+        to load.
+        """
         plan, nodes = self.plan, super().nodes_in_use()
         if plan is None or plan.snapshots is None:
             return nodes
@@ -338,7 +353,10 @@ class MegatronJob(Job):
         return nodes.union(plan.snapshots.servers)
 
     def begin_after(self, generation: int) -> None:
-        """Number this run's plans after `generation`, and after that of the snapshot it loads."""
+        """Continue the plan numbering of an earlier run, whose last plan was `generation`.
+
+        If the job loads a snapshot from a later plan, the numbering continues from that plan.
+        """
         on_disk = self._rules.snapshot_on_disk
         super().begin_after(max(generation, on_disk.generation if on_disk else 0))
 
@@ -424,9 +442,10 @@ class MegatronJob(Job):
         return result
 
     def _judge_errors(self, state: State, now: float) -> list[Effect]:
-        """Halt for a repeated script error, unless other GPUs or dropping reduced TP may help.
+        """Halt the job if the training script has raised the same error twice at one step.
 
-        A change of the job's size also gets another attempt.
+        The job gets another attempt instead if the step can move to another GPU, if disabling
+        reduced TP may help, or if the job's size has just changed.
         """
         is_resized = self.plan is not None and self.plan.full_replicas != self.shape.full_replicas
         if self.ending is not None or is_resized:
@@ -449,7 +468,10 @@ class MegatronJob(Job):
         return []
 
     def _judge_recoveries(self) -> list[Effect]:
-        """Disable reduced-TP guests if several plans with them commit no step, as in a hang."""
+        """Disable reduced TP if several restarts in a row with it have committed no step.
+
+        This happens, for example, if a reduced-TP replica always hangs.
+        """
         attempts = min(GUEST_ATTEMPTS, self.limits.max_fruitless_recoveries)
         newest = [self.plans[number] for number in sorted(self.plans)[-attempts:]]
         if self.recoveries.fruitless < attempts or not all(plan.guests for plan in newest):
@@ -461,7 +483,7 @@ class MegatronJob(Job):
         return self._refusal.refuse(max(self.plans), reason)
 
     def _await_devices(self, state: State, reason: str, now: float) -> list[Effect]:
-        """Write the snapshot to disk and wait for GPUs, as the job cannot shrink or use spares."""
+        """Write the snapshot to disk and wait for more GPUs, because too few are left to train."""
         if not self.plans:
             may_start = self.shortage.may_get_workers(now, self.limits.corroboration_seconds)
             return [] if may_start else self.halt(reason, now)
@@ -488,7 +510,10 @@ class MegatronJob(Job):
         return self._end.halt(reason, now)
 
     def halt_for_crashes(self, reason: str, now: float) -> list[Effect]:
-        """End the job because a step always crashes, but first try without reduced-TP guests."""
+        """End the job because a step always crashes.
+
+        If the job has reduced-TP replicas, it first tries the step again without them.
+        """
         if not self.plans[max(self.plans)].guests:
             return super().halt_for_crashes(reason, now)
         entries = self._refuse_guests(f"{reason} while the job had guests")

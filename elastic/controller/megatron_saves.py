@@ -1,9 +1,9 @@
 """The controller's record of the checkpoints of a job on Megatron's loop. This module is pure.
 
-Megatron writes the checkpoints, and the first rank reports each complete one. They belong to the
-user, so the controller neither lists nor removes them. A checkpoint's directory is named by its
-iteration alone, and a user may have trained under torchrun between two starts of the job. So
-checkpoints are ordered by step, whichever plan generation saved them.
+Megatron writes the checkpoints, and the first rank reports each complete one. The checkpoints
+belong to the user, so the controller neither lists nor removes them. Checkpoints are ordered by
+step alone, because their directory names contain only the iteration, and because a user may have
+trained under plain torchrun between two launches of the job.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class CorruptSteps:
         self._entries = journaled.of(StepsCorruptEntry)
 
     def include(self, generation: int, step: int) -> bool:
-        """Return whether the weights of `step`, as saved under plan `generation`, are corrupt."""
+        """Return whether the checkpoint of `step` from plan `generation` has corrupt weights."""
         return any(
             generation <= entry.generation and entry.step <= step <= entry.last_step
             for entry in self._entries
@@ -68,14 +68,15 @@ class MegatronSaves(Saves):
         return any(saved.step > after for saved in self._usable)
 
     def is_discarded(self, generation: int, step: int) -> bool:
-        """Return whether a rollback discarded `step` as it was trained under plan `generation`."""
+        """Return whether `step`, trained under plan `generation`, was later rolled back."""
         return any(generation < later and step >= first for later, first in self._discarded_steps)
 
     def recall(self, journaled: Journaled) -> None:
-        """Record the checkpoints that the journal, the plans and the launcher name.
+        """Rebuild the list of known checkpoints when a controller becomes the leader.
 
-        Checkpoints from earlier launches of the job count only if this launch resumes from --save,
-        and only if they are older than the state that it loads.
+        The sources are the journal, the stored plans and the checkpoint found in --save at launch.
+        A checkpoint from an earlier launch is included only if this launch resumes from --save, and
+        only if it is no newer than the state that this launch loads.
         """
         rules, is_running = self._rules, bool(self._plans)
         continues = rules.saved is not None or rules.snapshot_on_disk is not None
@@ -102,10 +103,10 @@ class MegatronSaves(Saves):
         self._unfinalized = report.finalized or self._unfinalized
 
     def finalize_last(self, now: float) -> list[Effect]:
-        """Record a checkpoint that rank 0 had no time to report, once all ranks have stopped.
+        """Record a checkpoint that rank 0 completed just before the ranks were stopped.
 
-        Rank 0 may stop between its reports of a step and of that step's checkpoint, which may then
-        be the only copy of the step.
+        Rank 0 reports a step first and its checkpoint second, and may be stopped in between. That
+        checkpoint may be the only copy of the step. Call this once all ranks have stopped.
         """
         finalized, self._unfinalized = self._unfinalized, None
         if finalized is None or self.is_discarded(*reversed(finalized.checkpoint)):

@@ -6,9 +6,9 @@ The ranks load the latest of these states:
 - a checkpoint that the first rank reported or that the job started from,
 - a snapshot that the agents wrote to disk.
 
-Without any of them, the script's flags decide. Until the new ranks have committed their own
-snapshot, the agents keep the loaded one, and also the previous one if the loaded one has no backup
-copies.
+If none of these exists, the script's own flags decide what is loaded. The agents keep the loaded
+snapshot until the new ranks have committed a new one. If the loaded snapshot has no backup copies,
+they also keep the snapshot before it.
 """
 
 from __future__ import annotations
@@ -98,7 +98,10 @@ class MegatronStates:
         return State(rules.first_step - 1)
 
     def is_saved(self, state: State | None) -> bool:
-        """Return whether --save has the step of `state` (if None, the last committed step)."""
+        """Return whether the --save directory has a state at least as recent as `state`.
+
+        If `state` is None, the last committed step is checked.
+        """
         step = self.committed if state is None else state.step
         return any(saved.is_on_disk and saved.step >= step for saved in self.loadable())
 

@@ -20,12 +20,12 @@ class Membership:
     """The job's agents, and the ready worker of each GPU.
 
     `homes` has the preferred GPU of each position (replica, pipeline stage, TP slot), and all other
-    GPUs are spares. `changes` counts how often a worker became ready or was lost, or its node began
-    to drain or was asked to. `idle` has the ready workers that were not active at the last
-    `set_active`.
+    GPUs are spares. `changes` is a counter that increases whenever a worker becomes ready or is
+    lost, or a node begins to drain or is asked to. `idle` has the ready workers that have no work,
+    as of the last `set_active`.
 
-    A draining node is released once none of its workers is needed. Its agent is then dismissed, its
-    workers count as gone, and later records from that agent process are ignored.
+    Once the job needs none of a draining node's workers, that node's agent is told to exit. Its
+    workers then count as gone, and its later status records are ignored.
     """
 
     def __init__(self, devices: Iterable[DeviceId], homes: Mapping[Coordinate, DeviceId]) -> None:
@@ -47,7 +47,7 @@ class Membership:
         self._missing = set(self._preferred).difference(self._ready)
 
     def add_record(self, record: AgentRecord) -> set[Member]:
-        """Add an agent's status record. Return the workers lost with the node's previous agent."""
+        """Record an agent's status. If the agent has restarted, return the workers that died."""
         known = self._agents.get(record.node)
         ended: set[Member] = set()
         if (record.node, record.life) in self._dismissed:
@@ -101,7 +101,10 @@ class Membership:
         return record.life if record is not None else None
 
     def dismiss(self, node: int, life: int) -> None:
-        """Record that the agent process number `life` of `node` may exit or has exited."""
+        """Record that the agent of `node` has exited or was told to exit.
+
+        `life` identifies the agent, because it increases each time the node's agent restarts.
+        """
         self._dismissed.add((node, life))
         agent = self._agents.get(node)
         if agent is not None and agent.life == life:
@@ -156,10 +159,10 @@ class Membership:
         return MappingProxyType(self._agents)
 
     def starting(self) -> set[DeviceId]:
-        """Return the GPUs without a ready worker on the nodes that may be starting one.
+        """Return the GPUs on which a new worker may be starting.
 
-        An agent reports a failure before its next status record says whether it replaces the
-        worker.
+        They include the GPUs of workers that have just failed, because an agent reports a failure
+        before it reports whether it will replace the worker.
         """
         return {
             device
@@ -187,7 +190,7 @@ class Membership:
 
     @property
     def complete(self) -> bool:
-        """Whether every GPU that the job prefers to spares is ready and not draining."""
+        """Whether all of the job's non-spare GPUs have a ready worker and are not draining."""
         return not self._missing and not self._preferred & self.leaving()
 
     def missing(self) -> list[DeviceId]:
@@ -196,7 +199,7 @@ class Membership:
 
     @property
     def parts(self) -> Mapping[str, tuple[LocalCheckpoint, ...]]:
-        """The node-local checkpoints, by the address at which they can be read."""
+        """The checkpoints on each node's local disk, keyed by the node's file server address."""
         return {agent.files: agent.parts for agent in self._agents.values() if agent.parts}
 
     @property

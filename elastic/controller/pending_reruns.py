@@ -24,10 +24,10 @@ from everstep.ntp.layout.ranges import Range
 
 
 class PendingReruns:
-    """The rerun or rollback that the next plan must carry out. `plan` is the latest plan.
+    """The rerun or rollback that a job still has to perform after a numerical fault.
 
-    `open` is the pending rerun, `rollback` has the checkpoint to roll back to and the reason, and
-    `left_out` has the global batches (data steps) that training skips.
+    `open` is the step to rerun, if any. `rollback` has the checkpoint to roll back to and the
+    reason. `left_out` has the global batches that training skips. `plan` is the latest plan.
     """
 
     def __init__(self, shape: JobShape, plan: Plan | None) -> None:
@@ -46,8 +46,8 @@ class PendingReruns:
     ) -> list[Effect]:
         """Make the next plan roll back to `checkpoint`.
 
-        Unless the weights were corrupt, the data from the first to the last of `steps` is skipped.
-        `steps` counts in units of the full global batch.
+        `steps` has the first and the last global batch to skip afterward, counted at the full batch
+        size. No data is skipped if the cause of the rollback is corrupt weights.
         """
         self.rollback = checkpoint, cause
         if anomaly.kind is AnomalyKind.WEIGHTS:
@@ -65,10 +65,10 @@ class PendingReruns:
         ]
 
     def hand_to(self, plan: Plan, workers: Mapping[DeviceId, Member]) -> Plan:
-        """Add the pending rerun of a step to `plan`, and clear the pending rerun and rollback.
+        """Return `plan` with the order to rerun a suspicious step, if such a rerun is pending.
 
-        The plan records the current workers on the suspected GPUs, and whether it avoids those
-        GPUs.
+        The order lists the workers on the suspected GPUs, and says whether `plan` avoids those
+        GPUs. Afterward, no rerun or rollback is pending.
         """
         if self.open is not None:
             devices = self.devices
@@ -84,7 +84,7 @@ class PendingReruns:
 
 
 def _resumed_rerun(record: PendingRerunRecord | None) -> PendingRerun | None:
-    """Return the rerun of a suspect step that the previous run left to this run's first plan."""
+    """Return the rerun of a suspicious step that was pending when the job last ended, if any."""
     if record is None:
         return None
     suspects = tuple(Member(device, 0) for device in record.devices)

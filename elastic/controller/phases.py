@@ -65,10 +65,11 @@ class ProtocolError(RuntimeError):
 
 
 class Phases:
-    """The `current` phase of a job, and its phase when the latest event arrived (`at_event`).
+    """The tracker of a job's phase, such as running or rebuilding.
 
-    `is_interrupted` means that this event has started a change of plan or ended the job, so its
-    handler must skip the rest of its work for the old phase.
+    `current` is the phase now, and `at_event` is the phase when the latest event arrived.
+    `is_interrupted` is true if handling that event has started a change of plan or ended the job.
+    The event's handler must then skip the rest of its work.
     """
 
     def __init__(self) -> None:

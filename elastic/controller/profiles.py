@@ -10,9 +10,9 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Profiles:
-    """The ranks and steps that a profiler delays.
+    """A record of which ranks and steps are slowed down by profiling.
 
-    `seconds` is the length of one unit of `ProfileProgress.pause`.
+    Ranks report their expected pauses (`ProfileProgress.pause`) as multiples of `seconds`.
     """
 
     def __init__(self, seconds: float) -> None:

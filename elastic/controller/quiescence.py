@@ -24,8 +24,9 @@ class Quiescence:
     """The workers' answers to one order to stop for a new plan. Times are in seconds.
 
     The `awaited` workers must answer within `timeout_seconds` from `now`, and the `lost` workers
-    cannot answer. The state of the `unsound` workers is ignored whatever they answer, because it is
-    corrupt. They may not know that, since the order may abort the collective that would tell them.
+    cannot answer. The `unsound` workers have corrupt training state, so the state that they report
+    is ignored. They may be unaware of the corruption, because stopping may abort the collective
+    that would have told them.
     """
 
     def __init__(

@@ -46,5 +46,8 @@ class Recoveries:
         return None
 
     def forget_fruitless(self) -> None:
-        """Reset the count of recoveries without progress, because the next attempt differs."""
+        """Reset the count of consecutive recoveries that committed no step.
+
+        Call this when the next attempt changes something, and so may succeed.
+        """
         self.fruitless, self._newest_at_announcement = 0, NEVER

@@ -70,9 +70,10 @@ def _roll_back(job: Job, anomaly: Anomaly, cause: str, now: float) -> list[Effec
 
 
 def _steps_to_skip(job: Job, checkpoint: CheckpointId, anomaly: Anomaly) -> tuple[int, int]:
-    """Return the first and the last global batch to skip after a rollback, at full batch size.
+    """Return the indices of the first and the last global batch to skip after a rollback.
 
-    The range covers all samples that were consumed since `checkpoint`.
+    The range covers all samples that were consumed since `checkpoint`. Batches are counted at the
+    full batch size, even during a batch size ramp.
     """
     shape, first = job.shape, job.tiers.next_sample(checkpoint)
     next_sample = job.plans[anomaly.generation].first_of(anomaly.step + 1)
@@ -84,7 +85,7 @@ def _steps_to_skip(job: Job, checkpoint: CheckpointId, anomaly: Anomaly) -> tupl
 
 
 def _stop_after(job: Job, step: int, outcome: str, reason: str, now: float) -> list[Effect]:
-    """End the job with a checkpoint of `step`, after which all workers are waiting."""
+    """Save a checkpoint of `step` and end the job. The workers are already paused after `step`."""
     if step < 0:
         return end(job.phases, outcome, reason)
     deadline = now + job.checkpoint_settings.grace_seconds

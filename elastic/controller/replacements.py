@@ -1,8 +1,8 @@
-"""The wait of a job on Megatron's loop for workers that are starting. This module is pure.
+"""Delays a restart on Megatron's loop until replacement workers are ready. This module is pure.
 
 A new plan restarts all ranks, so waiting for a replacement is cheaper than shrinking now and
-growing again a moment later. The job waits for health.spawn_timeout_seconds if it would otherwise
-shrink, and for health.rebuild_timeout_seconds if a rank would only change its node.
+growing again a moment later. The job waits up to health.spawn_timeout_seconds if that avoids
+shrinking, and up to health.rebuild_timeout_seconds if it only avoids moving a rank to another node.
 """
 
 from __future__ import annotations
@@ -56,7 +56,10 @@ class Replacements:
         ]
 
     def _worth_waiting(self, plan: Plan | NoPlan, hoped: Plan | NoPlan) -> float:
-        """Return how long to wait for workers that allow the plan `hoped` instead of `plan`."""
+        """Return how many seconds it is worth waiting for the workers that are starting.
+
+        `plan` is the plan that is possible now, and `hoped` the plan once they are ready.
+        """
         if isinstance(hoped, NoPlan):
             return 0.0
         job = self._job

@@ -30,10 +30,11 @@ class SameError:
         self._crashes: defaultdict[tuple[int, str], dict[int, set[DeviceId]]] = defaultdict(dict)
 
     def is_hopeless(self, failure: FailureEvent, step: int, generation: int) -> bool:
-        """Count a failure, and return whether its error has ended `ATTEMPTS` attempts of a step.
+        """Record a crash, and return whether retrying the step is pointless.
 
-        A node that crashed in all attempts may itself be the cause, and so may a GPU in a
-        single-node job. The result is then False, unless all other workers crashed too.
+        It is pointless once the same error has ended `ATTEMPTS` attempts of the step. But if one
+        node crashed in every attempt, its hardware may be the cause, so the result is False unless
+        all other workers crashed too. In a single-node job, this exception applies to one GPU.
         """
         error = re.sub(r"\d+", "", failure.crash)
         if not error or failure.severity is Severity.FATAL or _OF_HARDWARE.search(error):

@@ -186,9 +186,9 @@ class Saves:
         return checkpoint in self._excluded
 
     def discard_steps(self, generation: int, step: int) -> None:
-        """Invalidate the checkpoints from `step` on, because plan `generation` rolled back.
+        """Invalidate the checkpoints of `step` and later steps, after a rollback.
 
-        Only checkpoints saved under earlier plans are affected.
+        `generation` is the plan that rolled back. Checkpoints saved from that plan on stay valid.
         """
         self._discarded_steps.add((generation, step))
 
@@ -259,7 +259,7 @@ class Saves:
         return [CleanCheckpoints(self._ignored | self._complete, frozenset(gone), before)]
 
     def clean_after(self, checkpoint: CheckpointId, member: Member) -> list[Effect]:
-        """Remove an abandoned save's files, if `member` is the last worker to report on it.
+        """Delete an abandoned save's files once all workers, including `member`, are done.
 
         The caller must be sure that no worker saves that step again.
         """
@@ -276,13 +276,13 @@ class Saves:
     # Saves.
 
     def follow(self, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
-        """Expect future checkpoint shards from `placed`, the latest plan's training workers."""
+        """Record a new plan, whose workers (`placed`) write the shards of future checkpoints."""
         self._generation, self._placed, self._plans = max(plans, default=0), placed, plans
         self._left_out = plans[self._generation].left_out if plans else ()
         self._history_since = max((n for n, plan in plans.items() if plan.rolls_back), default=0)
 
     def run(self) -> list[Effect]:
-        """Abandon the saves begun under earlier plans, because all workers run the latest plan."""
+        """Abandon the unfinished saves of earlier plans, once all workers run the latest plan."""
         if self._request is not None:
             self._retry = self._request.reason
             self._request = None
@@ -296,7 +296,7 @@ class Saves:
         return effects
 
     def record_step(self, report: StepDone, now: float) -> None:
-        """Record a committed step, whose save begins if checkpoint.every_steps says so."""
+        """Record a committed step, and track its save if checkpoint.every_steps calls for one."""
         self._interval.record_step(report)
         every = self._settings.every_steps
         if every is None or (report.step + 1) % every:
@@ -348,13 +348,16 @@ class Saves:
                 return self._record_skip(checkpoint, writing, other_tier_is_busy)
 
     def holds(self, after: int) -> bool:
-        """Return whether a checkpoint of a later step than `after` exists and was not discarded."""
+        """Return whether there is a valid checkpoint of a step later than `after`."""
         return any(
             saved.step > after and saved.generation >= self._history_since for saved in self._usable
         )
 
     def failure(self, after: int) -> str | None:
-        """Return why the current workers failed to save a later step than `after`, if they did."""
+        """Return the error of the last failed save, if it was for a step later than `after`.
+
+        Saves that failed under an earlier plan are ignored.
+        """
         checkpoint, reason = self._last_failure
         is_that = checkpoint.generation == self._generation and checkpoint.step > after
         return reason if is_that else None
@@ -365,9 +368,9 @@ class Saves:
         return self._failures >= self._settings.alarm_after
 
     def check(self, committed: int, now: float) -> list[Effect]:
-        """Abandon late saves and request a due one, while all workers are training.
+        """Abandon the saves that have timed out, and request a new save if one is due.
 
-        `committed` is the latest committed step.
+        Call this only while all workers are training. `committed` is the latest committed step.
         """
         if not self.is_on:
             return []
@@ -405,7 +408,7 @@ class Saves:
         failed_at: Collection[float],
         now: float,
     ) -> list[Effect]:
-        """Continue the previous leader's save from its stored requests and the workers' reports."""
+        """Restore from the store the save that was in progress when the last leader was lost."""
         self._interval.take_over(failed_at)
         shards = [report for report in written if report.checkpoint.generation == self._generation]
         newest = max((shard.checkpoint for shard in shards), default=INITIAL)
@@ -449,7 +452,7 @@ class Saves:
         return True
 
     def _settle_request(self, checkpoint: CheckpointId) -> None:
-        """Drop the pending save request if the save of `checkpoint` answers it, even by failing."""
+        """Clear the pending save request if `checkpoint` was its result, saved or failed."""
         request = self._request
         if request is not None and (request.after < checkpoint.step or request.last):
             self._request = None
@@ -552,7 +555,10 @@ class Saves:
     def _record_skip(
         self, checkpoint: CheckpointId, writing: int, other_tier_is_busy: bool
     ) -> list[Effect]:
-        """Record that workers skipped a save. A requested save stays pending and is logged once."""
+        """Record that workers skipped a save because they were still writing the previous one.
+
+        An explicitly requested save stays pending, and only its first skip is logged.
+        """
         if self._under_way.pop(checkpoint, None) is None:
             # The save was requested, and not due by checkpoint.every_steps.
             self._request_is_left_out = True
@@ -579,7 +585,7 @@ class Saves:
         ]
 
     def _due(self, now: float) -> str | None:
-        """Return the reason for a retry or a timed save that is due, or None."""
+        """Return why a save is due now (a retry, or the time interval), or None if none is."""
         if self._retry is not None:
             return self._retry
         every = self._settings.every_seconds

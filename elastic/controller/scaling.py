@@ -1,13 +1,14 @@
-"""The size of a running job: the requested size, and when the job changes to it.
+"""Decides when a running job changes its number of data-parallel replicas (its size).
 
 This module is pure. `JobShape.replicas` is the current size, so planning, repairs and throughput
 need not know about other sizes. The size changes only when the workers are told to stop for a new
 plan, and each plan records it. It does not change before the first plan, while a step is being
 rerun, while an `everstep update` is being tried, or once the job is ending.
 
-- **With a scaling request**, the job shrinks at once, and grows as far as there are nodes. It then
-  keeps that size whatever fails.
-- **Without a request**, the job follows its nodes, between its initial and its largest size.
+- **With a scaling request**, the job shrinks at once, and grows as far as the available nodes
+  allow. Failures do not change that size.
+- **Without a request**, the job grows and shrinks as nodes join and leave, between its initial and
+  its largest size.
 - **If the job commits no step at a new size**, for example for lack of memory, it returns to the
   previous size.
 
@@ -18,8 +19,8 @@ After a request, the job moves onto the fewest nodes. During the move, the GPUs 
 count as degraded, so the planner moves work off them unless a rank would be left without a GPU.
 Afterward they are ordinary spares until their agents leave.
 
-The accepted request is stored as a `ScaleState`. The request's own key is not enough, because the
-next request overwrites it even if that request is refused.
+The accepted request is stored as a `ScaleState`. The store key of the request cannot serve that
+purpose, because the next request overwrites it even if that request is refused.
 """
 
 from __future__ import annotations
@@ -82,9 +83,10 @@ def scale_entry(state: ScaleState) -> JournalEntry:
 
 
 class Scaling:
-    """The number of replicas of `job` as it is scaled. Its cluster may have these `devices`.
+    """The logic that changes the number of data-parallel replicas of the running `job`.
 
-    `vacated` has the GPUs of the nodes that the job is moving off.
+    `devices` are all GPUs that the cluster may ever have. `vacated` has the GPUs of the nodes that
+    the job is moving off.
     """
 
     def __init__(self, job: Job, devices: Sequence[DeviceId]) -> None:
@@ -103,7 +105,10 @@ class Scaling:
     def take_over(
         self, state: ScaleState | None, request: ScaleRequested | None, now: float
     ) -> list[Effect]:
-        """Continue scaling from what an earlier leader stored, once the job's workers are known."""
+        """Restore the scaling state from the store after a change of leader.
+
+        Call this once the job's workers are known.
+        """
         job, self._state = self._job, state or self._state
         effects: list[Effect] = [scale_entry(state)] if state else []
         effects += self.record_request(request) if request else []
@@ -150,9 +155,10 @@ class Scaling:
             self._pack(now)
 
     def announce_if_due(self, now: float) -> list[Effect]:
-        """Start a change of plan if the job should have another number of replicas.
+        """Start reconfiguring the job if its number of replicas should change.
 
-        If the job already has the requested size, choose the GPUs that it should move off.
+        If the job already has the requested number, choose the GPUs to vacate so that it uses fewer
+        nodes.
         """
         job = self._job
         if (replicas := self._target(now)) != job.shape.replicas:
@@ -162,7 +168,7 @@ class Scaling:
         return []
 
     def settle(self) -> list[Effect]:
-        """Report the job's new size, once it trains at that size and need not change nodes."""
+        """Report that scaling is complete, once the job trains at its new size and placement."""
         job, state = self._job, self._state
         is_packed = self._packed_for == (state.request, job.shape.replicas)
         if not (self._is_pending and is_packed and self._has_trained):
@@ -173,7 +179,10 @@ class Scaling:
         return self._store(replace(state, refused="", **reached))
 
     def hand_to(self, plan: Plan) -> Plan:
-        """Return `plan` with the job's size, and mention a new size in its action and reason."""
+        """Return `plan` with the job's target number of replicas filled in.
+
+        If that number has changed, the plan's action and reason say so.
+        """
         job = self._job
         before, size = self._planned_size, job.shape.full_replicas
         if not self.is_resized:
@@ -232,10 +241,10 @@ class Scaling:
 
     @property
     def may_change(self) -> bool:
-        """Whether the job may change its size now.
+        """Whether the job may change its number of replicas now.
 
-        A job starts at its initial size. A rerun must repeat its step unchanged, and an `everstep
-        update` that is being tried would fail if it were interrupted.
+        It may not before it has started, while it reruns a suspicious step, which must be repeated
+        unchanged, or while it tries an `everstep update`, which an interruption would revert.
         """
         job, plan = self._job, self._job.plan
         if plan is None or job.ending or job.pending_reruns.open or not job.survives_a_pause:
@@ -249,7 +258,7 @@ class Scaling:
 
     @property
     def _is_pending(self) -> bool:
-        """Whether the journal does not yet record that the job has reached its current size."""
+        """Whether the job has a change of size whose completion is not yet in the journal."""
         state, size = self._state, self._job.shape.replicas
         return state.replicas != size or (state.wanted == size and not state.generation)
 
@@ -258,7 +267,7 @@ class Scaling:
         return self._job.shape.workers + self._range.spares
 
     def _usable(self, now: float) -> Counter[int]:
-        """Count the ready workers that need not be avoided, by node."""
+        """Count each node's ready workers, except on draining, degraded or quarantined GPUs."""
         job, members = self._job, self._job.members
         avoided = members.leaving() | members.asked_to_leave() | members.degraded()
         devices = members.workers().keys() - avoided - job.quarantine.held(now)

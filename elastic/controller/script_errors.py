@@ -76,13 +76,16 @@ class ScriptErrors:
         return sorted(errors, key=lambda error: (-len(error.generations), error.step, error.text))
 
     def suspect(self, error: ScriptError) -> None:
-        """Have a spare replace the only GPU on which `error` occurred."""
+        """Mark the one GPU on which `error` occurred as suspect, so that a spare replaces it."""
         (device,) = error.devices
         self._on_trial[device] = error
         self.suspects |= {device}
 
     def take_confirmed_suspects(self, committed: int) -> list[tuple[DeviceId, ScriptError]]:
-        """Return and forget each suspected GPU whose failing step has since been committed."""
+        """Return the suspected GPUs whose failed step has since succeeded on another GPU.
+
+        Each GPU is returned only once.
+        """
         found = [(device, e) for device, e in self._on_trial.items() if e.step <= committed]
         for device, _ in found:
             del self._on_trial[device]

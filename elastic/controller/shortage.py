@@ -29,10 +29,10 @@ class Shortage:
         return self.may_get_workers(now, 0.0 if alive else job.limits.corroboration_seconds)
 
     def may_get_workers(self, now: float, unannounced_seconds: float) -> bool:
-        """Return whether to wait for more workers, with which the job can resume from disk.
+        """Return whether a job with too few workers should wait for more and resume from disk.
 
-        A failure may be reported before it is known that its GPU gets a new worker. The job waits
-        `unannounced_seconds` for that news.
+        Right after a failure, it may be unknown whether the GPU will get a new worker. The job
+        waits up to `unannounced_seconds` to find out.
         """
         job = self._job
         if not job.saves.is_on or job.members.complete:
@@ -45,12 +45,12 @@ class Shortage:
         return now < self.since + waits
 
     def await_disks(self, resume_step: int, now: float) -> list[Effect] | None:
-        """Wait for a missing node whose disk may complete a checkpoint after `resume_step`.
+        """Wait for a lost node to return, if its local disk has part of a newer checkpoint.
 
-        Returns None if the job should not wait. Nobody knows whether a node will return, so the job
-        waits for as long as it would take to repeat the steps. That loses at most twice as much
-        time as the best choice in hindsight (the ski-rental rule: A. R. Karlin et al., "Competitive
-        snoopy caching", 1988).
+        Without that node, the job resumes at `resume_step`. Returns None if the job should not
+        wait. Nobody knows whether a node will return, so the job waits for as long as it would take
+        to repeat the lost steps. That loses at most twice as much time as the best choice in
+        hindsight (the ski-rental rule: A. R. Karlin et al., "Competitive snoopy caching", 1988).
         """
         job = self._job
         newest = job.tiers[Tier.LOCAL].newest

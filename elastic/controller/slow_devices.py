@@ -3,9 +3,9 @@
 `health.stragglers` finds stragglers in the reports of all ranks, and
 `elastic.planning.straggler_mitigation` decides what is worth doing about them.
 
-A GPU's speed cannot be judged while it is idle, or while rebalancing gives it other work than all
-other GPUs. So it is assumed to be healthy after ten times `straggler_seconds`, and that time
-doubles whenever it is slow again.
+A slow GPU cannot be compared with the others while it is idle, or while rebalancing gives it a
+different workload. So it is assumed to have recovered after ten times `straggler_seconds`. That
+wait doubles each time the GPU turns out to be slow again.
 """
 
 from __future__ import annotations
@@ -37,8 +37,9 @@ counts in straggler detection. Such a wait looks like GPU work."""
 class SlowDevices:
     """The slow GPUs of a job.
 
-    `changes` counts how often a slowdown changed. `left_out` has the time until which each excluded
-    GPU stays out. `throttle_reasons` says why the GPUs of each node may be slow.
+    `changes` is a counter that increases whenever a GPU's slowdown factor changes. `left_out` maps
+    each excluded GPU to the time at which it may be used again. `throttle_reasons` has the reasons
+    for GPU throttling that each node has reported.
     """
 
     def __init__(self, shape: JobShape, seconds: float | None) -> None:

@@ -48,7 +48,7 @@ class SlowUserCode:
         ]
 
     def record_commit(self, done: StepDone) -> list[Effect]:
-        """End the wait for user code if a step was committed after the wait was last reported."""
+        """Mark a reported delay in data loading or a callback as over, once a step commits."""
         slow = self._newest
         if slow is None or done.at < slow.at:
             return []

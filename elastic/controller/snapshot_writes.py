@@ -1,8 +1,9 @@
 """Snapshots that the agents write to disk because no ranks can run to save a checkpoint.
 
-This module is pure. For each rank, one node that holds its shard writes it. If a writer is lost or
-finds its copy damaged, the write request is repeated for the remaining nodes with a copy. That
-happens only after all other writers have answered, because an answer does not identify its request.
+This module is pure. Each rank's shard is written by one of the nodes that hold a copy of it. If
+that node is lost or its copy is damaged, the request is sent again to the remaining nodes with a
+copy. The retry waits until all other nodes have answered, because their answers could otherwise be
+mistaken for answers to the retry.
 """
 
 from __future__ import annotations
@@ -70,9 +71,9 @@ class SnapshotWrites:
                 self.problem = f"node{answer.node}: {answer.problem}"
 
     def check(self, holding: Collection[int], now: float) -> list[Effect]:
-        """End the snapshot write if no agent's result is outstanding.
+        """Record the result of writing a snapshot to disk, once no agent is still writing.
 
-        `holding` has the nodes whose memory is intact.
+        `holding` has the nodes that still hold their in-memory snapshots.
         """
         order = self._order
         if order is None:

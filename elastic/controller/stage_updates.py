@@ -1,9 +1,10 @@
-"""Updates of the training stages of a job on everstep's loop. This module is pure.
+"""Applies `everstep update` to a job on everstep's loop. This module is pure.
 
-`elastic.controller.updates` describes the steps of an update. On this loop, no worker restarts and
-the job keeps its parallel layout. An update's first step is known only once the workers have
-paused, so a function of the trainer builds the plan's stages at that point. The stages describe the
-whole run, so a rollback to an earlier step has nothing to undo.
+`elastic.controller.updates` describes the procedure. On this loop, an update changes the training
+stages, which are ranges of steps with their own data blend, batch size and similar settings. So no
+worker restarts and the job keeps its parallel layout. The step at which an update takes effect is
+known only once the workers have paused, so the trainer computes the new stages at that point. The
+stages describe the whole run, so a rollback to an earlier step has nothing to undo.
 
 A plan that rolls back, reruns a step or reuses the gradients of an interrupted step never tries an
 update. No plan reuses gradients that were computed under a reverted update.
@@ -59,9 +60,10 @@ class StageUpdates(Updates):
         return TOO_LATE if self._job.step_in_flight() >= self._job.shape.steps - 1 else ""
 
     def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
-        """Add the training stages to `plan`, and revert an update that was still on trial.
+        """Return `plan` with the training stages (the schedule of settings) that it must use.
 
-        `cause` says what interrupted the trial before it committed a step.
+        If the previous plan tried an `everstep update` and committed no step, that update is
+        reverted. `cause` says what interrupted it.
         """
         entries = self.record_commit(max(self._job.commits.newest, plan.resume_step - 1))
         trial, passed = None, self._next_trial
@@ -93,5 +95,5 @@ class StageUpdates(Updates):
 
 
 def _keeps(plan: Plan) -> set[int]:
-    """Return the plan generations whose gradients `plan` reuses for the interrupted step."""
+    """Return the numbers of the earlier plans that computed the gradients that `plan` reuses."""
     return {kept.generation for kept in plan.kept_gradients.kept} if plan.kept_gradients else set()

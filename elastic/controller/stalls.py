@@ -1,13 +1,13 @@
 """The detection of a deadlock, in which all workers wait for each other. This module is pure.
 
-A node whose workers all wait for others cannot know for which worker they wait. It reports that it
-is stalled, and in which plan generation (`health.liveness`). If a node with an awaited worker is
-not stalled, then either a worker there is computing under its own deadlines, or the agent is gone
-and its lease will end. If all such nodes are stalled, a message was lost without a broken
-connection, and only the backend's timeout would end the wait.
+When all workers of a node are waiting for other ranks, the node cannot tell for which rank. It only
+reports that it is *stalled*, and under which plan (`health.liveness`). As long as some node is not
+stalled, there is no deadlock: either a worker there is computing and has its own timeout, or the
+node's agent is gone and its lease will expire. If all nodes are stalled, a message was lost
+although no connection broke, and only the backend's timeout would end the wait.
 
-A node's report that its stall is over arrives with a delay, and a worker that has committed the
-last step is not awaited. So all nodes must be stalled for longer than a report takes.
+Workers that have committed the job's last step are ignored. The report that a stall is over arrives
+with a delay, so all nodes must be stalled for longer than that delay.
 """
 
 from __future__ import annotations
@@ -34,10 +34,11 @@ class Stalls:
         self._all_stalled_at: float | None = None
 
     def watch(self, generation: int) -> None:
-        """Count only stalls in plan `generation`, including those already reported. 0 is none.
+        """Start looking for deadlocks under plan `generation`, or stop looking if it is 0.
 
-        After an outage of the store, all reports arrive at once and in any order. A stall in a
-        generation's first steps may then be reported before the creation of its process groups.
+        Stalls that were already reported under that plan count too. After a store outage, reports
+        arrive in any order, so a stall may be reported before the workers report that their process
+        groups exist.
         """
         self._watched = generation
         self._all_stalled_at = self.hang = None
@@ -81,7 +82,7 @@ class Stalls:
         ) + (f"; {self.hang}" if self.hang else "")
 
     def _longest(self, awaited: Iterable[Member]) -> Stalled | None:
-        """Return the longest wait of the `awaited` workers, or None unless they are all stuck."""
+        """Return the longest stall among the `awaited` workers, or None if any is not stalled."""
         if not self._watched or not self._stalled:
             return None
         stalls = []

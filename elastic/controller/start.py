@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 
 def can_start(job: Job) -> bool:
-    """Return whether the job's first plan can be made.
+    """Return whether the job has everything that it needs to start training.
 
-    The job waits for the list of checkpoints, because the job may resume from one, and for spares
-    if some GPUs are suspected of wrong results. It does not wait for a GPU that will get no new
-    worker, if a spare is ready.
+    The job waits for the list of checkpoints, because it may resume from one. If some GPUs are
+    suspected of computing wrong results, it also waits for the spares. If a GPU will never get a
+    worker, a ready spare takes its place.
     """
     if job.members.may_grow:
         has_workers = job.members.complete and not job.pending_reruns.devices
@@ -65,7 +65,7 @@ def start_without_late_workers(job: Job, now: float) -> list[Effect]:
 
 
 def await_first_agent(job: Job, now: float) -> None:
-    """Extend the start deadline as long as there is no agent that could start a worker."""
+    """Extend the job's startup timeout for as long as no node's agent has registered."""
     if not job.plans and not job.members.has_agent:
         job.quiescence.extend(now, job.start_seconds)
 

@@ -1,16 +1,17 @@
 """A job's state in the store, and how a new leader continues from it. This module is pure.
 
 Every decision of a leader is in the store before anyone acts on it, and the agents keep their state
-there too. So the job's keys at one revision (`read_snapshot`) are all that a new leader needs,
-whichever phase the previous leader was lost in. The keys lack only the measured speeds and the
-number of failed recoveries in a row.
+there too. So a new leader needs only one consistent read of the job's keys (`read_snapshot`), no
+matter when the previous leader was lost. The keys lack only the measured speeds and the number of
+failed recoveries in a row.
 
 The previous leader may have been lost between a write to the store and its journal entry. So
 `take_over` repeats the journal entries for everything in the store, and `Journaled` identifies
 those already written.
 
-A standby controller does not follow events. It would see them in another order than the leader, and
-its state could differ in ways that no test covers. All deadlines restart with each leader.
+A standby controller does not keep its own copy of the state up to date. It would see events in a
+different order than the leader, so its state could differ in ways that no test covers. All timeouts
+start again when the leader changes.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ class JobSnapshot:
 
     @property
     def generation(self) -> int:
-        """The newest plan generation, with or without its plan, or 0 if the job has not begun."""
+        """The number of the newest plan, even if it is only announced, or 0 before the first."""
         planned = max(self.plans, default=0)
         return self.announced.generation if self.announced is not None else planned
 
@@ -206,7 +207,10 @@ class TakeOver:
 
 
 def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
-    """Continue as the new leader from the `recorded` store contents, from which `job` was built."""
+    """Resume control of a job as its new leader, from the store's contents in `event`.
+
+    `job` must have been built from the same contents.
+    """
     recorded, members = event.recorded, job.members
     job.skipped.take_over(event.journaled, job.commits.newest)
     for fault in recorded.component_faults:
@@ -264,7 +268,11 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
 
 
 def _learn_history(job: Job, recorded: JobSnapshot, journaled: Journaled) -> list[Effect]:
-    """Restore past rollbacks, node-local and unloadable checkpoints, and the first plan number."""
+    """Restore the job's history from the store and the journal, after a change of leader.
+
+    The history consists of past rollbacks, node-local checkpoints, checkpoints that failed to load,
+    and the number of this run's first plan.
+    """
     for plan in recorded.plans.values():
         if plan.rolls_back:
             job.tiers.discard_steps(plan.generation, plan.resume_step)
@@ -291,7 +299,10 @@ def _learn_history(job: Job, recorded: JobSnapshot, journaled: Journaled) -> lis
 def _await_answers(
     job: Job, recorded: JobSnapshot, announced: Quiesce, gone: Collection[Member], now: float
 ) -> list[Effect]:
-    """Continue a recovery that has no plan yet, with the workers' stored reports of stopping."""
+    """Resume a recovery in which the previous leader had told the workers to stop.
+
+    That leader had not made the new plan yet. The workers' answers so far are read from the store.
+    """
     entry = job.quiesce(announced, now)
     if job.plans and not announced.abort_all:
         job.watch_stalls()
@@ -306,7 +317,10 @@ def _await_answers(
 
 
 def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effect]:
-    """Continue the recovery under the latest plan, from the phases that its workers reported."""
+    """Resume a recovery in which the previous leader had already published the new plan.
+
+    The workers' stored statuses say how far they have come in switching to that plan.
+    """
     job.phases.move(Transition.PLAN)
     if job.shape.megatron is not None:
         # Megatron builds its groups without a timeout that would help.
@@ -348,10 +362,10 @@ def _announce_lost(job: Job, lost: Iterable[Member], now: float) -> list[Effect]
 def _missing_plan_entries(
     recorded: JobSnapshot, journaled: Journaled, sizes: Sequence[AtomSizes]
 ) -> list[JournalEntry]:
-    """Return the journal entries for plans that previous leaders could not write.
+    """Return the journal entries for stored plans that are missing from the journal.
 
-    The workers' reports on which those plans were based are gone. A plan whose recovery is still in
-    progress is omitted, because its reports exist and `newest_plan_entries` uses them.
+    These entries have less detail, because the workers' reports from that time are gone. A plan
+    whose recovery is still in progress is left to `newest_plan_entries`, which has the reports.
     """
     plans = list(recorded.plans.values())
     known = plans if recorded.announced is not None else plans[:-1]
@@ -366,7 +380,8 @@ def _missing_plan_entries(
 def newest_plan_entries(recorded: JobSnapshot, sizes: Sequence[AtomSizes]) -> list[JournalEntry]:
     """Return the journal entries for the latest stored plan.
 
-    `sizes` has the sizes of the sharding units (atoms) of each pipeline stage.
+    `sizes` gives, for each pipeline stage, the size of the smallest shardable units, such as KV
+    groups.
     """
     *earlier, plan = recorded.plans.values()
     answers = [answer for report in recorded.reports for answer in report.workers]

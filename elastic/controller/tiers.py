@@ -33,7 +33,10 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Tiers(dict[Tier, Saves]):
-    """The checkpoint saves of each storage tier. `members` lists the node-local checkpoints."""
+    """The checkpoint saves of a job, by storage tier (shared or node-local).
+
+    `members` is asked which checkpoints are on the nodes' local disks.
+    """
 
     def __init__(
         self, settings: CheckpointConfig, workers: int, members: Membership, now: float
@@ -58,7 +61,10 @@ class Tiers(dict[Tier, Saves]):
         return saves.newest_among(complete_checkpoints(self.parts())) if saves.is_on else None
 
     def next_sample(self, checkpoint: CheckpointId | None) -> int | None:
-        """Return the first sample after a checkpoint, as `Plan.first_sample` records it."""
+        """Return the index of the first sample to train on after `checkpoint`, if recorded.
+
+        The index has the same meaning as `Plan.first_sample`.
+        """
         known = (saves.next_samples.get(checkpoint or INITIAL) for saves in self.values())
         on_disks = (part.next_sample for part in self.parts() if part.checkpoint == checkpoint)
         return next((sample for sample in chain(known, on_disks) if sample is not None), None)
@@ -91,13 +97,16 @@ class Tiers(dict[Tier, Saves]):
         ]
 
     def follow(self, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
-        """Expect future checkpoint shards from `placed`, the latest plan's training workers."""
+        """Record a new plan, whose workers (`placed`) write the shards of future checkpoints."""
         for saves in self.values():
             saves.follow(plans, placed)
 
     def record(
         self, report: ShardWritten | Finalized | SaveFailed | SaveSkipped, now: float
     ) -> list[Effect]:
-        """Pass a worker's save report to its storage tier, noting if the other tier is saving."""
+        """Forward a worker's report about a save to the tier (shared or node-local) concerned.
+
+        That tier is also told whether the other tier has a save in progress.
+        """
         is_busy = any(saves.is_under_way for tier, saves in self.items() if tier != report.tier)
         return self[report.tier].record(report, now, other_tier_is_busy=is_busy)

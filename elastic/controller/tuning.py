@@ -1,8 +1,9 @@
-"""Changes of plan that speed up a job with lost GPUs, on the same workers. This module is pure.
+"""Speeds up a job that has lost GPUs by rearranging its remaining workers. This module is pure.
 
-A recovery is as fast as possible. Afterward there is time to consolidate the failures of several
-replicas (`elastic.planning.consolidation`), and to measure the real speed of reduced-TP replicas
-(`elastic.planning.pace`). Either change begins after the current step.
+A recovery aims only to resume training quickly. Afterward there is time to reassign GPUs so that
+the failures affect fewer replicas (`elastic.planning.consolidation`), and to rebalance the batch by
+the measured speed of reduced-TP replicas (`elastic.planning.pace`). Either change begins after the
+current step.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ MEASURED_STEPS, MEASURED_SECONDS = 20, 60.0
 
 
 class Tuning:
-    """The speedups already considered for `job`: consolidating failures, and rebalancing."""
+    """The logic that speeds up `job` after failures, by regrouping GPUs or rebalancing the batch.
+
+    It remembers which changes it has already considered.
+    """
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -30,10 +34,10 @@ class Tuning:
         self._calibrated = 0
 
     def consolidate(self, now: float) -> list[Effect]:
-        """Replan to put the failed GPUs into fewer replicas, if that gains more than it costs.
+        """Reassign GPUs so that fewer replicas have a failed one, if that saves time overall.
 
-        The cost is the time of the last change of plan plus one step. The gain lasts until the job
-        ends or until the next expected failure, which may undo it.
+        The cost is estimated as the duration of the last reconfiguration plus one step. The speedup
+        is assumed to last until the job ends or until the next expected failure, which may undo it.
         """
         job, plan = self._job, self._job.plan
         if plan is None or plan.snapshots or job.ending or plan.stages == 1 or plan.throughput == 1:
@@ -55,8 +59,8 @@ class Tuning:
     def calibrate(self, now: float) -> list[Effect]:
         """Measure the replicas' speeds once per plan, and rebalance the batch if that pays off.
 
-        Rebalancing may also pay off for a plan that was made during a batch size ramp, in which no
-        samples are deferred.
+        A plan made during a batch size ramp may also gain from rebalancing, because such a plan
+        cannot postpone a slow replica's samples to a later step.
         """
         job, plan = self._job, self._job.plan
         if (

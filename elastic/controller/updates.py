@@ -44,9 +44,9 @@ if TYPE_CHECKING:
 
 
 class Updates(ABC):
-    """The handling of `everstep update` for `job`.
+    """The logic of `everstep update`, which changes the settings or the code of a running `job`.
 
-    `first` is the update in effect from an earlier launch, if any.
+    `first` is an update that was applied before the job was last launched, if any.
     """
 
     def __init__(self, job: Job, first: Update | None) -> None:
@@ -70,9 +70,10 @@ class Updates(ABC):
 
     @abstractmethod
     def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
-        """Add the job's command or stages to `plan`, and revert an update still on trial.
+        """Return `plan` with the training command or the schedule of settings that it must use.
 
-        `cause` says what interrupted the trial before it committed a step.
+        If the previous plan tried an `everstep update` and committed no step, that update is
+        reverted. `cause` says what interrupted it.
         """
 
     # The check.
@@ -108,7 +109,11 @@ class Updates(ABC):
         return [shown]
 
     def advance(self, now: float) -> list[Effect]:
-        """Have a worker validate an `everstep update` during training, then pause the ranks."""
+        """Take the next step in applying a requested `everstep update`.
+
+        First a worker validates the update while training continues. Then the ranks are paused so
+        that they can try it.
+        """
         job, request = self._job, self._request
         if request is None:
             return []
@@ -143,13 +148,16 @@ class Updates(ABC):
     # The trial.
 
     def is_on_trial(self, generation: int) -> bool:
-        """Return whether plan `generation` tries an `everstep update` and has no commit yet."""
+        """Return whether plan `generation` runs an `everstep update` that is not yet permanent.
+
+        An update becomes permanent with its first committed step.
+        """
         return self._trial is not None and self._trial.generation == generation
 
     def was_reverted(self, generation: int) -> bool:
-        """Return whether the `everstep update` tried in plan `generation` was reverted.
+        """Return whether plan `generation` tried an `everstep update` that was later reverted.
 
-        The result is also True if that plan is too old to tell.
+        The result is also True for a plan so old that it is no longer stored.
         """
         plans = self._job.plans
         if generation not in plans:
@@ -173,9 +181,9 @@ class Updates(ABC):
     def _with_trial(
         self, plan: Plan, trial: Update | None, cause: str
     ) -> tuple[Plan, list[Effect]]:
-        """Add the `everstep update` in effect, and the one to try (`trial`), to `plan`.
+        """Return `plan` with the current `everstep update` and the new one to try (`trial`).
 
-        An earlier update that was interrupted before it committed a step is reverted.
+        If the previous plan tried an update and committed no step, that update is reverted.
         """
         entries: list[Effect] = []
         if self._trial is not None:
@@ -193,10 +201,10 @@ class Updates(ABC):
 
     @property
     def _next_trial(self) -> Update | None:
-        """The `everstep update` that the next plan tries, if the ranks paused for that update.
+        """The validated `everstep update` that the next plan should try, if any.
 
-        After a failure, the training state may be on one node only, and must first be committed
-        again.
+        An update is tried only if the ranks were paused for it, and not if a failure stopped them.
+        After a failure, the training state may have only one copy until the next commit.
         """
         job = self._job
         is_clean = self._paused_in == job.generation and job.ending is None
@@ -229,7 +237,7 @@ class Updates(ABC):
 
 
 def _commands(plan: Plan) -> Plan | SnapshotPlan:
-    """Return the part of a plan that holds the `everstep update` in effect and the one on trial."""
+    """Return the object in `plan` that has the `update` and `trial` fields of `everstep update`."""
     return plan.snapshots or plan
 
 

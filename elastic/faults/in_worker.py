@@ -4,10 +4,11 @@ The worker announces a fault before injecting it, so that the journal has the ti
 failure began. A fault fires once: the replacement process starts without it, and any other worker
 that takes the target's rank learns that it has fired.
 
-A fault in the phase rebuild or reshard fires in the first recovery that includes its target and
-resumes at or after the fault's step. The exact step cannot be required, because nobody knows in
-advance when a GPU will return or a second failure will be detected. Likewise, a fault in a save
-fires in the first save at or after its step.
+A fault can also target a recovery, in its `rebuild` or `reshard` phase. It then fires in the first
+recovery that involves the target worker and resumes training at or after the fault's step. An exact
+step cannot be required, because nobody knows in advance when a GPU will return or a second failure
+will be detected. Likewise, a fault that targets a checkpoint save fires in the first save at or
+after its step.
 """
 
 from __future__ import annotations
@@ -156,9 +157,10 @@ class FaultHook:
         return fault
 
     def follow_node(self, fired: int, step: int) -> None:
-        """Inject a fault that has fired in another worker, if it ends all workers of this node.
+        """Fail this worker too, after an injected whole-node failure has fired in another one.
 
-        This worker may never reach the fault's phase, because it may be waiting for the other one.
+        This worker might never reach the point at which the fault is due, because it may be waiting
+        for the failed worker.
         """
         here = NodeTarget(self._node)
         for fault in self._faults:
@@ -170,7 +172,10 @@ class FaultHook:
                     carry_out(fault)
 
     def take_for_local_disk(self, step: int, now: float) -> Fault | None:
-        """Report and return the fault to inject into a save of `step` to this node's disk."""
+        """Return the injected disk-full fault, if any, for the node-local save of `step`.
+
+        The fault is reported as fired.
+        """
         here = NodeTarget(self._node)
         return self._take(
             step,
@@ -218,9 +223,9 @@ class FaultHook:
         now: float,
         fits: Callable[[Fault], bool] = lambda _: True,
     ) -> Fault | None:
-        """Report and return the checkpoint writer's fault due at this moment of a save, if any.
+        """Return the fault, if any, to inject into the checkpoint writer at this `moment`.
 
-        The caller injects the fault.
+        The fault is reported as fired, and the caller must inject it.
         """
         return self._take(
             step,

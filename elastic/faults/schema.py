@@ -409,7 +409,7 @@ class Fault:
 
 
 def fires_once(fault: Fault) -> bool:
-    """Return whether the fault fires in only one process, unlike a fault of a whole node."""
+    """Return whether the injected fault targets a single worker or the checkpoint writer."""
     return isinstance(fault.target, SlotTarget) or fault.targets_writer
 
 

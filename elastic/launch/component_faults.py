@@ -45,7 +45,10 @@ DOWN_SECONDS = 2.0
 
 @dataclass(frozen=True, slots=True)
 class _Healing:
-    """An action that heals a fault once step `at_step` is committed or the job time is `at`."""
+    """A scheduled end of an injected fault.
+
+    `heal` is called once step `at_step` is committed, or once the job's clock reaches `at`.
+    """
 
     fault: int
     heal: Callable[[], None]
@@ -190,7 +193,7 @@ class ComponentFaults:
             self._etcd.send(signal.SIGCONT)
 
     def _hold_restart(self, fault: Fault, agent: ProcessKeeper) -> None:
-        """Restart a killed agent when its node heals, and not before."""
+        """Keep an agent that an injected fault has killed from restarting until the fault ends."""
         if fault.kind is FaultInjection.SIGKILL and fault.heal_at_step != 0:
             agent.hold_restart()
             self._held[fault.id] = agent

@@ -21,7 +21,10 @@ LOOK_SECONDS = 0.5
 
 @asynccontextmanager
 async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> AsyncIterator[None]:
-    """Copy submitted faults and user requests to the store in the block, while `leads` is true."""
+    """Forward injected faults and user requests from the run directory to the store.
+
+    Forwarding runs for the duration of the `with` block, but only while `leads` returns True.
+    """
 
     def look() -> tuple[list[NewFault], list[tuple[Path, HandedIn]]]:
         return [*take(run.run_dir)], requests.waiting(run.run_dir)

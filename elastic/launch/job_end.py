@@ -22,10 +22,11 @@ END_SECONDS = 20.0
 
 
 class JobEnd:
-    """The end of one job, as the launcher sees it. It belongs to the event loop that creates it.
+    """The launcher's means of stopping a job and of waiting for it to end.
 
-    `over` resolves when the leader ends the job. `cut_off` resolves if the run ends without the
-    store.
+    The future `over` resolves when the leader ends the job. The future `cut_off` resolves if the
+    launcher has to end the run itself, as when the store is unreachable. Use this object only in
+    the event loop that created it.
     """
 
     def __init__(self, store: Store, job: str, endpoints: tuple[str, ...]) -> None:

@@ -61,11 +61,11 @@ def drain_requests(
     all_known: bool = True,
     ours: str = OURS,
 ) -> Iterator[DrainRequested]:
-    """Yield the drain requests to make, change or withdraw.
+    """Yield the updates that bring the job's drain requests in line with the nodes' `states`.
 
     `kube_nodes` maps each node with an agent to its Kubernetes node, and `asked` has the reasons of
     the current requests. A request is withdrawn only if the states of all Kubernetes nodes are
-    known. A request whose reason does not begin with `ours` is never touched.
+    known. Requests from other sources, whose reasons lack the prefix `ours`, are left alone.
     """
     for node, kube_node in sorted(kube_nodes.items()):
         state, present = states.get(kube_node), asked.get(node, "")
@@ -76,9 +76,10 @@ def drain_requests(
 
 
 class KubeNodes:
-    """A watch on a job's Kubernetes nodes, which is active while the controller `name` leads.
+    """A watcher of the Kubernetes nodes on which a job runs.
 
-    `settings` can disable the watch. `tell` is called with the reason why a node has no agent.
+    It is active only while the controller `name` is the leader, and `settings` can disable it. If a
+    node has no agent, `tell` is called with the reason that Kubernetes gives.
     """
 
     def __init__(

@@ -90,7 +90,10 @@ class ProcessKeeper:
         return self._process is not None and self._process.returncode is None
 
     def switch(self, on: bool) -> None:
-        """Let the process start again, or send it SIGTERM and keep it down if not `on`."""
+        """Turn the supervised process on or off.
+
+        Turning it off sends SIGTERM and prevents restarts. Turning it on allows restarts again.
+        """
         self._is_on.set() if on or self._restarts_ended else self._is_on.clear()
         if not on and self.is_up and not self._is_leaving:
             self._is_leaving = True

@@ -51,11 +51,11 @@ async def check_settings(store: Store, run: RunSpec) -> None:
 
 
 async def check_code(store: Store, run: RunSpec, *, with_files: bool) -> None:
-    """Raise OtherJob, listing the files, if this process's user code differs from the job's.
+    """Check that this process has the same user code as the rest of the job.
 
-    The first process saves the job's code for processes that join later. A process that writes the
-    run's files (`with_files`) saves it too, because the first process may have a different
-    directory.
+    Raises OtherJob with the files that differ. The job's first process archives the code in its run
+    directory, for processes that join later. A process that writes the run's files (`with_files`)
+    archives it too, because its run directory may be a different one.
     """
     if run.code is None:
         return
@@ -76,11 +76,11 @@ async def check_code(store: Store, run: RunSpec, *, with_files: bool) -> None:
 
 
 async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list[Owner]:
-    """Check that this process sees the job's directories, and return an `Owner` for each.
+    """Check that this process sees the same shared directories as the rest of the job.
 
-    The directories are the checkpoint location and, if `with_files`, the run directory. The result
-    is empty if the job is over or a launcher manages the directories. Raises OtherJob if this
-    process sees a different directory.
+    The directories are checkpoint.location and, if `with_files`, the run directory. Returns an
+    `Owner` for each, or an empty list if the job is over or a launcher manages the directories.
+    Raises OtherJob if a directory differs.
     """
     if run.is_launched or await store.get(key_of(run.job, Stop("", ""))) is not None:
         return []

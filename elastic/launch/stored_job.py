@@ -181,7 +181,10 @@ async def _until_free(store: Store, job: str, lease_seconds: float, notify: Noti
 async def _released(
     store: Store, job: str, stored: StoredJob, revision: int, seconds: float
 ) -> bool:
-    """Return whether the job's leases all end within `seconds`, before any process writes."""
+    """Wait up to `seconds` for the job's store leases to expire, and return whether all did.
+
+    Returns False at once if a write to the store shows that the job is still running.
+    """
     requests = key_of(job, StopRequested(""))
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
@@ -284,9 +287,10 @@ async def _until_ended(
     notify: Notify,
     is_allocated: bool,
 ) -> None:
-    """Wait until all the job's leases have ended, or, in an allocation, until the job is over.
+    """Wait until all of the job's processes have left the store.
 
-    Raises Unanswered if nothing happens for `patience` seconds.
+    In a Slurm or torchrun allocation, wait only until the job is marked as over. Raises Unanswered
+    if nothing happens for `patience` seconds.
     """
     loop = asyncio.get_running_loop()
     changes = store.watch(job_prefix(job), after=revision)
@@ -314,7 +318,10 @@ async def _show_progress(job: str, stored: StoredJob, notify: Notify) -> None:
 
 
 async def _end_in_place_of_leader(store: Store, job: str, lease_seconds: float) -> Stop | None:
-    """Record that the job is over. Returns None if a leader exists after all, to end the job."""
+    """Mark a job that has no controller left as ended.
+
+    If the job turns out to have a leader, return None and leave the ending to that leader.
+    """
     lease = await store.lease(lease_seconds)
     stop = Stop(f"{ASKED}, and no controller was left", "interrupted")
     try:

@@ -19,9 +19,10 @@ from everstep.elastic.store.port import Store
 async def scale_answers(
     store: Store, job: str, request: ScaleRequested
 ) -> AsyncIterator[asyncio.Queue[JournalEntry]]:
-    """Send a scaling request, and yield a queue of the job's scaling and finish journal entries.
+    """Send a scaling request, and yield a queue that receives the job's responses.
 
-    Raises NoJob if the job does not exist or is over.
+    The responses are journal entries about the progress of scaling or the end of the job. Raises
+    NoJob if the job does not exist or is over.
     """
     stored, revision = await read_job(store, job)
     if stored.stop is not None:

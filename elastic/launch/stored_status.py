@@ -95,9 +95,9 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
 
 
 def _why_no_guests(job: JobSnapshot, planned: str) -> str | None:
-    """Return why the job runs no reduced-TP guest replicas, from the plan or a worker's status.
+    """Return why reduced TP is disabled for the job, or None if it is not.
 
-    A worker's rejection appears in its status until the next plan includes it.
+    The reason comes from the latest plan, or from a worker's status if no plan has it yet.
     """
     refusals = (status.guests_refused for status in job.statuses.values())
     return planned or next((refusal.reason for refusal in refusals if refusal), None)

@@ -36,12 +36,13 @@ _log = logging.getLogger(__name__)
 
 
 class Candidate:
-    """A controller process that may become the leader. Its event loop may call `stop` at any time.
+    """A controller process that may be elected as the job's leader.
 
-    `name` is unique among the candidates. The leadership becomes free `lease_seconds` after its
-    holder is gone. `agent_refuses` waits for the end of an agent. `checkpoints` is the checkpoint
-    location, or None if the job saves nothing. Deadlines use `clock`. `faults` has the ids of the
-    faults that may be injected, and the job accepts no others from its store.
+    `name` is unique among the candidates. If the leader dies, another can be elected after
+    `lease_seconds`. `agent_refuses` is a function that waits until an agent has exited.
+    `checkpoints` is the checkpoint location, or None if the job saves nothing. `clock` measures
+    deadlines. `faults` has the ids of the faults that may be injected, and other faults in the
+    store are rejected. `stop` may be called from the event loop at any time.
     """
 
     def __init__(

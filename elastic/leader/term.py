@@ -5,20 +5,20 @@ the term passes it every later change. The controller's actions (effects) are pe
 All writes to the store finish before the next event is handled, so a successor finds every decision
 there. The same holds for the run's files while they are writable.
 
-Every write to the store carries the leadership's guard, so a leader that was paused for too long
-and then replaced changes nothing. Files have no guard, so a leader writes them only while its lease
-is certain to last. After that time, it writes to the store before it handles an event, which fails
-if there is a new leader.
+Every write to the store is conditional on still being the leader, so a leader that was paused for
+too long and then replaced changes nothing. File writes cannot be made conditional, so a leader
+writes files only while its lease is certain to be valid. Once that is uncertain, it writes to the
+store before handling an event, and that write fails if there is a new leader.
 
-Deadlines hold only while everyone can report. The store must answer before the controller gets a
-tick. If the answer was slow, the controller first gets the length of the outage, and postpones its
-deadlines.
+Workers cannot report during a store outage, so an outage must not cause timeouts. The controller
+therefore checks its deadlines only after the store has answered. If the answer was slow, the
+controller first extends its deadlines by the length of the outage.
 
-Only the leader writes the run's files. It records in the store the revision up to which all reports
-are in the files, which excludes reports that still wait for others. A successor rereads the changes
-after that revision, and adds what the files lack. Its controller already knows those changes from
-the keys that it was built from, and does not handle them. `_replay` adds them all at once if there
-will be no successor, because the job has already ended or ends before the term has read them.
+Only the leader writes the run's files. It records in the store the revision up to which all
+workers' reports are in the files, not counting reports that are still buffered. A new leader
+rereads the changes after that revision, and adds the missing reports to the files. Its controller
+does not handle these changes, because it was built from keys that include them. If the job has
+already ended, or ends before they are read, `_replay` adds them all at once.
 
 This module uses neither the machine's clocks nor its network directly. Time comes from `clock` and
 the event loop, connections to agents from `agent_refuses`, and checkpoints from `checkpoints`. The
@@ -96,10 +96,10 @@ AwaitRefusal = Callable[[str], Coroutine[Any, Any, None]]
 class Term:
     """One period of leadership, from the election until the job ends or the leadership is lost.
 
-    `controller` was built from the keys at the revision `begins_at`, when `agents` were alive. The
-    run's files have all reports up to the revision `written_to`. `faults` has the ids of the faults
-    that the job was started with. `known` is the revision of the latest change that the controller
-    knows.
+    `controller` was built from the store's contents at revision `begins_at`, and `agents` were
+    alive at that revision. The workers' reports up to revision `written_to` are already in the
+    run's files. `faults` has the ids of the injected faults that the job was started with. `known`
+    is the latest store revision that the controller has seen.
     """
 
     def __init__(
@@ -182,7 +182,7 @@ class Term:
             await asyncio.gather(*everything, return_exceptions=True)
 
     async def conclude(self, finish: Finish) -> None:
-        """Complete the files of a job that ended, but whose leader was lost before writing them.
+        """Finish writing the run's files, if the previous leader died just after the job ended.
 
         Raises GuardFailed or LeaseLost if the leadership is lost.
         """
@@ -202,7 +202,10 @@ class Term:
         return finish
 
     def _handle(self, revision: int, event: Event) -> list[Effect]:
-        """Record a report in the run's files, and pass the event to the controller if it is new."""
+        """Pass an event to the controller, and log it in the run's files if it is a report.
+
+        An event from before this leader took over is only logged.
+        """
         now = self._clock.now()
         if is_foreign(event, self._faults):
             return [fault_refused_entry(event)]
@@ -275,9 +278,10 @@ class Term:
         return self._handled if waits_since is None else min(self._handled, waits_since - 1)
 
     async def _note_position(self) -> int:
-        """Record in the store the revision up to which all reports are in the run's files.
+        """Save how far the workers' reports have been copied from the store to the run's files.
 
-        Returns the revision of this write itself.
+        The position is a store revision, and is itself saved in the store. Returns the revision of
+        that write.
         """
         self._noted = self._written
         value = str(self._noted).encode()
@@ -301,7 +305,10 @@ class Term:
                 self._events.put_nowait((change.revision, event))
 
     def _hold_connection(self, record: AgentRecord) -> None:
-        """Hold a connection to an agent to detect its exit, replacing one to an earlier agent."""
+        """Open an idle connection to an agent, in order to notice at once when it exits.
+
+        Any connection to the node's previous agent is closed.
+        """
         life, _ = self._connections.get(record.node, (0, None))
         if record.life <= life:
             return
@@ -338,7 +345,11 @@ class Term:
 
 
 def is_foreign(event: object, faults: Collection[int]) -> TypeGuard[ComponentFault]:
-    """Return whether `event` is a fault injected through the store that is not in `faults`."""
+    """Return whether `event` injects a fault that is unknown to the job and must be rejected.
+
+    `faults` has the ids of the faults that the job was started with. Faults that were added to the
+    running job are also known.
+    """
     return (
         isinstance(event, ComponentFault)
         and event.fault not in faults
