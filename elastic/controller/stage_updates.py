@@ -1,7 +1,7 @@
 """Applies `everstep update` to a job on everstep's loop. This module is pure.
 
 `elastic.controller.updates` describes the procedure. On this loop, an update changes the training
-stages, which are ranges of steps with their own data blend, batch size and similar settings. So no
+stages, which are ranges of steps with their own data blend, batch size and similar settings. No
 worker restarts and the job keeps its parallel layout. The step at which an update takes effect is
 known only once the workers have paused, so the trainer computes the new stages at that point. The
 stages describe the whole run, so a rollback to an earlier step has nothing to undo.
