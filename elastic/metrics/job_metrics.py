@@ -174,10 +174,10 @@ class JobMetrics:
                 counted[entry.event] += 1
 
     def _lose(self, generation: int, steps: int) -> None:
-        """Record how many committed steps are repeated after one recovery.
+        """Record how many committed steps the job must repeat after one recovery.
 
-        The recovery's `plan` journal entry reports this number first, and its `taken_back` entry
-        may raise it.
+        The journal may report the number twice, in a `plan` entry and then in a `taken_back` entry.
+        The larger number counts.
         """
         known = (key for key in self._lost if key[0] == generation)
         key = next(known, (generation, ROLLBACK if self._rolls_back else NO_COPY))
@@ -303,7 +303,11 @@ class JobMetrics:
         yield gauge("clock_skew_seconds", text, self._stats.clock_skew)
 
     def _names(self) -> Iterator[Metric]:
-        """Yield the few metrics whose label values change, which alerts use in their texts."""
+        """Yield the gauges whose labels name slow GPUs, the last hang and the last failure.
+
+        Alerts quote these labels in their texts. Unlike those of other metrics, the label values
+        change.
+        """
         stats = self._stats
         text = "Compute time of each of the eight slowest GPUs, as a multiple of that of its peers."
         yield gauges("device_slowness_ratio", text, "device", stats.slowest)

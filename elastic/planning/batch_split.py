@@ -86,10 +86,10 @@ def apportion(
 def best_step(
     fewest: int, most: int, costs: Mapping[float, int], pipeline: Pipeline = NO_PIPELINE
 ) -> Step | None:
-    """Return the step of `fewest` to `most` samples that has the highest throughput.
+    """Return the batch size from `fewest` to `most` with the highest throughput, and its step time.
 
-    Ties go to the largest step. `costs` maps each time per sample to its number of replicas.
-    Returns None if there are no replicas, or more replicas than samples.
+    Ties go to the largest batch. `costs` counts the replicas by their time per sample. Returns None
+    if there are no replicas, or more replicas than samples.
     """
     replicas = sum(costs.values())
     if not 0 < replicas <= most:
@@ -105,10 +105,12 @@ def best_step(
 def _handed_out(
     first: int, costs: Mapping[float, int], least: int, pipeline: Pipeline
 ) -> Iterator[tuple[Step, Mapping[float, int], Collection[float]]]:
-    """Yield each moment at which replicas finish a sample, once `first` samples are done.
+    """Grow a batch sample by sample, and yield each batch size from `first` on with its split.
 
-    A *cost* is a replica's time per sample. Each item has the step that would end at that moment,
-    the local batch size for each cost, and the costs of the replicas that finish then.
+    Each sample goes to the replica that would finish it first, and replicas that tie get one each.
+    `costs` counts the replicas by their time per sample. Each item has the step's size and
+    duration, the local batch size for each time per sample, and the times per sample of the
+    replicas that got the latest samples.
     """
     # Skip ahead, as the samples that are done by a given moment are always assigned first. By this
     # moment most of `first` are done, but never more, because max(least, floor(x)) <= least + x.

@@ -29,7 +29,10 @@ def command_shape(shape: JobShape) -> bytes:
 
 
 def with_command(shape: JobShape, encoded: bytes) -> JobShape:
-    """Return the `JobShape` with the fields that `command_shape` encoded for another command."""
+    """Return the job description `shape`, updated for a changed Megatron command.
+
+    `encoded` is the result of `command_shape` for the changed command.
+    """
     part, own = msgspec.msgpack.decode(encoded, type=_Part), rules_of(shape)
     # These fields describe this start of the job, and do not follow from the command.
     rules = replace(

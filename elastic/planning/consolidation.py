@@ -33,7 +33,7 @@ from everstep.ntp.layout.groups import Coordinate
 
 
 class Consolidation(NamedTuple):
-    """The placement that moves the failures into fewer replicas, and the job's relative speedup."""
+    """A worker placement in which fewer replicas lack GPUs, and the relative speedup it gives."""
 
     choice: Choice
     gain: float
@@ -117,7 +117,7 @@ def _groups(
 
 
 def _with_more(slots: Sequence[int], degree: int, tensor: int) -> tuple[int, ...]:
-    """Return the TP slots in `slots`, extended with the lowest other slots to `degree` in total."""
+    """Return `degree` TP ranks: those in `slots`, filled up with the lowest-numbered others."""
     return tuple(sorted(sorted(range(tensor), key=lambda slot: slot not in slots)[:degree]))
 
 

@@ -69,10 +69,11 @@ def explain_change(
     stages: int,
     idle: int,
 ) -> tuple[Action, str]:
-    """Classify the change from the worker placement `before` to `rows`, and describe it.
+    """Return the kind of change between two worker placements, and a description for the user.
 
-    `movers` has the workers that change their position in the parallel layout, with their old
-    positions. `idle` is the number of workers without a position.
+    `before` is the old placement, and `rows` is the new one. `movers` has the workers that change
+    their position in the parallel layout, with their old positions. `idle` is the number of workers
+    without a position.
     """
     old, new = changed_places(before, rows)
     # A slot is active in all stages or in none, so one of its positions represents all of them.

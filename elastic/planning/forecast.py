@@ -94,11 +94,11 @@ class Plans(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """The plans before and after a failure, and the resharding traffic, counted in parameters.
+    """The predicted effect of a failure: the plans before and after it, and the resharding traffic.
 
-    `transfers` has the traffic between each pair of TP slots, the largest first. `least` is a lower
-    bound on the traffic if no slot changes its replica: the parameters that the failed workers
-    owned in the replicas that continue.
+    Traffic is counted in parameters. `transfers` has the traffic between each pair of TP ranks, the
+    largest first. `least` counts the parameters that the failed workers owned in the replicas that
+    continue. That is a lower bound on the traffic, unless a TP rank moves to another replica.
     """
 
     shape: JobShape
@@ -131,7 +131,10 @@ class Forecast:
             return min(samples, sizes[0] * in_flight(len(sizes), *grid))
 
         def fullest(plan: Plan) -> float:
-            """Return a plan's peak of samples in flight, counting a CP rank's part of each."""
+            """Return the most samples whose activations one rank holds at once under `plan`.
+
+            With context parallelism, only the rank's fraction of each sample counts.
+            """
             groups = [
                 group for ep_group in plan.by_ep_group for group in plan.context_groups(ep_group)
             ]
@@ -245,7 +248,7 @@ def plans_after(
 def stopped(
     plan: Plan, workers: Mapping[DeviceId, Member], homes: Mapping[Coordinate, DeviceId]
 ) -> Situation:
-    """Return the planner's input for `workers` that have stopped after the first step of `plan`."""
+    """Build the planner's input as if `workers` had run one step of `plan` and then stopped."""
     now, session = plan.generation, Session(plan.resume_step)
     answers = Answers(
         Quiesced(now + 1, member, step_progress(place.slot_ref, session, now, 0), True, 0.0)
@@ -267,7 +270,7 @@ def _next_plan(shape: JobShape, situation: Situation) -> Plan | NoPlan:
 
 
 def absorbing_batch(shape: JobShape, plan: Plan) -> int:
-    """Return the largest batch that `plan` can run in the step time of the job without failures."""
+    """Return the largest global batch at which `plan` keeps the healthy job's step time."""
     model = throughput_model(shape, {})
     time = shape.global_batch_size / model.full_rate * (1 + 1e-12)
     costs = model.costs_in_order(model.kind(e.replica, e.degree) for e in plan.layout.replicas)

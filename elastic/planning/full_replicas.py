@@ -37,12 +37,13 @@ def fewest_replicas(shape: JobShape) -> int:
 
 
 class Regrouping:
-    """The groups of replicas at full TP that the available workers can form.
+    """A search for the replicas that can run at the full TP degree with the available workers.
 
-    A group is the replicas that must run together, such as an expert-parallel group. `before` is
-    the placement of the latest plan. Running groups are kept first, starting with those that lost
-    the fewest workers. With `intact_first`, a group that lacks no worker counts as running. The
-    attribute `intact` is the number of groups that lack no worker.
+    Replicas are chosen in groups that must run together, such as an expert-parallel group. Groups
+    that run in `before`, the latest plan's placement, are preferred, starting with those that lost
+    the fewest workers. With `intact_first`, a group that has all its workers is preferred in the
+    same way even if it was not running. The attribute `intact` counts the groups that have all
+    their workers.
     """
 
     def __init__(
@@ -116,10 +117,9 @@ class Regrouping:
         return placement.rows if placement else None
 
     def left_by(self, whole: Mapping[int, Row]) -> tuple[set[Member], list[Assignment]]:
-        """Return the workers that the full-TP replicas in `whole` leave unused.
+        """Return the workers that are left over once the full-TP replicas in `whole` are formed.
 
-        The second result has the assignments of those workers that belong to one of the other
-        replicas.
+        Also returns the positions of the leftover workers that belong to a replica outside `whole`.
         """
         changed = [replica for replica, row in self._rows.items() if whole.get(replica) != row]
         free = self._spares.union(m for replica in changed for _, m in self._rows[replica])
@@ -145,7 +145,10 @@ class Regrouping:
 def _survivors(
     shape: JobShape, before: Mapping[int, Row], workers: Workers, homes: Devices
 ) -> Iterator[tuple[int, Row]]:
-    """Yield each replica with the workers on its previous GPUs, or else on its default GPUs."""
+    """Yield each replica with the workers that are available on the GPUs that it last ran on.
+
+    A rank that had no GPU gets the worker on its default GPU, if that is free.
+    """
     ready = set(workers.values())
     # A job may have a hundred thousand ranks, so the loops over all of them run in C.
     taken = set(map(attrgetter("member.device"), chain.from_iterable(before.values())))
@@ -165,7 +168,7 @@ def _survivors(
 def _vacant_homes(
     shape: JobShape, replica: int, devices: Devices, homes: Devices
 ) -> Iterator[tuple[Coordinate, DeviceId]]:
-    """Yield each rank of a replica that had no GPU, with the GPU that the rank has by default.
+    """Yield each of a replica's ranks that has no GPU in `devices`, with its default GPU.
 
     A TP group is skipped if it has moved to another node and must stay on a single node.
     """

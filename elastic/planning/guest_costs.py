@@ -1,7 +1,8 @@
-"""The compute time, transfer time and memory of reduced-TP guests on Megatron's loop. Pure.
+"""The compute time, transfer time and memory of reduced-TP replicas on Megatron's loop. Pure.
 
-The unit of time is one microbatch in one pipeline stage of a replica at full TP. Memory covers the
-weights, gradients and optimizer state on the most loaded GPU, without activations, as in
+A *guest* is a group of one or more replicas that run together at a reduced TP degree, without an
+optimizer. The unit of time is one microbatch in one pipeline stage of a replica at full TP. Memory
+covers the weights, gradients and optimizer state on the most loaded GPU, without activations, as in
 `elastic.planning.memory`. If the job file lacks the model's sizes, a guest's compute time follows
 from its TP degree alone, and transfers and memory count as zero. Both times include
 `MegatronRules.guest_slowdown`, which the controller measures.
@@ -31,19 +32,19 @@ restart, after which the job has no guests."""
 
 
 class GuestSize(NamedTuple):
-    """The number of replicas that run together as one reduced-TP guest, and their TP degree."""
+    """The size of a group of replicas that run together at reduced TP: their count and degree."""
 
     replicas: int
     degree: int
 
     @property
     def ranks(self) -> int:
-        """The number of ranks that the reduced-TP guest has in one pipeline stage."""
+        """The number of ranks that these replicas have in one pipeline stage."""
         return self.replicas * self.degree
 
 
 def pace(shape: JobShape, size: GuestSize) -> float:
-    """Return a reduced-TP guest's microbatch time relative to that at full TP. It is at least 1."""
+    """Return how many times longer a microbatch takes at reduced TP than at full TP (1 or more)."""
     rules = rules_of(shape)
     if rules.model is None:
         return rules.guest_slowdown * shape.tensor / size.degree
@@ -51,11 +52,10 @@ def pace(shape: JobShape, size: GuestSize) -> float:
 
 
 def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> float:
-    """Return the time that a reduced-TP guest takes to receive weights and send its gradients.
+    """Return the time that a group of reduced-TP replicas takes to get weights and send gradients.
 
-    `whole` and `guests` are the numbers of full-TP replicas and of guests. The busier side
-    determines the time: either the guest's ranks, or the full-TP replicas' ranks, which serve all
-    guests.
+    `whole` counts the full-TP replicas, and `guests` counts the reduced-TP groups. The busier side
+    determines the time: either the group's own ranks, or the full-TP ranks, which serve all groups.
     """
     rules = rules_of(shape)
     if (model := rules.model) is None:
@@ -73,7 +73,8 @@ def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> 
 def whole_bytes(shape: JobShape, whole: int, guests: int = 0) -> int:
     """Return the bytes per rank of a replica at full TP, in a job with `whole` such replicas.
 
-    The result includes the buffers for exchanges with `guests` reduced-TP guests.
+    The result includes the buffers for exchanging weights and gradients with `guests` groups of
+    reduced-TP replicas.
     """
     if (model := rules_of(shape).model) is None:
         return 0
@@ -84,7 +85,7 @@ def whole_bytes(shape: JobShape, whole: int, guests: int = 0) -> int:
 
 
 def guest_bytes(shape: JobShape, size: GuestSize) -> int:
-    """Return the bytes per rank of a reduced-TP guest: weights and gradients, but no optimizer."""
+    """Return the bytes per rank of a reduced-TP replica: weights and gradients, no optimizer."""
     if (model := rules_of(shape).model) is None:
         return 0
     parameters = sum(_guest(model, shape.stages, size)[1])
@@ -94,7 +95,7 @@ def guest_bytes(shape: JobShape, size: GuestSize) -> int:
 def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
     """Explain why the replicas at full TP do not fit into memory, or return "" if they fit.
 
-    `whole` is the number of these replicas, and `guests` is the number of reduced-TP guests.
+    `whole` counts these replicas, and `guests` counts the groups of reduced-TP replicas.
     """
     limit = shape.rules.device_memory_bytes
     if not limit or (needed := whole_bytes(shape, whole, guests)) <= limit:
@@ -104,7 +105,7 @@ def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
 
 
 def guest_memory_problem(shape: JobShape, size: GuestSize) -> str:
-    """Explain why a reduced-TP guest of this size does not fit into memory, or return ""."""
+    """Explain why reduced-TP replicas of this size do not fit into memory, or return ""."""
     rules, limit = rules_of(shape), shape.rules.device_memory_bytes
     needed, guest = guest_bytes(shape, size), f"a guest of {size.replicas} x TP{size.degree}"
     if limit:
@@ -124,13 +125,13 @@ def _above(needed: int, limit: int) -> str:
 
 @lru_cache(maxsize=4096)
 def _guest(model: MegatronModel, stages: int, size: GuestSize) -> tuple[float, Parameters]:
-    """Return a reduced-TP guest's relative microbatch time, and its most parameters per rank."""
+    """Return a reduced-TP replica's relative microbatch time, and its peak parameters per rank."""
     sizes = padded(model.sizes, size.degree, size.replicas)
     return max(1.0, model.work(sizes) / model.work(model.sizes)), model.parameters(sizes, stages)
 
 
 def _copies(shape: JobShape, model: MegatronModel, whole: int) -> Parameters:
-    """Return the number of ranks that hold each parameter, among `whole` replicas at full TP."""
+    """Return the copies of each dense and each expert parameter in `whole` full-TP replicas."""
     sizes = model.sizes
     return Parameters(whole, whole * shape.tensor / (sizes.expert_parallel * sizes.expert_tensor))
 

@@ -1,10 +1,10 @@
-"""The forming of reduced-TP guests from the workers that full-TP replicas do not use. Pure.
+"""The forming of reduced-TP replicas from the workers that full-TP replicas do not use. Pure.
 
-Each group of replicas that cannot run at full TP can become one guest. Guests hold no state, so any
-worker can take any position, but workers stay where they are if they can. A TP group takes its
-workers from one *pool*, which is the whole cluster, or one node if `cluster.tensor_across_nodes` is
-off. `allot` only counts workers, so that many choices can be compared. `place` assigns the workers
-for one choice.
+A group of replicas that cannot run at full TP may continue at a reduced TP degree, and is then
+called a *guest*. Guests hold no state, so any worker can take any position, but workers stay where
+they are if they can. A TP group takes its workers from one *pool*, which is the whole cluster, or
+one node if `cluster.tensor_across_nodes` is off. `allot` only counts workers, so that many choices
+can be compared. `place` assigns the workers for one choice.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from everstep.ntp.layout.groups import Coordinate
 
 
 class Sharing(Enum):
-    """The strategies for dividing the free workers among several reduced-TP guests."""
+    """The strategies for dividing the free workers among several groups of reduced-TP replicas."""
 
     IN_PLACE = auto()
     """Each reduced-TP guest replica leaves as many workers for the later guests as have survived in
@@ -37,10 +37,10 @@ class Sharing(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Allotment:
-    """A reduced-TP guest whose workers are counted but not yet assigned to ranks.
+    """A reservation of workers for a group of reduced-TP replicas, before ranks are assigned.
 
-    `pools` maps each replica and pipeline stage to the pool (a node, or the whole cluster) that
-    provides its workers.
+    `pools` says where each replica and pipeline stage gets its workers: from a certain node, or
+    from the whole cluster.
     """
 
     size: GuestSize
@@ -49,10 +49,10 @@ class Allotment:
 
 
 class Leftovers:
-    """The workers that no replica at full TP uses, from which reduced-TP guests are formed.
+    """The workers that the full-TP replicas leave unused, and that can form reduced-TP replicas.
 
-    `survivors` has those of the `free` workers that belong to a group of replicas that does not run
-    at full TP.
+    `free` has all of these workers. `survivors` has the positions of those that remain from
+    replicas that cannot run at full TP.
     """
 
     def __init__(
@@ -65,15 +65,15 @@ class Leftovers:
             self._rows[assignment.coordinate.replica].append(assignment)
 
     def can_make(self, size: GuestSize) -> bool:
-        """Return whether there are enough workers for one reduced-TP guest of this size."""
+        """Return whether the workers suffice for a group of reduced-TP replicas of this size."""
         return self._is_possible(size, Counter(self._pools.values()))
 
     def allot(
         self, groups: Collection[int], sizes: Sequence[GuestSize], sharing: Sharing
     ) -> list[Allotment]:
-        """Form a reduced-TP guest from each group of replicas in `groups`.
+        """Reserve workers so that each group of replicas in `groups` runs at a reduced TP degree.
 
-        Each guest gets the first of `sizes` for which there are enough workers.
+        Each group gets the first of `sizes` for which there are enough workers.
         """
         shape, pools, result = self._shape, self._pools.copy(), list[Allotment]()
         own = {g: sum(len(self._rows[r]) for r in self._replicas(g)) for g in groups}
@@ -94,7 +94,7 @@ class Leftovers:
         return result
 
     def place(self, guests: Sequence[Allotment], before: Mapping[int, Row]) -> dict[int, Row]:
-        """Assign workers to these reduced-TP guests. `before` is the latest placement."""
+        """Assign workers to the reduced-TP replicas in `guests`. `before` is the last placement."""
         pools = {
             Coordinate(replica, stage, slot): guest.pools[replica, stage]
             for guest in guests
@@ -119,18 +119,19 @@ class Leftovers:
         return range(group * together, (group + 1) * together)
 
     def _is_possible(self, size: GuestSize, pools: Mapping[int, int]) -> bool:
-        """Return whether the free workers can form the TP groups of a reduced-TP guest.
+        """Return whether the free workers suffice for a group of reduced-TP replicas of this size.
 
-        A TP group takes its workers from one pool: a node, or the whole cluster. `pools` counts the
-        pools of each size.
+        Each TP group must take all its workers from one pool, which is a node or the whole cluster.
+        `pools` maps a number of free workers to the number of pools that have that many.
         """
         groups = sum(workers // size.degree * count for workers, count in pools.items())
         return groups >= size.replicas * self._shape.stages
 
     def _take(self, group: int, size: GuestSize, pools: Counter[int]) -> Allotment:
-        """Subtract a reduced-TP guest's workers from the counts of free workers in `pools`.
+        """Reserve workers for a group of reduced-TP replicas, and subtract them from `pools`.
 
-        The guest consists of the replicas of `group` that have the most surviving workers.
+        `pools` counts the free workers per node, or in the whole cluster. The replicas of `group`
+        that have the most surviving workers are the ones that run.
         """
         fullest = sorted(self._replicas(group), key=lambda replica: -len(self._rows[replica]))
         replicas = tuple(sorted(fullest[: size.replicas]))
@@ -148,7 +149,10 @@ class Leftovers:
         return Allotment(size, replicas, taken)
 
     def _slots(self, replica: int, degree: int, before: Mapping[int, Row]) -> list[int]:
-        """Return a replica's `degree` TP slots with the most survivors. Ties go to slots in use."""
+        """Choose the `degree` TP ranks of a replica that have the most surviving workers.
+
+        Ties go to the TP ranks that are active in the placement `before`.
+        """
         present = Counter(place.slot for place, _ in self._rows[replica])
         active = {place.slot for place, _ in before.get(replica, ())}
         ranked = sorted(range(self._shape.tensor), key=lambda s: (-present[s], s not in active))

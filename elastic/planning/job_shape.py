@@ -87,14 +87,14 @@ class PlacementRules:
 
     @property
     def element(self) -> ElementBytes:
-        """The bytes per parameter as one `ElementBytes`, whose `moved` equals `part_bytes`."""
+        """The bytes that one parameter takes in GPU memory, and in a transfer (`part_bytes`)."""
         held = self.element_bytes, self.guest_bytes, self.expert_bytes
         return ElementBytes(0, self.part_bytes, *held, self.frozen_bytes)
 
 
 @dataclass(frozen=True, slots=True)
 class GuestRules:
-    """The rules for running replicas that lost a GPU as reduced-TP guests on Megatron's loop."""
+    """The rules by which replicas that lost a GPU continue at reduced TP on Megatron's loop."""
 
     degrees: tuple[int, ...]
     """The tensor-parallel degrees that a reduced-TP guest replica may have."""
@@ -148,7 +148,7 @@ class MegatronRules:
 
     @property
     def keeps_every_guest(self) -> bool:
-        """Whether every possible reduced-TP guest runs, even one estimated to slow the job."""
+        """Whether replicas that lost a GPU continue at reduced TP even if that may slow the job."""
         return self.guests is not None and self.guests.always
 
 
@@ -231,9 +231,9 @@ class JobShape:
 
     @property
     def full_replicas(self) -> int:
-        """The job's size in replicas, as `Plan.full_replicas` records it.
+        """The number of replicas that the job has when no GPU is missing, for `Plan.full_replicas`.
 
-        The value is 0 if the current size is also the job's initial and largest size.
+        The value is 0 if that number is also the job's initial and largest size.
         """
         first = self.scaling.first if self.scaling else self.replicas
         return 0 if first == self.replicas == self.most_replicas else self.replicas
@@ -249,9 +249,10 @@ class JobShape:
         return self.works or tuple(replace(sizes, replicated=0) for sizes in self.sizes)
 
     def copies_in(self, replicas: Iterable[int]) -> int:
-        """Count the copies of the model in these replicas, without backup copies (mirrors).
+        """Count the copies of the model that these replicas train. Backups of experts do not count.
 
-        An EP group holds only one copy of its experts.
+        The replicas of an expert-parallel group count as one copy, because they share one set of
+        experts.
         """
         ep_groups = self.ep_groups
         size = (
@@ -262,9 +263,9 @@ class JobShape:
         return len({replica // size for replica in replicas})
 
     def fewest_samples(self, slots: int) -> int:
-        """Return the smallest batch that a step may have when this number of TP slots is in use.
+        """Return the smallest global batch allowed when the replicas' TP degrees add up to `slots`.
 
-        If all TP slots of all replicas are in use, a step always has the full global batch.
+        If all replicas run at the full TP degree, a step always has the full global batch.
         """
         is_reduced = slots < self.tensor * self.replicas
         # In floating point, 0.29 * 100 is less than 29.
@@ -272,17 +273,17 @@ class JobShape:
         return self.global_batch_size - left * is_reduced
 
     def from_step(self, step: int) -> JobShape:
-        """Return this job description, adjusted for a plan that starts at `step`.
+        """Return this job description, with `batch_tolerance` set to 0 if `step` is in the ramp-up.
 
-        The smaller batches of a batch size ramp-up are spread over the sample positions of a full
-        batch, so there is no batch tolerance until the ramp-up ends.
+        During a batch size ramp-up, a step's samples are spread over the positions of a full global
+        batch, so the batch cannot shrink further.
         """
         return replace(self, batch_tolerance=0.0) if step < self.ramp[0] else self
 
     def first_sample(self, step: int) -> int:
-        """Return the index of a step's first sample, after the batch size ramp-up.
+        """Return the index of the first sample of a step that follows the batch size ramp-up.
 
-        The result assumes that no step has deferred samples to a later step.
+        The result assumes that all steps since the ramp-up had the full global batch.
         """
         steps, samples = self.ramp
         return samples + (step - steps) * self.global_batch_size

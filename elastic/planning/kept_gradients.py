@@ -46,10 +46,10 @@ def plan_kept_gradients(
     rows: Mapping[int, Row],
     batch: int,
 ) -> KeptGradients | None:
-    """Decide which gradients of the interrupted step are kept, and split its other samples.
+    """Decide which gradients of an interrupted step to reuse, and who computes the other samples.
 
-    `layout` and `rows` belong to the new plan. Returns None if the step runs like all later steps,
-    which have `batch` samples.
+    `layout` and `rows` belong to the new plan. Returns None if no gradients are reused and the step
+    has `batch` samples, like all later steps.
     """
     if state.source is None:
         return None
@@ -116,13 +116,16 @@ def _samples(plan: Plan, step: int) -> dict[int, tuple[Range, ...]]:
 
 
 def _counts(held: StepProgress, step: int, source: Plan) -> bool:
-    """Return whether a worker has the training state just before `step`, sharded as in `source`."""
+    """Return whether a worker's last finished step is `step - 1`, with shards from `source`."""
     layouts = (held.layout_generation, held.pending_generation)
     return held.committed == step - 1 and source.generation in layouts
 
 
 def _claim(row: Iterable[Assignment], claims: Mapping[Member, int]) -> int:
-    """Return the plan generation in which all of a replica's workers computed gradients, or 0."""
+    """Return the number of the plan under which a replica's workers computed their gradients.
+
+    Returns 0 if a worker has no gradients, or if the workers name different plans.
+    """
     # There may be a hundred thousand workers, so the loop over them runs in C.
     generations = set(map(claims.get, map(itemgetter(1), row)))
     return (generations.pop() or 0) if len(generations) == 1 else 0

@@ -1,13 +1,15 @@
-"""The choice between spares, reduced-TP guests and dropped replicas on Megatron's loop. Pure.
+"""The choice of how a job on Megatron's loop uses its remaining GPUs after a failure. Pure.
 
-Spares and the survivors of groups that lost a GPU form as many groups of replicas at full TP (*full
-groups*) as they can (`elastic.planning.full_replicas`). The remaining workers become guests
-(`elastic.planning.guest_placement`), if the guests fit into memory and each gains
+Replicas run in groups, such as expert-parallel groups. Spares and surviving workers first form as
+many groups at the full TP degree as they can (`elastic.planning.full_replicas`). The remaining
+workers may form *guests*, which are groups that run at a reduced TP degree without an optimizer
+(`elastic.planning.guest_placement`). A guest runs if it fits into memory and adds at least
 `cluster.least_gain` of one replica's throughput (`elastic.planning.megatron_step`). Slightly fewer
-full groups are tried too, since two large guests may help where one small guest does not.
+full-TP groups are tried too, since two large guests may help where one small guest does not.
 
-A job that keeps every guest uses as many GPUs as it can, regardless of the estimate. It prefers
-more guests and fewer full groups if that uses as many GPUs, but it never breaks up an intact group.
+A job with `MegatronRules.keeps_every_guest` uses as many GPUs as it can, regardless of the
+estimated throughput. It prefers more guests and fewer full-TP groups if that uses as many GPUs, but
+it never breaks up a group that has all its GPUs.
 """
 
 from __future__ import annotations
@@ -50,9 +52,10 @@ evenly spaced numbers above it."""
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MegatronChoice(Choice):
-    """A worker placement on Megatron's loop, with its reduced-TP guests and estimated throughput.
+    """A worker placement on Megatron's loop, with its reduced-TP replicas and its throughput.
 
-    `remark` explains why replicas are dropped although their workers could have been guests.
+    The throughput is an estimate. `remark` explains why replicas are dropped instead of continuing
+    at a reduced TP degree.
     """
 
     guests: tuple[Guest, ...]
@@ -61,7 +64,7 @@ class MegatronChoice(Choice):
 
 @dataclass(frozen=True, slots=True)
 class _Option:
-    """A candidate placement: replicas at full TP, and reduced-TP guests from the other workers."""
+    """A candidate placement: full-TP replicas, and reduced-TP replicas from the other workers."""
 
     whole: Mapping[int, Row]
     leftovers: Leftovers
@@ -72,10 +75,10 @@ class _Option:
 def choose_replicas(
     shape: JobShape, before: Mapping[int, Row], workers: Workers, homes: Devices, refused: str = ""
 ) -> MegatronChoice | NoPlan:
-    """Choose the replicas at full TP and the reduced-TP guests that `workers` form.
+    """Choose which replicas run at full TP and which at reduced TP, with these `workers`.
 
     `before` is the placement of the latest plan, if there is one. A nonempty `refused` forbids
-    guests and gives the reason.
+    reduced-TP replicas and gives the reason.
     """
     rules = rules_of(shape)
     if rules.modules:
@@ -143,7 +146,7 @@ def _choose_modules(shape: JobShape, workers: Workers, homes: Devices) -> Megatr
 
 
 def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iterator[_Option]:
-    """Yield the candidate placements with reduced-TP guests. Ties go to the earlier candidate."""
+    """Yield the candidate placements that have reduced-TP replicas. Earlier ones win ties."""
     rules = rules_of(shape)
     together = rules.replicas_together
     most, fewest = len(dropping.whole) // together, fewest_replicas(shape) // together
@@ -171,10 +174,10 @@ def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iter
 def _affordable(
     shape: JobShape, whole: int, guests: Sequence[Allotment]
 ) -> Iterator[Sequence[Allotment]]:
-    """Yield ever longer prefixes of `guests`, the list of possible reduced-TP guests.
+    """Yield the selections of reduced-TP replicas worth trying: ever longer prefixes of `guests`.
 
-    A prefix is yielded only if the replicas at full TP have the memory to serve that many guests.
-    For a job that keeps every guest, only the longest such prefix is yielded.
+    A prefix is skipped if the full-TP replicas lack the memory to exchange weights and gradients
+    with it. With `keeps_every_guest`, only the longest remaining prefix is yielded.
     """
     numbers = [n for n in range(1, len(guests) + 1) if not whole_memory_problem(shape, whole, n)]
     if rules_of(shape).keeps_every_guest:
@@ -193,7 +196,7 @@ def _worth(shape: JobShape, option: _Option) -> float:
 
 
 def _sizes(shape: JobShape, degrees: Collection[int]) -> list[GuestSize]:
-    """Return the possible sizes of a reduced-TP guest at these TP degrees, the largest first."""
+    """Return the possible (replica count, TP degree) pairs at these degrees, the largest first."""
     rules = rules_of(shape)
     replicas = range(rules.context, rules.replicas_together + 1, rules.context)
     sizes = {GuestSize(count, degree) for count in replicas for degree in degrees}
@@ -202,20 +205,23 @@ def _sizes(shape: JobShape, degrees: Collection[int]) -> list[GuestSize]:
 
 
 def allowed_sizes(shape: JobShape) -> list[GuestSize]:
-    """Return the sizes (replicas, TP degree) that reduced-TP guests may have, the largest first."""
+    """Return the (replica count, TP degree) pairs allowed at reduced TP, the largest first."""
     guests = rules_of(shape).guests
     return _sizes(shape, guests.degrees if guests else ())
 
 
 def best_first(shape: JobShape, whole: int, sizes: Collection[GuestSize]) -> list[GuestSize]:
-    """Sort the sizes of reduced-TP guests from best to worst, given `whole` replicas at full TP."""
+    """Sort the possible sizes of a group of reduced-TP replicas from best to worst.
+
+    `whole` is the number of replicas that run at full TP.
+    """
     rules, bubble = rules_of(shape), (shape.stages - 1) / shape.chunks
     if rules.keeps_every_guest:
         return sorted(sizes, key=lambda s: (s.ranks, s.replicas / pace(shape, s)), reverse=True)
     total = shape.global_batch_size // shape.micro_batch_size * rules.context
 
     def microbatches(size: GuestSize) -> float:
-        """Estimate the microbatches that a reduced-TP guest of this size runs in a step."""
+        """Estimate the microbatches per step of a group of reduced-TP replicas of this size."""
         step = total / (whole + size.replicas / pace(shape, size)) + bubble
         computing = step - transfer_time(shape, size, whole, 1)
         return size.replicas * (computing / pace(shape, size) - bubble)
@@ -224,7 +230,7 @@ def best_first(shape: JobShape, whole: int, sizes: Collection[GuestSize]) -> lis
 
 
 def _why_no_guest(shape: JobShape, dropping: _Option) -> str:
-    """Explain why the unused workers form no reduced-TP guest, in a job that allows guests."""
+    """Explain why the unused workers form no reduced-TP replica, although the job allows that."""
     guests, whole = rules_of(shape).guests, len(dropping.whole)
     assert guests is not None
     sizes = list(filter(dropping.leftovers.can_make, _sizes(shape, range(1, shape.tensor + 1))))

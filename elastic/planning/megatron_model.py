@@ -2,7 +2,7 @@
 
 The estimates follow from the script's flags, for a GPT with dense or MoE layers. They count only
 the large matrices, and assume balanced pipeline stages. The methods take either the model's own
-`Sizes` or the padded sizes of a reduced-TP guest (`ntp.layout.padding`).
+`Sizes` or the padded sizes of a reduced-TP replica (`ntp.layout.padding`).
 """
 
 from __future__ import annotations

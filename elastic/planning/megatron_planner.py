@@ -1,12 +1,12 @@
 """The planner for jobs that run Megatron's loop. Pure.
 
-All ranks of a plan generation are new processes, so no state moves between workers. A plan decides:
+Every plan starts all ranks as new processes, so no state moves between workers. A plan decides:
 
 1. The state that the ranks load (`newest_state`). It is a snapshot in the agents' memory, a
    snapshot that the agents wrote to disk, a Megatron checkpoint, or whatever the script's flags
    specify.
-2. Which replicas run at full TP, run as reduced-TP guests or are dropped, and which worker runs
-   which rank (`elastic.planning.megatron_choice`).
+2. Which replicas run at full TP, run at reduced TP or are dropped, and which worker runs which rank
+   (`elastic.planning.megatron_choice`).
 3. Which node gets the second copy of each node's snapshots (`buddy_ring`).
 """
 
@@ -262,7 +262,7 @@ def _resumption(restart: Restart, rollback: str | None) -> str:
 
 
 def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
-    """Describe the reduced-TP guests, or why there are none, for the explanation of a plan."""
+    """Describe the reduced-TP replicas, or why there are none, for the explanation of a plan."""
 
     def words(guest: Guest) -> str:
         first, count = guest.replicas[0], len(guest.replicas)

@@ -1,10 +1,12 @@
 """The split of a step's microbatches on Megatron's loop, and the step's duration. Pure.
 
-All replicas at full TP (full replicas) run the same number of microbatches, and those with fewer
-real ones add dummy microbatches. So reduced-TP guests shorten a step only if they take enough for
-every full replica to run one microbatch less. A pipeline with `m` microbatches takes `m + (stages -
-1) / chunks`. A guest takes that time multiplied by its relative microbatch time, plus the time of
-its transfers (`elastic.planning.guest_costs`). The slowest replica determines the step time.
+All full-TP replicas run the same number of microbatches, and those with fewer real ones add dummy
+microbatches. So reduced-TP replicas (guests) shorten a step only if they take enough for every
+full-TP replica to run one microbatch less.
+
+A pipeline with `m` microbatches takes `m + (stages - 1) / chunks`. A reduced-TP replica takes that
+time multiplied by its relative microbatch time, plus the time of its transfers
+(`elastic.planning.guest_costs`). The slowest replica determines the step time.
 """
 
 from __future__ import annotations
@@ -29,10 +31,11 @@ BISECTIONS = 40
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The microbatches per replica of each reduced-TP guest, and the resulting step times.
+    """The estimated timing of a step that full-TP and reduced-TP replicas share.
 
-    The times of the full-TP replicas and of each guest are relative to a step of the job without
-    failures. The step's throughput is included too.
+    `microbatches` (per replica) and `guest_times` have one item for each group of reduced-TP
+    replicas. `whole_time` is the time of the full-TP replicas. Times are relative to a step of the
+    job without failures.
     """
 
     microbatches: tuple[int, ...]
@@ -42,10 +45,11 @@ class Step:
 
 
 class _Runner(NamedTuple):
-    """The timing model of one reduced-TP guest, or of all replicas at full TP together.
+    """The timing model of all full-TP replicas, or of one group of reduced-TP replicas.
 
-    `streams` is the number of replicas divided by the CP size. Each stream runs at least `fewest`
-    microbatches, and takes `fixed + pace * microbatches`.
+    `streams` is their data-parallel size: the number of replicas divided by the CP size. Each
+    data-parallel rank runs at least `fewest` microbatches, and takes the time `fixed + pace *
+    microbatches`.
     """
 
     streams: int
@@ -58,18 +62,21 @@ class _Runner(NamedTuple):
 
 
 def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> Step:
-    """Split the microbatches among `whole` full-TP replicas and these reduced-TP guests.
+    """Split the microbatches among `whole` full-TP replicas and the reduced-TP ones in `guests`.
 
-    The split gives the shortest step. Guests take no more microbatches than necessary, because
-    their speed is only an estimate. A guest that is not needed gets none, unless the job keeps
-    every guest.
+    The split gives the shortest step. Reduced-TP replicas take no more microbatches than necessary,
+    because their speed is only an estimate. Those that are not needed get none, unless
+    `keeps_every_guest` is set.
     """
     world, runners = _runners(shape, whole, guests)
     return _timed(shape, world, runners, _guest_counts(shape, world, runners) if guests else [])
 
 
 def running_step(shape: JobShape, plan: Plan) -> Step:
-    """Estimate a step of `plan` as it is split, at its reduced-TP guests' current speed."""
+    """Estimate the step time of `plan`, with the current speed of its reduced-TP replicas.
+
+    The plan's split of the microbatches is kept.
+    """
     degrees = {replica.replica: replica.degree for replica in plan.layout.replicas}
     sizes = [GuestSize(len(guest.replicas), degrees[guest.replicas[0]]) for guest in plan.guests]
     world, runners = _runners(shape, len(plan.full_tp_replicas), sizes)
@@ -79,7 +86,7 @@ def running_step(shape: JobShape, plan: Plan) -> Step:
 def _runners(
     shape: JobShape, whole: int, guests: Sequence[GuestSize]
 ) -> tuple[_Runner, list[_Runner]]:
-    """Return the timing models of the replicas at full TP and of each reduced-TP guest."""
+    """Return the timing models of the full-TP replicas and of each group of reduced-TP replicas."""
     rules = rules_of(shape)
     bubble = (shape.stages - 1) / shape.chunks
     world = _Runner(whole // rules.context, 1.0, bubble)
@@ -99,7 +106,7 @@ def _runners(
 def _timed(
     shape: JobShape, world: _Runner, runners: Sequence[_Runner], counts: Sequence[int]
 ) -> Step:
-    """Estimate the step in which the reduced-TP guests run these numbers of microbatches."""
+    """Estimate the step time if the reduced-TP replicas run these numbers of microbatches."""
     rules, total = rules_of(shape), _total(shape)
     left = total - sum(
         runner.streams * count for runner, count in zip(runners, counts, strict=True)
@@ -116,8 +123,9 @@ def slowed_time(
 ) -> float:
     """Return the step time of a placement with slow GPUs, relative to the healthy job.
 
-    `slowness` has the factor by which each slow GPU takes longer. A slow GPU in a replica at full
-    TP delays all such replicas, and one in a reduced-TP guest delays that guest.
+    `slowness` has the factor by which each slow GPU takes longer. A slow GPU in a full-TP replica
+    delays all full-TP replicas. A slow GPU in a reduced-TP replica delays only that replica's
+    group.
     """
     if rules_of(shape).modules:
         slowest = max(slowness.get(row[0].member.device, 1.0) for row in rows.values())
@@ -190,7 +198,11 @@ def _runnable(shape: JobShape, most: int) -> int:
 
 
 def _padded(shape: JobShape, microbatches: int, streams: int) -> int:
-    """Return the microbatches per data-parallel rank, with dummy ones, for `streams` such ranks."""
+    """Divide `microbatches` among `streams` data-parallel ranks, and return the count per rank.
+
+    The count includes the dummy microbatches that make it equal on all ranks and valid for the
+    pipeline schedule.
+    """
     count, group = -(-microbatches // streams), rules_of(shape).microbatch_group
     if group and 0 < count % group < shape.stages:
         count += shape.stages - count % group
@@ -200,8 +212,8 @@ def _padded(shape: JobShape, microbatches: int, streams: int) -> int:
 def whole_microbatches(shape: JobShape, whole: int, guests: Sequence[Guest]) -> tuple[int, int]:
     """Return the microbatches that the replicas at full TP run, in total and per replica.
 
-    These are the microbatches that the reduced-TP guests do not take. `whole` is the number of
-    replicas at full TP. The count per replica includes dummy microbatches.
+    These are the microbatches that the reduced-TP replicas in `guests` do not take. `whole` is the
+    number of replicas at full TP. The count per replica includes dummy microbatches.
     """
     context = rules_of(shape).context
     taken = sum(len(guest.replicas) // context * guest.microbatches for guest in guests)

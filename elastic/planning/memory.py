@@ -42,11 +42,11 @@ class MemoryFit:
     limit: int
 
     def fits(self, degree: int) -> bool:
-        """Return whether a TP degree fits into memory, for workers with no other rank's state."""
+        """Return whether one rank's training state at this TP degree fits into GPU memory."""
         return not self.limit or self.held[degree] <= self.limit
 
     def fits_both(self, before: int, after: int) -> bool:
-        """Return whether a worker can hold its shards at both TP degrees while it changes rank."""
+        """Return whether a GPU can hold an old and a new rank's state, at these two TP degrees."""
         return not self.limit or self.held[before] + self.held[after] <= self.limit
 
     def problem(self, degree: int) -> str:
@@ -58,10 +58,10 @@ class MemoryFit:
 
 
 def memory_fit(shape: JobShape, *, has_shards: bool = True) -> MemoryFit:
-    """Return the memory per GPU at each TP degree, for the job with all its replicas.
+    """Return the memory that a GPU needs at each TP degree, assuming that no replica is dropped.
 
-    Experts are counted as in a full EP group. With the distributed optimizer and `has_shards`,
-    reduced-TP replicas count as holding no optimizer state.
+    The estimate assumes that expert-parallel groups have all their GPUs. With the distributed
+    optimizer and `has_shards`, it also assumes that reduced-TP replicas hold no optimizer state.
     """
     slots, degrees = _ep_ranks(shape), range(1, shape.tensor + 1)
     held = (_least_bytes(shape, degree, slots, has_shards=has_shards) for degree in degrees)
@@ -140,9 +140,10 @@ def sharding_problem(shape: JobShape) -> str | None:
 
 
 def _reduced_tp_problem(shape: JobShape) -> str | None:
-    """Explain why a replica that lost a GPU exceeds GPU memory while it is resharded.
+    """Return a warning if a replica that loses a GPU would run out of memory while resharding.
 
-    Returns None if the replica does not fit afterwards either, because it is then dropped.
+    There is no warning if the replica would not fit after resharding either, because the planner
+    then drops it.
     """
     old = _shard_fraction(shape, shape.replicas)
     if shape.tensor == 1 or old == 1:
@@ -173,8 +174,12 @@ def plan_warning(shape: JobShape, plan: Plan) -> str | None:
 def _needs(shape: JobShape, plan: Plan) -> Iterator[tuple[int, float, int, int]]:
     """Yield the memory needs of each replica, and of each worker that moves to another rank.
 
-    An item has the replica, its fraction of the optimizer state, the bytes on its most loaded GPU,
-    and the additional bytes that it holds during the layout change.
+    Each item is a tuple of:
+
+    - the replica's index,
+    - the replica's fraction of the optimizer state,
+    - the bytes on the replica's most loaded GPU,
+    - the additional bytes needed during resharding.
     """
     role, shard = cache(partial(_role_bytes, shape)), cache(partial(_shard_bytes, shape))
     source = plan.source_layout or plan.layout
@@ -221,10 +226,10 @@ def _ep_ranks(shape: JobShape) -> int:
 
 
 def _least_bytes(shape: JobShape, degree: int, slots: int, *, has_shards: bool = True) -> int:
-    """Return the least memory per GPU that a replica can run with at this TP degree.
+    """Return the least memory per GPU that a replica needs at this TP degree.
 
-    A replica at full TP is assumed to hold an even fraction of all copies of the optimizer state.
-    If it holds more, the planner only warns.
+    The estimate assumes that the optimizer state and its backups are spread evenly over the full-TP
+    replicas. If such a replica gets a larger share, the planner only warns.
     """
     copies = shape.optimizer_copies
 
@@ -253,10 +258,10 @@ def _shard_bytes(shape: JobShape, degree: int, share: float) -> int:
 def _slot_bytes(
     shape: JobShape, degree: int, slots: int, cost: Callable[[ElementBytes], tuple[float, float]]
 ) -> int:
-    """Return the bytes on the most loaded GPU of a replica at a TP degree.
+    """Return the bytes on the most loaded GPU of a replica that runs at this TP degree.
 
-    `cost` gives the bytes of a TP-sharded element and of a replicated element. `slots` is the
-    number of active ranks in the replica's EP group, or 0 to exclude the experts.
+    `cost` returns the bytes per TP-sharded parameter and per replicated parameter. `slots` is the
+    number of ranks that share the experts, or 0 to leave the experts out.
     """
     ep_groups = shape.ep_groups
     atoms = -(-ep_groups.atoms // slots) if ep_groups and slots else 0

@@ -1,9 +1,13 @@
-"""The ring in which the ranks of an EP group back up (mirror) each other's experts. Pure.
+"""The choice of which expert-parallel rank backs up the experts of which other rank. Pure.
 
-The ring (`ntp.layout.expert_parallel`) is the same in all stages and for the whole run, so it is
-chosen from the preferred GPUs. A few strides are tried. The best stride has the fewest neighbors
-that share a node, and then the fewest ranks that would become such neighbors if the rank between
-them were lost. Ties go to the longest stride, because adjacent nodes may share a rack.
+The ranks form a ring, in which neighbors back up each other's experts
+(`ntp.layout.expert_parallel`). The ring is the same in all pipeline stages and for the whole run,
+so it is chosen from the ranks' default GPUs.
+
+The ring visits the ranks with a fixed stride, and a few strides are tried. The best stride puts the
+fewest pairs of neighbors on the same node. The next criterion is the number of such pairs that the
+loss of a rank would create. Remaining ties go to the longest stride, because adjacent nodes may
+share a rack.
 """
 
 from __future__ import annotations
@@ -38,9 +42,11 @@ def with_best_mirror_ring(shape: JobShape, devices: Sequence[DeviceId]) -> JobSh
 
 
 def on_one_node(ep_groups: EpGroups, homes: Mapping[Coordinate, DeviceId]) -> tuple[int, int]:
-    """Count the EP ranks that share a node with their predecessor in the ring of expert backups.
+    """Count the pairs of ranks that are on the same node and close in the ring of expert backups.
 
-    The second count is for the predecessor's predecessor. The job must have a single EP group.
+    The first count is for direct neighbors in the ring. The second is for ranks two apart, which
+    become neighbors if the rank between them is lost. The job must have a single expert-parallel
+    group.
     """
     ring = ep_groups.ring({place.slot_ref for place in homes})
     now = after_loss = 0

@@ -40,9 +40,9 @@ Counts = Mapping[ModuleGrid, int]
 
 
 def place_modules(shape: JobShape, workers: Workers, homes: Devices) -> Mapping[int, Row] | None:
-    """Choose the ranks of a MIMO job that keep running, and assign a worker to each.
+    """Choose which ranks of a multimodal (MIMO) job keep running, and assign a worker to each.
 
-    Ranks have their numbers from the job without failures. Returns None if there are too few
+    Each rank keeps the number that it has when no GPU is missing. Returns None if there are too few
     workers.
     """
     modules = rules_of(shape).modules

@@ -68,10 +68,10 @@ class Piece(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Bridge:
-    """The data-parallel sizes of an encoder and the language model, originally and now.
+    """The data-parallel sizes of a MIMO encoder and language model, before and after failures.
 
-    Microbatches and batches are numbered within a step, in the order in which the job without
-    failures runs them.
+    The methods number a step's encoder batches and language model microbatches in the order in
+    which the job runs them when no GPU is missing.
     """
 
     full_encoders: int
@@ -86,15 +86,16 @@ class Bridge:
 
     @property
     def most_passes(self) -> int:
-        """The most batches that an encoder replica runs per microbatch of the language model."""
+        """The most forward passes that an encoder replica runs per language model microbatch."""
         share = Fraction(self.languages * self.full_encoders, self.encoders * self.full_languages)
         return ceil(share + 1 - Fraction(1, share.denominator))
 
     def deliveries(self, encoder: int, round_: int, microbatches: int) -> list[list[Piece]]:
-        """Return the outputs that an encoder replica sends to each LM replica in a round.
+        """Return the outputs that one encoder replica sends to each language model replica.
 
-        In a round, every replica of the language model takes one microbatch. `microbatches` is the
-        step's total. Dummy microbatches repeat the last real one.
+        The outputs are for round `round_`. In each round, every replica of the language model runs
+        one microbatch. `microbatches` is the total for the step. Dummy microbatches repeat the last
+        real one.
         """
         share = Fraction(self.languages, self.encoders)
         start = round_ * self.languages + encoder * share
@@ -107,6 +108,6 @@ class Bridge:
 
 
 def _cut(start: Fraction, stop: Fraction) -> Iterator[Piece]:
-    """Split an interval at the integers."""
+    """Split the interval from `start` to `stop` at every integer, and yield the segments."""
     for whole in range(floor(start), ceil(stop)):
         yield Piece(whole, max(start - whole, Fraction(0)), min(stop - whole, Fraction(1)))

@@ -32,10 +32,10 @@ NOISE = 1.05
 
 @dataclass(frozen=True, slots=True)
 class Pipeline:
-    """The timing model of a replica's pipeline.
+    """A model of how long a replica's pipeline takes for a number of samples.
 
-    `fill` is the time of a sample in all other stages, relative to the slowest stage. `most` is the
-    largest microbatch size.
+    `fill` is the time that a sample spends outside the slowest stage, divided by its time in that
+    stage. `most` is the largest microbatch size.
     """
 
     fill: float = 0.0
@@ -55,7 +55,10 @@ class Pipeline:
         return cls(sum(works) / max(works) - 1, shape.stages, shape.chunks, shape.micro_batch_size)
 
     def span(self, samples: int) -> float:
-        """Return the time for `samples`, including the bubble, in units of the time per sample."""
+        """Return the pipeline's time for this many samples, including the pipeline bubble.
+
+        The unit is the time that the slowest stage takes for one sample.
+        """
         if not self.fill:
             return samples
         size = micro_batch_size(samples, self.most, self.stages, self.chunks)
@@ -64,7 +67,7 @@ class Pipeline:
         return max(samples + size * self.fill / self.chunks, alone)
 
     def within(self, span: float) -> int:
-        """Return the most samples that the pipeline finishes within `span`."""
+        """Return how many samples the pipeline can finish in a time given as by `Pipeline.span`."""
         if not self.fill:
             return int(span)
         return bisect_right(range(int(span) + 1), span, key=self.span) - 1
@@ -108,12 +111,19 @@ def calibrated(shape: JobShape, measured: Iterable[tuple[int, float]]) -> JobSha
 
 
 def fullest_slot(counts: AtomCounts, sizes: AtomSizes, degree: int) -> int:
-    """Return the parameters or work of a TP rank with the largest shard of every dimension."""
+    """Return the load of the busiest possible TP rank at this TP degree.
+
+    That rank has the largest shard of every sharded dimension. The load is in the unit of `sizes`:
+    parameters or multiplications.
+    """
     return sum(-(-counts.of(axis) // degree) * sizes.of(axis) for axis in counts.axes)
 
 
 def slot_work(shards: ShardMap, slot: int, sizes: AtomSizes) -> int:
-    """Return the parameters or work in the shards of TP slot `slot`, or 0 if it has no worker."""
+    """Return the load of the TP rank `slot`, or 0 if that rank has no worker.
+
+    The load is in the unit of `sizes`: parameters or multiplications.
+    """
     return sum(
         shards.local_atoms(axis_shards.axis, slot) * sizes.of(axis_shards.axis)
         for axis_shards in shards.axes

@@ -62,10 +62,10 @@ class IncompleteReplica:
 
 
 class _Free(NamedTuple):
-    """A worker that is free to take any rank.
+    """A worker that can be assigned to any rank.
 
-    `held_at` is the position (replica, pipeline stage, TP slot) whose shards it holds, and `degree`
-    is that replica's TP degree.
+    If the worker still holds shards, `held_at` is their position (replica, pipeline stage, TP
+    rank), and `degree` is the TP degree of that replica.
     """
 
     member: Member
@@ -106,7 +106,7 @@ class Placement:
 def workers_at_home(
     shape: JobShape, workers: Mapping[DeviceId, Member], homes: Mapping[Coordinate, DeviceId]
 ) -> AvailableWorkers:
-    """Give each worker the default rank of its GPU, for a job that has no training state yet."""
+    """Assign each worker the rank that its GPU has by default, at the start of training."""
     rows: defaultdict[int, list[Assignment]] = defaultdict(list)
     for place, device in homes.items():
         if device in workers:
@@ -189,10 +189,10 @@ def available_workers(
 
 
 def _replicas_of_size(shape: JobShape, rows: Mapping[int, Row]) -> Sequence[int]:
-    """Return the indices of the replicas that the job has at the size that it is scaled to.
+    """Return the indices of the replicas that belong to the job at its current scale.
 
-    Below its largest size, the job keeps the EP groups with the most workers left, so that little
-    state moves.
+    When the job is scaled down, it keeps the replicas or expert-parallel groups that have the most
+    workers left, so that little state moves.
     """
     if max(rows, default=0) < shape.replicas:
         return range(shape.replicas)
@@ -212,9 +212,10 @@ def _replicas_of_size(shape: JobShape, rows: Mapping[int, Row]) -> Sequence[int]
 def _ep_groups_at_risk(
     shape: JobShape, replicas: Sequence[int], rows: Mapping[int, Row]
 ) -> Set[int]:
-    """Return the replicas of the EP groups that may be dropped for lack of memory.
+    """Return all replicas of the expert-parallel groups that lack a worker, if memory is limited.
 
-    These are the EP groups that lack a worker. All their replicas count as incomplete.
+    Such a group may be dropped because its experts do not fit, so even its replicas that have all
+    their workers may change.
     """
     ep_groups = shape.ep_groups
     if ep_groups is None or not ep_groups.atoms or not shape.rules.device_memory_bytes:
@@ -307,10 +308,10 @@ def place_workers(
 def _slots_to_keep(
     shape: JobShape, left: IncompleteReplica, degree: int, short: Set[int]
 ) -> tuple[int, ...]:
-    """Choose the `degree` TP slots of a replica that lack the fewest workers.
+    """Choose which `degree` TP ranks a replica keeps, preferring those with the most workers.
 
-    Ties go to the slots in which the most workers hold state, then to those with the fewest workers
-    on the nodes in `short`, and then to the lowest slots.
+    A TP rank needs one worker per pipeline stage. Ties are broken by, in order: the most workers
+    that hold state, the fewest workers on the nodes in `short`, and the lowest rank.
     """
     if not degree:
         return ()
@@ -423,7 +424,11 @@ def _fill(
 
 
 def _effort(free: _Free, place: Coordinate) -> tuple[int, Member]:
-    """Return a sort key for the cost of giving this worker a certain stage and TP slot."""
+    """Return a sort key that puts first the worker that is cheapest to move to `place`.
+
+    A worker with shards of the same pipeline stage and TP rank is cheapest, followed by a worker
+    without state.
+    """
     if free.held_at is None:
         return 1, free.member
     alike = (free.held_at.stage, free.held_at.slot) == (place.stage, place.slot)

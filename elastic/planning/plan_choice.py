@@ -97,7 +97,10 @@ class _Search:
         return self._whole + self.model.count(degrees)
 
     def score(self, degrees: Degrees) -> Score:
-        """Return a score of these TP degrees to maximize: model copies, then throughput."""
+        """Rate this choice of TP degrees, where higher is better.
+
+        Keeping a second copy of the model matters most, and throughput comes next.
+        """
         return self.model.score(self.count(degrees))
 
     def throughput(self, degrees: Degrees) -> float:
@@ -197,10 +200,11 @@ def _highest_degrees(search: _Search, degrees: Degrees) -> Degrees:
 def _levelled(
     search: _Search, fit: Degrees, survivors: Degrees, most: Degrees
 ) -> Iterator[Degrees]:
-    """Yield equal TP degrees for all replicas, if they are better than `fit`.
+    """Yield the option of spreading the workers evenly over the replicas, if it beats `fit`.
 
-    TP slots whose workers hold shards are kept. Raising one degree at a time can miss this option:
-    three samples take far longer at TP3+TP1 than at TP2+TP2.
+    No replica falls below its TP degree in `survivors`. The search that raises one replica's TP
+    degree at a time can miss this option. For example, three samples take far longer on replicas at
+    TP3 and TP1 than on two replicas at TP2.
     """
     even = search.count_free(dict.fromkeys(fit, 0)) // search.shape.stages // max(1, len(fit))
     level = {replica: max(survivors[replica], min(even, most[replica])) for replica in fit}
@@ -230,9 +234,9 @@ def _grown(search: _Search, degrees: Degrees, most: Degrees) -> Degrees:
 
 
 def _raises(search: _Search, degrees: Degrees, most: Degrees) -> list[tuple[int, int]]:
-    """Return the possible increases of a TP degree, as pairs of a replica and its new degree.
+    """List the ways to raise one replica's TP degree, as (replica, new degree), the best first.
 
-    An increase needs enough free workers, and must not lower the score. The best pair comes first.
+    An increase is listed only if there are enough free workers and `_Search.score` does not fall.
     Ties go to the replica that lacks the fewest workers.
     """
     counts, left = search.count(degrees), search.available.incomplete
@@ -268,10 +272,10 @@ def _without_overfull(search: _Search, degrees: Degrees, most: Degrees) -> Degre
 
 
 def _without_slowest(search: _Search, degrees: Degrees, most: Degrees) -> Iterator[Degrees]:
-    """Yield the options that drop slow replicas and give their workers to the others.
+    """Yield the options that drop slow replicas and give their workers to the other replicas.
 
-    For each time per sample, one option drops a single replica with that time, and another drops
-    all replicas that are at least as slow.
+    Each distinct replica speed gives two options: dropping one replica of that speed, and dropping
+    all replicas of that speed or slower.
     """
     model = search.model
     costs = {r: model.cost(model.kind(r, degree)) for r, degree in degrees.items() if degree}
@@ -307,7 +311,7 @@ def _too_large(
 def _other_result(
     search: _Search, steady: Degrees, fewer: Degrees, chosen: Degrees
 ) -> Iterator[Alternative]:
-    """Yield the alternative of keeping all replicas if some are dropped, and vice versa."""
+    """Yield the option that was not chosen: keeping all replicas, or dropping the slow ones."""
     if chosen != steady:
         why = "keeping every replica gives less throughput"
         yield Alternative(Action.REDUCE_TP, search.throughput(steady), why)

@@ -119,9 +119,9 @@ def plan_with_best(
 
 
 def _has_one_copy(shape: JobShape, plan: Plan) -> bool:
-    """Return whether `plan` has only one copy of the training state, although more are possible.
+    """Return whether `plan` holds the training state only once, while the full job has more copies.
 
-    On Megatron's loop, the snapshot is the second copy, regardless of the number of replicas.
+    The result is always False on Megatron's loop, where the in-memory snapshot is a second copy.
     """
     if shape.megatron is not None:
         return False
@@ -154,10 +154,10 @@ def _plan_from_memory(shape: JobShape, situation: Situation) -> Plan | NoPlan:
 
 
 def newcomers(shape: JobShape, situation: Situation, present: Plan) -> tuple[Member, ...]:
-    """Return the idle workers that a new plan would use, or none if it is not worth making.
+    """Return the idle workers that a new plan would use. The result is empty if no plan pays off.
 
-    `present` is the running plan. From `situation`, only the workers, the preferred GPUs, the
-    replicas' speeds and the GPUs to avoid are used.
+    `present` is the running plan. The function reads only these parts of `situation`: the workers,
+    the preferred GPUs, the replicas' speeds and the GPUs to avoid.
     """
     if sum(replica.degree for replica in present.layout.replicas) == shape.tensor * shape.replicas:
         return ()
@@ -174,7 +174,7 @@ def newcomers(shape: JobShape, situation: Situation, present: Plan) -> tuple[Mem
 def _placed_newcomers(
     shape: JobShape, situation: Situation, present: Plan
 ) -> tuple[int, tuple[Member, ...]]:
-    """Return a new plan's number of model copies, and the idle workers that it would use."""
+    """Return how many copies of the model a new plan would have, and the idle workers it adds."""
     idle = _idle(situation, present)
     if not idle:
         return 0, ()
@@ -215,7 +215,10 @@ def can_replace(shape: JobShape, situation: Situation, present: Plan) -> bool:
 def layout_now(
     shape: JobShape, situation: Situation, present: Plan
 ) -> tuple[ParallelLayout, Mapping[int, Row]] | None:
-    """Return the layout and workers of a plan without the GPUs that are due to leave, or None."""
+    """Return the layout and workers that a new plan would have without the departing GPUs.
+
+    Returns None if no such plan is possible.
+    """
     leaving = [entry for entry in present.placement if entry.member.device in situation.leaving]
     choice = _choose_now(shape, situation, present, _idle(situation, present), leaving)
     if isinstance(choice, NoPlan):
@@ -251,7 +254,10 @@ def _choose_now(
     idle: Sequence[Member],
     leaving: Sequence[Assignment],
 ) -> Choice | NoPlan:
-    """Choose the placement that would follow the plan `present` without the `leaving` workers."""
+    """Choose the placement for the next plan, as if the `leaving` workers left the running plan.
+
+    `present` is the running plan.
+    """
     if shape.megatron is not None:
         staying = present.members.difference(map(itemgetter(1), leaving))
         workers = {member.device: member for member in chain(staying, idle)}
@@ -401,9 +407,10 @@ def _is_filled(placement: Placement, left: Assignment) -> bool:
 def _first_sample(
     shape: JobShape, situation: Situation, state: RecoverableState, batch: int
 ) -> int | None:
-    """Return the sample index at which a plan with `batch` samples per step starts, or None.
+    """Return the index of the first sample that a new plan trains on, or None if it is implied.
 
-    The index is None as long as no step defers samples (`Plan.first_sample`).
+    `batch` is the plan's number of samples per step. The step number implies the index until some
+    step has had less than the global batch (`Plan.first_sample`).
     """
     step, first = state.resume.resume_step, None
     if state.source is not None:
@@ -440,12 +447,15 @@ def layout_of(
 def _movements(
     placement: Placement,
 ) -> tuple[tuple[Member, ...], tuple[Assignment, ...], tuple[Assignment, ...]]:
-    """Return the workers that start without state, that only hand over shards, and that move.
+    """Return a plan's `newcomers`, `donors` and `movers`: the workers whose position changes.
 
-    These are a plan's `newcomers`, `donors` and `movers`. Donors and movers are survivors that lose
-    their position in the layout, and are listed with that position. Movers get another position,
-    and donors do not. Both are listed even if they need not send, because their state may be the
-    last copy if another worker fails before all have switched.
+    - A newcomer gets a position, and starts without training state.
+    - A donor hands over its shards, and gets no new position.
+    - A mover goes from one position to another.
+
+    Donors and movers are listed with their old positions. They are listed even if they need not
+    send anything, because their state may become the last copy if another worker fails during
+    resharding.
     """
     placed = {member for _, member in placement.arrivals}
     holding = {member for _, member in placement.departures}
@@ -464,11 +474,12 @@ def _kept_replicas(
     after: Mapping[int, Row],
     answers: Answers,
 ) -> tuple[int, ...]:
-    """Return the replicas whose workers are unchanged and all report working process groups.
+    """Return the replicas that can keep their process groups under the new plan.
 
-    The workers must be the same in the plan that the state comes from too, because a worker that
-    joined since then may imply other process groups. An EP group keeps either all of its process
-    groups or none.
+    All workers of such a replica report working process groups. The replica also has the same
+    workers in the new plan (`after`), the previous plan (`before`) and the plan that the state
+    comes from (`source`), because a worker that joined in between may imply other process groups.
+    An expert-parallel group keeps either all of its process groups or none.
     """
     broken = {
         answer.member

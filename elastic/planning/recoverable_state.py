@@ -88,13 +88,16 @@ def saved_state(checkpoint: CheckpointId, reason: str) -> RecoverableState:
 
 
 def other_states(situation: Situation, state: RecoverableState) -> Iterator[RecoverableState]:
-    """Yield the training state of the same step in other parallel layouts, the latest first.
+    """Yield alternatives to `state`: the same step, sharded for other plans, the latest first.
 
-    These are needed if a failure during resharding left `state` incomplete. A worker that leaves
-    the job keeps its old shards until it passes the barrier that ends resharding, while others may
-    have passed that barrier and then failed. Conversely, part of the earlier layout may be lost
-    before the barrier, when one worker has already received all of the next layout. Any layout that
-    resumes the same step is acceptable, because the layout does not alter the state.
+    A failure during resharding can leave `state` incomplete while another sharding is complete,
+    because workers hold both their old and new shards until a final barrier:
+
+    - Workers that passed the barrier may fail, while a departing worker still has its old shards.
+    - Some old shards may be lost before the barrier, while a worker already has all of the new
+      ones.
+
+    Any sharding of the same step is acceptable, because resharding does not alter the state.
     """
     assert state.source is not None
     answers = situation.answers.by_member.values()
@@ -132,7 +135,7 @@ def free_workers(
 
 
 def missing_state(source: Plan, lost: Collection[Coordinate]) -> str:
-    """Name the parts of the model that only the `lost` workers of the plan `source` held."""
+    """Describe the training state that has no copy left without the `lost` workers of `source`."""
     return lost_shard(source, lost) or _missing_experts(source, lost)
 
 
@@ -178,11 +181,14 @@ def _missing(source: Plan, held: Collection[Coordinate]) -> str:
 
 
 def _survivors(situation: Situation) -> tuple[list[tuple[StepProgress, int]], set[Member]]:
-    """Count the survivors by their progress in the step, and list the workers without state.
+    """Count the surviving workers by their progress in the step, and list those without state.
 
-    A worker's state is ignored in three cases. The worker has been idle since a plan that others
-    adopted. Or it holds nothing of that plan's layout, because a later plan made it continue from
-    another layout or start over. Or its state predates a rollback to a checkpoint.
+    A worker also counts as having no state in these cases:
+
+    - It has been idle since the other workers adopted a newer plan.
+    - It has no shards of that newer plan, because a later plan told it to use other shards or to
+      start without state.
+    - Its state is from before a rollback to a checkpoint.
     """
     history_since = newest_return(situation.history)
     held: list[tuple[StepProgress, list[Quiesced]]] = []
@@ -214,11 +220,12 @@ def _survivors(situation: Situation) -> tuple[list[tuple[StepProgress, int]], se
 
 
 def _must_hold(layout: int, history: Mapping[int, Plan]) -> set[Member]:
-    """Return the workers that must have shards in a plan's layout, given that some switched to it.
+    """Return the workers that are expected to hold the shards that plan number `layout` gave them.
 
-    A later plan may have been interrupted when only some workers had switched to the layout that it
-    reshards from. Those workers hold no other layout, while a worker that was to start over may
-    still hold an earlier one.
+    The caller knows that some workers have switched to that plan's shards. The others may not have
+    switched yet when a later plan, which reshards from those shards, was interrupted too. The
+    workers that switched hold no other shards. Newcomers of a later plan are excluded, because they
+    may still hold older shards.
     """
     bound = set(map(itemgetter(1), history[layout].placement))
     for generation, plan in history.items():
@@ -232,9 +239,9 @@ def _must_hold(layout: int, history: Mapping[int, Plan]) -> set[Member]:
 def _nothing_was_committed(situation: Situation) -> bool:
     """Return whether the model may be initialized from scratch, because no step was committed.
 
-    That is so at the start and after a failed start. A worker of the plan that did not switch to
-    its shards never passed the barrier before the first step, and without that worker no commit
-    vote can have taken place.
+    That is true at the job's start, and after a start that failed. A start has failed if one of its
+    workers reports that it never switched to its initial shards. That worker never passed the
+    barrier before the first step, so no step can have completed.
     """
     if situation.previous is None:
         return True
@@ -247,9 +254,9 @@ def _nothing_was_committed(situation: Situation) -> bool:
 
 
 def _without_layout(layout: int, situation: Situation) -> set[Member]:
-    """Return the workers whose shards are all for another parallel layout than the one requested.
+    """Return the workers that hold training state, but no shards from plan number `layout`.
 
-    A worker that was to receive all of its state again, at any rank, has discarded its old state.
+    A worker discards its old shards when a plan tells it to receive its entire state again.
     """
     return {
         answer.member
@@ -261,7 +268,10 @@ def _without_layout(layout: int, situation: Situation) -> set[Member]:
 
 
 def _lost(source: Plan, situation: Situation, empty: Set[Member]) -> tuple[Assignment, ...]:
-    """Return the ranks of the plan `source` whose worker lost its shards or may not send them."""
+    """Return the assignments in the plan `source` whose shards are unavailable.
+
+    The worker did not answer, holds no state, or is on a quarantined GPU.
+    """
     answers, quarantined = situation.answers.by_member, situation.quarantined
     silent = situation.silent
     # Most of the workers that hold nothing had no position.
@@ -283,7 +293,7 @@ def _lost(source: Plan, situation: Situation, empty: Set[Member]) -> tuple[Assig
 def _leaving(
     source: Plan, situation: Situation, lost: Sequence[Assignment]
 ) -> tuple[Assignment, ...]:
-    """Return the ranks of the plan `source` whose worker can send its shards, but must leave."""
+    """Return the assignments in `source` of workers that must hand over their shards and leave."""
     if not situation.leaving:
         return ()
     gone = set(lost)
@@ -295,7 +305,7 @@ def _leaving(
 
 
 def _with_layout_alone(layout: int, answer: Quiesced) -> Quiesced:
-    """Return a stopped worker's report as if it held only its shards of this parallel layout."""
+    """Return a copy of a worker's report that lists only the shards from plan number `layout`."""
     held = answer.step_progress
     if held is None or held.layout_generation == layout:
         return answer

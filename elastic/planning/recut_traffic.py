@@ -70,7 +70,7 @@ def recut_elements(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
 
 
 def _overlap(first: OptimizerShard | None, second: OptimizerShard | None) -> float:
-    """Return the fraction of all elements that is in both optimizer shards."""
+    """Return the overlap of two optimizer shards, as a fraction of the whole optimizer state."""
     one, other = first or OptimizerShard(0, 1), second or OptimizerShard(0, 1)
     start = max(one.number / one.count, other.number / other.count)
     stop = min(1, (one.number + 1) / one.count, (other.number + 1) / other.count)

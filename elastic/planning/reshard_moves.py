@@ -36,12 +36,14 @@ def plan_moves(
     movers: Sequence[Assignment],
     arrivals: Mapping[Member, Coordinate],
 ) -> tuple[tuple[ReshardPlan, ...], tuple[int, ...]]:
-    """Return the distinct sets of shard transfers from `source` to `layout`, and each stage's set.
+    """Plan the shard transfers that turn the parallel layout `source` into `layout`.
 
-    Among the assignments of `source`, the `lost` ones send nothing, the `leaving` ones hand over
-    their shards, and the `movers` get other positions in the layout and leave their own vacant.
-    `arrivals` has the next position of each leaving worker that gets one. Raises NoHolder if the
-    survivors together do not hold the complete state.
+    Pipeline stages often need the same transfers. The result has the distinct transfer plans, and
+    for each stage the index of its plan.
+
+    Workers in `lost` send nothing. Workers in `leaving` hand over their shards, and `arrivals` has
+    the next position of those that get one. Workers in `movers` go to other positions, and their
+    old ones stay vacant. Raises NoHolder if the survivors together do not hold the complete state.
     """
     extra = [leaving_donor(shape, assignment).coordinate for assignment in leaving]
     extended = _with_replicas_again(shape, source, {place.replica for place in extra})
@@ -93,7 +95,10 @@ def plan_moves(
 def _own_first(
     move: Move, source: ParallelLayout, traded: Mapping[SlotRef, SlotRef]
 ) -> Iterator[Move]:
-    """Split a shard transfer so that the receiver copies locally what it held at its old rank."""
+    """Rewrite a shard transfer so that the receiver copies locally any part that it already holds.
+
+    The receiver holds such parts if it has moved from another rank.
+    """
     old = traded.get(move.target)
     if old is None:
         yield move
@@ -119,16 +124,16 @@ def moves_from_first(shape: JobShape, layout: ParallelLayout) -> ReshardPlan:
 
 
 def leaving_donor(shape: JobShape, leaving: Assignment) -> Assignment:
-    """Renumber a worker that only hands over its shards into an extra, fictitious replica.
+    """Move a departing worker to a placeholder replica, from which it only sends its shards.
 
-    Another worker can then take its real position in the same plan.
+    Another worker can then take the departing worker's real position in the same plan.
     """
     place = leaving.coordinate
     return Assignment(place._replace(replica=shape.most_replicas + place.replica), leaving.member)
 
 
 def _without(living: Living, slots: Iterable[SlotRef]) -> dict[int, frozenset[int]]:
-    """Return `living`, the surviving TP slots of each replica, without these slots."""
+    """Return a copy of `living` (each replica's surviving TP ranks) with `slots` removed."""
     fewer = dict(living)
     for number, slot in slots:
         fewer[number] -= {slot}
@@ -138,9 +143,10 @@ def _without(living: Living, slots: Iterable[SlotRef]) -> dict[int, frozenset[in
 def _with_replicas_again(
     shape: JobShape, layout: ParallelLayout, numbers: Set[int]
 ) -> ParallelLayout:
-    """Return `layout` with extra copies of the replicas from which workers leave.
+    """Return `layout` with placeholder replicas for departing workers to send their shards from.
 
-    The copies get the replica indices in `numbers`.
+    Each placeholder duplicates the replica that the worker leaves (see `leaving_donor`). `numbers`
+    has the placeholders' indices.
     """
     if not numbers:
         return layout

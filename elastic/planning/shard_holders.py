@@ -1,12 +1,13 @@
 """The choice of the replicas that hold the distributed optimizer's shards. Pure.
 
-Only replicas with the same layout can hold shards (`ntp.layout.roles`). They form as many shards as
-can each have an owner and all of its backup copies (mirrors). The other replicas (guests) hold no
-optimizer state. A mirror is never given up to save memory. If that leaves fewer than two shards,
-every replica holds the full optimizer state.
+Only replicas with the same TP layout can hold shards (`ntp.layout.roles`). Each shard needs one of
+these replicas as its owner, and one more for each backup copy (mirror). The optimizer state is
+split into as many shards as these replicas allow, and backups are never given up to save memory.
+The remaining replicas hold no optimizer state. If fewer than two shards are possible, every replica
+holds the full optimizer state.
 
-Replicas that held a shard together stay together. Two replicas that have the same TP slot on one
-node are separated, however, because losing that node would lose both copies.
+Replicas that held the same shard stay paired, unless two of them have the same TP rank on one node.
+Losing that node would then lose both copies.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ Rows = Mapping[int, Sequence[Assignment]]
 
 
 def shard_count(alike: int, copies: int) -> int:
-    """Return the number of optimizer shards for `alike` replicas of equal TP layout.
+    """Return how many optimizer shards `alike` replicas can hold, with `copies` replicas per shard.
 
-    The result is 0 if the optimizer state is not sharded.
+    The replicas have the same TP layout. The result is 0 if the optimizer state is not sharded.
     """
     return alike // copies if 0 < 2 * copies <= alike else 0
 

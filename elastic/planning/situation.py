@@ -116,16 +116,17 @@ class Situation:
         return replace(self, leaving=self.leaving - self.degraded, degraded=frozenset())
 
     def with_asked(self) -> Situation:
-        """Return a copy in which GPUs with hardware warnings or a request to leave are usable."""
+        """Return a copy that may use GPUs that were asked to leave or have hardware warnings."""
         staying = self.degraded | self.asked
         return replace(
             self, leaving=self.leaving - staying, degraded=frozenset(), asked=frozenset()
         )
 
     def avoiding_less(self) -> Iterator[Situation]:
-        """Yield copies that allow more and more of the quarantined and departing GPUs.
+        """Yield copies of this planner input in which more and more of the avoided GPUs are usable.
 
-        The planner tries these in order if there is no plan without such GPUs.
+        The planner avoids GPUs that are quarantined or due to leave the job. It tries these copies
+        in order if no plan is possible without such GPUs.
         """
         if self.degraded:
             yield self.with_degraded()
@@ -173,5 +174,5 @@ class Answers:
 
     @property
     def groups(self) -> Collection[list[Quiesced]]:
-        """The stopped workers' reports, in groups that differ only in worker, TP slot and time."""
+        """The stopped workers' reports, grouped by content (ignoring sender, TP rank and time)."""
         return self._groups.values()

@@ -66,7 +66,7 @@ def size_for(shape: JobShape, devices: int) -> int:
 
 
 def smallest_as_fast(shape: JobShape, replicas: int) -> int:
-    """Return the fewest replicas whose steps are as short as with this number of replicas."""
+    """Return the smallest replica count that gives the same step time as `replicas` replicas."""
     if not replicas:
         return 0
     context, pieces = shape.ep_groups.context if shape.ep_groups else 1, shape.global_batch_size
@@ -78,9 +78,10 @@ def smallest_as_fast(shape: JobShape, replicas: int) -> int:
 
 
 def nodes_to_keep(usable: Mapping[int, int], devices: int) -> Sequence[int]:
-    """Return the fewest nodes that provide `devices` usable GPUs, or all nodes if none do.
+    """Return the fewest nodes that together have `devices` usable GPUs, or else all nodes.
 
-    Ties go to the lowest nodes, because a StatefulSet removes its last pods.
+    Ties go to the lowest node numbers, because Kubernetes scales a StatefulSet down from its last
+    pod.
     """
     kept: list[int] = []
     for node in sorted(usable, key=lambda node: (-usable[node], node)):

@@ -54,10 +54,11 @@ def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
 
 
 def _roles(shape: JobShape, plan: Plan) -> Sequence[Hashable]:
-    """Return a key for each replica that is equal for equal work, ignoring the TP layout.
+    """Return one key per replica, such that replicas with the same workload have the same key.
 
-    The key is the replica's local batch size. In an EP group, it covers the whole group and the
-    experts that this replica holds.
+    The TP layout is ignored, so the key is usually the local batch size. With expert parallelism,
+    the key describes the replica's whole expert-parallel group and says which experts the replica
+    holds.
     """
     ep_groups = plan.ep_groups
     if (rules := shape.megatron) is not None:
@@ -81,7 +82,10 @@ def _roles(shape: JobShape, plan: Plan) -> Sequence[Hashable]:
 def speeds_by_devices(
     shape: JobShape, layout: ParallelLayout, rows: Mapping[int, Row], slowness: Slowness
 ) -> dict[int, ReplicaSpeed]:
-    """Return each replica's time per sample, in units of work, given the slow GPUs."""
+    """Estimate each replica's time per sample, given the slowdown factors of the slow GPUs.
+
+    The unit of time is one multiplication on a healthy GPU.
+    """
     by_degree, stages, speeds = paces(shape), shape.stage_works, {}
     for replica in layout.replicas:
         slow = (

@@ -48,10 +48,10 @@ an infinite batch."""
 
 
 def copies(counts: Mapping[ReplicaKind, int]) -> int:
-    """Count the replicas that train, and thus the copies of the model, up to 2.
+    """Return the number of replicas that train, capped at 2.
 
-    Lost replicas can be restored only from a surviving one, so a second copy is worth more than any
-    throughput that dropping it would gain.
+    Each replica is a copy of the model, and a lost replica can be restored only from a surviving
+    one. So the planner never drops the second replica to gain throughput.
     """
     return min(2, sum(count for kind, count in counts.items() if kind.degree))
 
@@ -119,9 +119,10 @@ class ThroughputModel:
         return min(1.0, throughput) if is_rounded else throughput
 
     def score(self, counts: Mapping[ReplicaKind, int]) -> Score:
-        """Return a sort key for these replicas: model copies, then throughput. Higher is better.
+        """Rate a set of replicas, where higher is better.
 
-        The key is all zeros if the replicas cannot split the batch.
+        Keeping a second copy of the model matters most, and throughput comes next. The score is all
+        zeros if the batch cannot be split among the replicas.
         """
         if not (throughput := self.throughput(counts)):
             return 0, 0.0, 0.0
@@ -150,9 +151,10 @@ def throughput_model(shape: JobShape, slowness: Mapping[int, int]) -> Throughput
 
 
 def relative_slowness(shape: JobShape, speeds: Mapping[int, ReplicaSpeed]) -> dict[int, int]:
-    """Return each measured replica's time for equal work, relative to `TYPICAL_SLOWNESS`.
+    """Rate how slow each measured replica is, where the median replica gets `TYPICAL_SLOWNESS`.
 
-    The result is empty unless the job splits its batch by speed.
+    The rating is proportional to the replica's time per unit of work. The result is empty unless
+    the job splits its batch by speed.
     """
     seconds = seconds_per_work(shape, speeds)
     typical = median(seconds.values() or [1])

@@ -59,9 +59,9 @@ def expert_moves(plan: Plan, stage: int) -> tuple[Move, ...]:
 
 
 def moved_atoms(plan: Plan, stage: int) -> Iterator[tuple[int, int, int]]:
-    """Yield the sending rank, receiving rank and size of each transfer of expert state.
+    """Yield (sending rank, receiving rank, size) for each transfer of experts between two ranks.
 
-    The size is in sharding units (atoms). Copies within one rank are omitted.
+    The size counts atoms, the smallest units into which expert weights are sharded.
     """
     for move in expert_moves(plan, stage):
         if move.atoms and move.source.replica != move.target.replica:
@@ -91,9 +91,10 @@ def _holdings(experts: ExpertMap, slots: Mapping[int, SlotRef]) -> Holdings:
 def _sources(
     experts: ExpertMap, atoms: Range, target: SlotRef, held: Holdings, sent: Counter[int]
 ) -> Iterator[tuple[Range, SlotRef]]:
-    """Choose a sender for each expert sharding unit in `atoms`, and yield contiguous ranges.
+    """Choose the workers that send a range of expert weights (`atoms`) to `target`.
 
-    Each range comes with its sender, whose load is added to `sent`.
+    Yields contiguous subranges, each with its sender. `sent` counts how much each worker sends, and
+    is updated.
     """
     stock = [
         (holder, run)

@@ -90,7 +90,7 @@ class LocalBatch:
 
 
 def dealt(samples: Iterable[Range], parts: int) -> list[LocalBatch]:
-    """Split `samples` evenly into `parts` local batches that reuse no earlier gradients."""
+    """Split `samples` evenly into `parts` local batches, all to be computed from scratch."""
     samples = tuple(samples)
     sizes = EvenParts(count(samples), parts).sizes()
     return [LocalBatch((), ranges) for ranges in deal(samples, sizes)]

@@ -149,7 +149,10 @@ def start_key(job: str) -> str:
 
 
 def folder_key(job: str, setting: str) -> str:
-    """Return the key of the id by which processes check that they share a setting's directory."""
+    """Return the store key for the ID of the directory that `setting` names.
+
+    Processes compare this ID to check that they all see the same directory.
+    """
     return f"{job_prefix(job)}folders/{setting}"
 
 
@@ -169,7 +172,7 @@ def whole_plan_key(job: str) -> str:
 
 
 def life_key(job: str, node: int) -> str:
-    """Return the prefix of the keys with which a node's agent numbers its registrations (lives)."""
+    """Return the prefix of the store keys that count how often a node's agent has registered."""
     return f"{job_prefix(job)}lives/{node}"
 
 

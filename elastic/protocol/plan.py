@@ -62,11 +62,11 @@ class StateSource(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class PendingRerun:
-    """A step with a suspicious result that no other replica was able to rerun.
+    """A step with a suspicious result that still has to be rerun on other GPUs.
 
-    `suspects` are the workers that computed the step. `has_moved` means that other workers have
-    taken their positions, so a rerun can show whether the suspects were at fault. `has_resumed`
-    means that the job already ended once because of this step, and was restarted.
+    No other replica could rerun it. `suspects` are the workers that computed it. `has_moved` means
+    that other workers have replaced them, so a rerun can show whether the suspects were at fault.
+    `has_resumed` means that this step already ended the job once, before a restart.
     """
 
     step: int
@@ -327,19 +327,18 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @property
     def recuts(self) -> bool:
-        """Whether the plan reshards the workers' state from or to a distributed optimizer.
+        """Whether the plan reshards, with a distributed optimizer in the old or the new layout.
 
-        Each worker then derives its transfers (`elastic.protocol.shard_moves`) instead of using
-        `moves`.
+        Each worker then computes its own transfers (`elastic.protocol.shard_moves`), and `moves` is
+        not used.
         """
         return self.state_source is StateSource.PEERS and bool(self.holders or self.source_holders)
 
     def survivors(self, stage: int) -> dict[int, SlotRef]:
-        """Return the previous replica and TP slot of each surviving worker of a pipeline stage.
+        """Map each surviving worker of a pipeline stage to its previous replica and TP rank.
 
-        The keys are the ranks in the process group for resharding. The plan must reshard the
-        optimizer (`recuts`) or have EP groups, because other plans do not record the job's largest
-        number of replicas.
+        Workers are identified by their rank in the resharding group. Call this only if the plan has
+        `recuts` or expert parallelism, since other plans lack the maximum number of replicas.
         """
         grid = self.ep_groups.replicas if self.ep_groups else self.most_replicas
         moved, new = {member: old for old, member in self.movers}, set(self.newcomers)
@@ -351,7 +350,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         }
 
     def survives(self, member: Member) -> bool:
-        """Return whether the plan relies on the training state that a worker already holds."""
+        """Return whether a worker carries its existing training state into this plan."""
         return self.source_layout is not None and member not in self.newcomers
 
     def has_new_position(self, member: Member) -> bool:
@@ -376,24 +375,24 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return self.snapshots.guests if self.snapshots else ()
 
     def guest_of(self, replica: int) -> Guest | None:
-        """Return the reduced-TP guest that a replica belongs to, or None for any other replica."""
+        """Return the group of reduced-TP replicas in `guests` that has this replica, or None."""
         return next((guest for guest in self.guests if replica in guest.replicas), None)
 
     @cached_property
     def guest_members(self) -> frozenset[Member]:
-        """The workers of all reduced-TP guest replicas."""
+        """The workers of all reduced-TP replicas on Megatron's loop."""
         rows = (self.rows[replica] for guest in self.guests for replica in guest.replicas)
         return frozenset(member for row in rows for _, member in row)
 
     @cached_property
     def full_tp_replicas(self) -> tuple[int, ...]:
-        """The replicas other than the reduced-TP guests of Megatron's loop."""
+        """The replicas that are not in `guests`, the reduced-TP replicas of Megatron's loop."""
         guests = {replica for guest in self.guests for replica in guest.replicas}
         return tuple(replica for replica in self.rows if replica not in guests)
 
     @cached_property
     def whole_placement(self) -> tuple[Assignment, ...]:
-        """The workers of Megatron's own world, that is, all except those of reduced-TP guests.
+        """The workers in Megatron's torch.distributed world, which excludes reduced-TP replicas.
 
         The list starts with Megatron's first rank and ends with its last rank.
         """
@@ -402,7 +401,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return tuple(chain.from_iterable(self.rows[replica] for replica in self.full_tp_replicas))
 
     def megatron_rank(self, place: Coordinate) -> int:
-        """Return a coordinate's rank in Megatron's order, with reduced-TP guests last."""
+        """Return a worker's global rank in Megatron's order, with reduced-TP replicas last."""
         guest = self.guest_of(place.replica)
         if guest is None:
             return self.rank_in_world(place)
@@ -411,9 +410,9 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return len(self.whole_placement) + others + self.rank_in_world(place)
 
     def rank_in_world(self, place: Coordinate) -> int:
-        """Return a coordinate's rank in its torch.distributed world.
+        """Return the rank of the worker at `place` in its torch.distributed world.
 
-        That is Megatron's world, or the separate world of a reduced-TP guest.
+        Full-TP replicas share Megatron's world, and each group of reduced-TP replicas has its own.
         """
         assert self.snapshots is not None
         guest = self.guest_of(place.replica)
@@ -431,7 +430,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         )
 
     def reshard_ranks(self, stage: int) -> dict[SlotRef, int]:
-        """Map each TP slot of `stage`, even a vacated one, to its rank during resharding."""
+        """Map each old or new (replica, TP rank) of `stage` to its rank in the resharding group."""
         ranks = {
             place.slot_ref: rank
             for rank, (place, _) in enumerate(self.participants)
@@ -486,7 +485,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         )
 
     def ep_group_batches(self, step: int, ep_group: int) -> list[LocalBatch]:
-        """Return the samples of `step` for each context-parallel group of an EP group."""
+        """Return the local batches of `step` in an expert-parallel group, one per CP group."""
         first = self.by_ep_group[ep_group][0].replica
         shares = dropwhile(lambda entry: entry[0] < first, self.shares(step))
         own = dict(islice(shares, len(self.by_ep_group[ep_group])))
@@ -514,9 +513,9 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return sum(self.batch_split)
 
     def first_of(self, step: int) -> int | None:
-        """Return the index of the first sample of `step`, which is `resume_step` or a later step.
+        """Return the index of the first sample of `step`, which must not precede `resume_step`.
 
-        Like `first_sample`, the result is None as long as no step has deferred samples.
+        The result is None until some step has had less than the global batch (see `first_sample`).
         """
         if self.first_sample is None or step == self.resume_step:
             return self.first_sample
@@ -542,12 +541,12 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return kept_gradients is not None and kept_gradients.kept_samples > 0
 
     def kept_from(self, replica: int) -> int:
-        """Return the plan generation whose gradients a replica reuses in the first step, or 0."""
+        """Return the number of the plan that computed the gradients a replica reuses, or 0."""
         kept = self.kept_gradients.kept if self.kept_gradients else ()
         return next((entry.generation for entry in kept if entry.replica == replica), 0)
 
     def stage_ranks(self) -> dict[SlotRef, int]:
-        """Return each TP slot's rank within its pipeline stage, which is the same in all stages."""
+        """Map each (replica, TP rank) to its index within a pipeline stage, equal in all stages."""
         return {ref: rank for rank, ref in enumerate(self.layout.slots())}
 
     def degrees(self) -> tuple[tuple[int, ...], ...]:
@@ -556,11 +555,11 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
 
 def _brief(layout: ParallelLayout | None, known: ParallelLayout | None = None) -> object:
-    """Return a short value that identifies a layout, for the plan's digest.
+    """Return a compact description of a parallel layout, for computing the plan's digest.
 
-    A replica at full TP owns exactly its original shards, so its number suffices. A replica that is
-    the same in the `known` layout is its number in a tuple. Other replicas also list the sharding
-    units (atoms) that they took over from lost ranks.
+    A replica at full TP is described by its index alone. A replica that is unchanged from `known`
+    is described by its index in a tuple. Any other replica also lists the shards that it took over
+    from lost ranks.
     """
     if layout is None:
         return None

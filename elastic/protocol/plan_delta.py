@@ -28,11 +28,11 @@ from everstep.ntp.layout.roles import Holders
 
 
 class KeptGradientsChange(msgspec.Struct, frozen=True, array_like=True):
-    """The gradients reused from an interrupted step, encoded relative to the previous (base) plan.
+    """A compact encoding of the gradients that a new plan reuses from an interrupted step.
 
-    By default, a replica keeps the gradients of the local batch that it computed under the base.
-    `nothing` lists the replicas that keep none, and `other` those that keep different samples.
-    `shares` has the number of additional samples for each replica that computes any.
+    By default, each replica keeps the gradients of its local batch in the previous plan. `nothing`
+    lists the replicas that keep no gradients, and `other` has those that keep different samples.
+    `shares` pairs each replica that still has samples to compute with their number.
     """
 
     nothing: tuple[int, ...]
@@ -155,7 +155,10 @@ def changed(base: Plan, change: PlanChange) -> Plan:
 
 
 def _source_layout(base: Plan, generation: int) -> ParallelLayout | None:
-    """Return the layout of plan `generation`, or None if the plan `base` does not contain it."""
+    """Look up the parallel layout of plan number `generation` in the plan `base`, or return None.
+
+    `base` knows its own layout and the layout that it reshards from.
+    """
     known = {0: None, base.source_generation: base.source_layout, base.generation: base.layout}
     return known.get(generation)
 
@@ -175,9 +178,9 @@ def _kept_gradients_change(base: Plan, plan: Plan) -> KeptGradientsChange | None
 
 
 def _kept_gradients(base: Plan, change: PlanChange, numbers: Sequence[int]) -> KeptGradients | None:
-    """Decode the gradients that a rebuilt plan reuses from an interrupted step.
+    """Decode from `change` which gradients of the interrupted step the new plan reuses.
 
-    `numbers` has the indices of the plan's replicas.
+    `numbers` has the indices of the new plan's replicas.
     """
     if change.kept_gradients is None:
         return None
@@ -193,7 +196,7 @@ def _kept_gradients(base: Plan, change: PlanChange, numbers: Sequence[int]) -> K
 
 
 def _kept_of_base(base: Plan, step: int) -> dict[int, Kept]:
-    """Return the gradients that each replica has after computing `step` under the plan `base`."""
+    """Return, for each replica, the samples that its gradients of `step` cover under `base`."""
     return {
         number: Kept(number, base.generation, merged(share.kept + share.fresh))
         for number, share in base.shares(step)

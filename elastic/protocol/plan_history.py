@@ -24,17 +24,20 @@ this number."""
 
 
 def publication(plans: Mapping[int, Plan], plan: Plan) -> Adopt | PlanChange:
-    """Return the message that publishes `plan` to readers that have the earlier `plans`."""
+    """Return the message that announces `plan`, if possible as a difference from the last plan.
+
+    `plans` has the earlier plans, which the readers already know.
+    """
     change = difference(plans[max(plans)], plan) if plans else None
     return Adopt(plan) if change is None else change
 
 
 def rebuilt(whole: WholePlan | None, published: Iterable[Adopt | PlanChange]) -> dict[int, Plan]:
-    """Rebuild as many complete plans as possible from the published changes, by generation.
+    """Reconstruct the complete plans from the published messages, keyed by plan number.
 
-    A change applies to the previous plan, its base. Plans older than the complete plan `whole` may
-    lack their base, which is being deleted. Raises ValueError if a later plan lacks its base or has
-    the wrong digest.
+    Most messages hold only the difference from the previous plan. Reconstruction starts from the
+    complete plan `whole`. An older plan is skipped if its predecessor has already been deleted.
+    Raises ValueError if a newer plan lacks its predecessor or has the wrong digest.
     """
     plans = {} if whole is None else {whole.plan.generation: whole.plan}
     oldest = min(plans, default=0)

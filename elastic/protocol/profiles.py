@@ -59,10 +59,10 @@ class ProfileProgress(msgspec.Struct, frozen=True, tag="ProfileProgress", array_
 
     @property
     def pause(self) -> float:
-        """The time for which the profiler may hold the GIL.
+        """How long the profiler may freeze the rank, in units of `health.progress_initial_seconds`.
 
-        The unit is health.progress_initial_seconds. The rank neither trains nor answers during this
-        time. The export takes longer with more steps.
+        The profiler holds the GIL while it starts and while it exports the trace, so the rank
+        neither trains nor answers. The export takes longer with more steps.
         """
         if self.state is ProfileState.STOPPING:
             return max(1.0, self.steps / STEPS_PER_PAUSE)

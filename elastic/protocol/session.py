@@ -70,12 +70,15 @@ class Session:
         return self.committed + 1
 
     def start(self) -> Session:
-        """Begin the step, which adds to any gradients left from an interrupted attempt at it."""
+        """Begin the step. Gradients left from an interrupted attempt keep accumulating."""
         self._check("start", StepPoint.IDLE)
         return replace(self, point=StepPoint.COMPUTING, kept=0)
 
     def keep(self, generation: int) -> Session:
-        """Stop after the backward pass, and keep the gradients computed under plan `generation`."""
+        """Record that the rank stopped after its backward pass, and keeps its gradients.
+
+        `generation` is the number of the plan under which it computed them.
+        """
         self._check("keep", StepPoint.COMPUTING)
         return replace(self, kept=generation)
 
@@ -158,12 +161,12 @@ def step_progress(
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """The decision on how to resume after an interrupted step.
+    """The decision on where training continues after a failure interrupted a step.
 
-    Survivors that have not committed `resume_step - 1` apply that step with `vote`, the result of
-    its commit vote. All ranks then continue with `resume_step`. `redone` means that a survivor had
-    begun `resume_step`, and that this work is discarded. All survivors hold state in the layout of
-    plan `layout_generation`.
+    All ranks continue with `resume_step`. A rank that has not yet applied the previous step's
+    update first does so with `vote`, the result of that step's final all-reduce (the commit vote).
+    `redone` means that some rank had already begun `resume_step`, and that this work is discarded.
+    All surviving ranks hold their state sharded as in plan number `layout_generation`.
     """
 
     resume_step: int
@@ -182,11 +185,12 @@ class UnrecoverableStep(ValueError):
 
 
 def decide_resume(step_progresses: Sequence[StepProgress], counts: Sequence[int] = ()) -> Resume:
-    """Decide whether an interrupted step is applied or redone, from all survivors' reports.
+    """Decide from the surviving workers' reports whether an interrupted step is applied or redone.
 
-    There must be at least one report. The module's docstring explains the rules. Reports that
-    differ only in the TP slot may be given once, with the number of survivors for each in `counts`.
-    Raises UnrecoverableStep, which only a bug or lost state can cause.
+    The module's docstring explains the rules. There must be at least one report. Workers whose
+    reports are equal apart from their TP rank may share one report, and `counts` then has the
+    number of workers per report. Raises UnrecoverableStep, which only a bug or lost state can
+    cause.
     """
     survivors = list(zip(step_progresses, counts or [1] * len(step_progresses), strict=True))
     layout = max(s.layout_generation for s, _ in survivors)

@@ -42,7 +42,8 @@ class Holding(NamedTuple):
 class ShardMove(NamedTuple):
     """A transfer of optimizer state from the rank `source` to the rank `target`.
 
-    It covers the elements of the sharding units `atoms` that are in both ranks' optimizer shards.
+    `atoms` selects slices of the model, such as KV groups or MLP columns. Of these, only the
+    elements that lie in both ranks' optimizer shards are sent.
     """
 
     source: Holding
@@ -60,7 +61,7 @@ def shard_moves(plan: Plan, stage: int, rank: int) -> list[ShardMove]:
 
 
 def parts_by_replica(layout: ParallelLayout, holders: Holders) -> dict[int, OptimizerShard | None]:
-    """Return every replica's optimizer shard, as `ntp.layout.roles.part_of` does for one."""
+    """Map each replica to its optimizer shard (see `ntp.layout.roles.part_of`)."""
     count = len(holders)
     parts = {
         replica: OptimizerShard(n, count)
@@ -77,7 +78,7 @@ def parts_by_replica(layout: ParallelLayout, holders: Holders) -> dict[int, Opti
 def share_of(part: OptimizerShard | None) -> float:
     """Return the fraction of the optimizer state that a replica with this shard holds.
 
-    The fraction is 0 for a replica without optimizer state (a guest), and 1 for None, which means
+    The fraction is 0 for a replica without optimizer state. It is 1 if `part` is None, which means
     that the optimizer is not sharded.
     """
     return 1 if part is None else (part.number < part.count) / part.count
@@ -121,7 +122,10 @@ class Recut:
                     yield from (move for move in moves if move.source.rank == rank)
 
     def moves_to(self, rank: int, among: Iterable[int] | None = None) -> Iterator[ShardMove]:
-        """Yield the transfers to a rank. `among` limits the optimizer state to these old shards."""
+        """Yield the optimizer state transfers that `rank` receives during resharding.
+
+        If `among` is given, only the old optimizer shards with those numbers are considered.
+        """
         target, own = self.after.get(rank), self.before.get(rank)
         if target is None or (
             own and (self._kind(own), own.part) == (self._kind(target), target.part)
@@ -141,7 +145,7 @@ class Recut:
         )
 
     def _sources(self, target: Holding, number: int, turn: int) -> Iterator[tuple[Holding, Atoms]]:
-        """Yield each sender of old optimizer shard `number` to `target`, with what it sends."""
+        """Yield (sender, parts) for what `target` needs from the old optimizer shard `number`."""
         stock, kind = self._stock[number], self._kind(target)
         is_same_cut = kind in stock and target.part and target.part.count == self._count
         if is_same_cut and number != _number(target):
@@ -157,9 +161,9 @@ class Recut:
             )
 
     def _covering(self, kind: _Kind, offered: tuple[_Kind, ...]) -> list[tuple[_Kind, Atoms]]:
-        """Cover the TP shard `kind` with parts of the `offered` TP shards.
+        """Return which parts of the TP shard `kind` to take from each of the `offered` TP shards.
 
-        Each sharding unit (atom) comes from the first offered shard that contains it.
+        Each part comes from the first offered shard that contains it.
         """
         found: dict[_Kind, dict[Axis | None, tuple[Range, ...]]] = defaultdict(dict)
         for shards in self._maps[kind[0]].axes:

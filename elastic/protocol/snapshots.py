@@ -40,10 +40,11 @@ class HeldSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Guest(msgspec.Struct, frozen=True, array_like=True):
-    """The surviving GPUs of a replica or expert-parallel group that lost a GPU.
+    """A replica or expert-parallel group that lost a GPU and continues at a reduced TP degree.
 
-    All `replicas` run at the same reduced TP degree, and form a separate Megatron world without an
-    optimizer. Each replica runs `microbatches` microbatches of the job's largest global batch.
+    All `replicas` have the same TP degree. They form their own torch.distributed world, and have no
+    optimizer. `microbatches` is the number that each replica runs per step when the global batch is
+    at its largest.
     """
 
     replicas: tuple[int, ...]
@@ -88,7 +89,7 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def command(self) -> Update | None:
-        """The changes from `everstep update` that the ranks run with, even if not yet final."""
+        """The `everstep update` changes that apply under this plan, including those on trial."""
         return self.trial or self.update
 
     @property

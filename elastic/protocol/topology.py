@@ -25,7 +25,7 @@ class Member(NamedTuple):
 
     @property
     def life(self) -> int:
-        """The number, from 1, of the agent's registration (life) that started this worker."""
+        """How many times the node's agent had registered when it started this worker."""
         return (self.incarnation - 1) // INCARNATIONS_PER_LIFE + 1
 
     @property
@@ -54,7 +54,10 @@ Places = Mapping[Coordinate, Member]
 def changed_places(
     before: Mapping[int, Sequence[Assignment]], after: Mapping[int, Sequence[Assignment]]
 ) -> tuple[Places, Places]:
-    """Return the old and the new worker of each coordinate whose worker differs in two plans."""
+    """Compare two worker placements, and return the old and the new workers where they differ.
+
+    Both results map a position (replica, pipeline stage, TP rank) to its worker.
+    """
     old: dict[Coordinate, Member] = {}
     new: dict[Coordinate, Member] = {}
     for replica in {**before, **after}:

@@ -18,9 +18,10 @@ step time."""
 
 
 class Strength(NamedTuple):
-    """A plan's `throughput` relative to having all GPUs, and its `share` of the global batch.
+    """A plan's speed and batch size, as fractions of those of the job with all its GPUs.
 
-    The share that a step processes is below 1 only with `train.batch_tolerance`.
+    `throughput` is the fraction of the full speed. `share` is the fraction of the global batch that
+    a step processes, which is below 1 only with `train.batch_tolerance`.
     """
 
     throughput: float = 1.0
@@ -28,7 +29,7 @@ class Strength(NamedTuple):
 
     @property
     def has_all(self) -> bool:
-        """Whether the plan runs at full speed."""
+        """Whether the plan has the same throughput as the job with all its GPUs."""
         return self.throughput == 1.0
 
 

@@ -332,7 +332,10 @@ class JobStats:
             self.has_spares = self.workers > len(self.members)
 
     def _add_steps(self, lines: Sequence[StepLine]) -> None:
-        """Add step lines, and keep one time breakdown for each minute of the last hour."""
+        """Add lines of steps.jsonl to the statistics.
+
+        Once a minute, the time spent on each activity is also saved, and kept for an hour.
+        """
         self.line, at = lines[-1], lines[-1]["at"]
         self.last_at = max(self.last_at, at)
         self.time_breakdown.add_steps(lines)

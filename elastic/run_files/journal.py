@@ -151,7 +151,10 @@ class Recorder:
 
     @property
     def waits_since(self) -> int | None:
-        """The store revision of the oldest report that may be missing from the files, or None."""
+        """The key-value store revision from which a new controller must replay reports, or None.
+
+        It is the revision of the oldest report that may not have reached the run's files yet.
+        """
         known = (self._steps.waits_since, self._lines.since)
         return min((revision for revision in known if revision is not None), default=None)
 
@@ -185,12 +188,15 @@ class Recorder:
                         self._write_steps(self._steps.add_report(report, revision))
 
     def record_missed_faults(self, at: float, seen: object) -> None:
-        """Record the injected faults that `seen` reports and the previous leader did not write."""
+        """Journal the injected faults in the message `seen`, unless an earlier controller did."""
         for entry in fault_entries(seen):
             self._add_once(at, entry)
 
     def record_findings(self, at: float) -> None:
-        """Journal the damaged lines found on opening the files, and drop rolled-back step lines."""
+        """Handle the problems that were found when the run's files were opened.
+
+        Damaged lines are reported in the journal, and the lines of rolled-back steps are removed.
+        """
         for problem in self._damage:
             self._add_once(at, DamagedFileEntry(problem=problem))
         for generation, step in list(self._returns.items()):
@@ -304,7 +310,7 @@ class Recorder:
         return StepAssembler(plans, newest, discarded)
 
     def _discard_steps(self, at: float, generation: int, step: int) -> None:
-        """Discard `step` and all later steps, which the plan of `generation` repeats."""
+        """Record a rollback to `step` by plan number `generation`, and remove the undone steps."""
         earlier, void = self._steps.discard_steps(generation, step)
         self._write_steps(earlier)
         self.add_entry(at, TakenBackEntry(generation=generation, step=step, steps=void))

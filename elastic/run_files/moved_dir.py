@@ -48,7 +48,10 @@ class FollowedDir:
         return open_file(file)
 
     def _lead_to(self, now: Path) -> None:
-        """Link the old path to the directory's location `now`, unless another run uses it."""
+        """Replace the run directory's old path with a symbolic link to its new location, `now`.
+
+        Does nothing if another run uses the old path.
+        """
         path = self._path
         if now == path or (path / JOURNAL).exists() or (path / LOCK).exists():
             return

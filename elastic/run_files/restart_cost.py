@@ -118,9 +118,10 @@ def restart_cost(
 
 
 def _starts(entries: Sequence[JournalEntry]) -> Iterator[tuple[float, list[CheckpointEntry]]]:
-    """Yield the start time and the checkpoints of each launch of the job that got a plan.
+    """Yield the start time and the saved checkpoints of each launch of the job.
 
-    Node-local checkpoints do not count, because they are lost with their node.
+    Launches that ended before their first plan are skipped. Node-local checkpoints do not count,
+    because they are lost with their node.
     """
     launches: list[list[JournalEntry]] = []
     for entry in entries:

@@ -40,9 +40,10 @@ _NUMBERS = re.compile(r"0x[0-9a-f]+|[ \d]+")
 
 
 def mark_of(rank: int, generation: int, doing: str) -> str:
-    """Return the log line with which a rank marks that it `STARTS`, `RESTARTS` or `TRAINS`.
+    """Return the marker line that a rank logs when it starts, restarts or begins to train.
 
-    A rank knows that it restarts only if it loads its state from memory.
+    `doing` is `STARTS`, `RESTARTS` or `TRAINS`. A rank can tell a restart from a start only if it
+    loads its state from an in-memory snapshot.
     """
     return f"=== everstep: rank {rank} {doing} in generation {generation} ==="
 
@@ -103,9 +104,10 @@ class Repeats:
         return False
 
     def _is_argument(self, log: str, line: str) -> bool:
-        """Return whether a line belongs to Megatron's list of arguments.
+        """Return whether a log line is part of the argument list that Megatron prints at startup.
 
-        After a restart, rank 0 may be on another node, whose output has not seen that list.
+        Hiding repeated lines is not enough for this list: after a restart, rank 0 may print it on a
+        node that has not seen it before.
         """
         found = _ARGUMENTS.fullmatch(line)
         if found and line.startswith("-"):

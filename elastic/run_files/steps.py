@@ -94,10 +94,10 @@ class StepLine(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class CommittedStep:
-    """A committed step's line of steps.jsonl, with the additional facts that the journal needs.
+    """A finished step's line for steps.jsonl, plus the details that only the journal needs.
 
-    `replica_digests` covers the replicas that reported completely. `since` is the store revision of
-    the first report.
+    `replica_digests` has the weight checksums of the replicas whose ranks have all reported.
+    `since` is the key-value store's revision at the step's first report.
     """
 
     line: StepLine
@@ -177,8 +177,8 @@ class StepAssembler:
     def _plan_of(self, report: StepDone) -> Plan | None:
         """Return the plan under which a reported step ran.
 
-        A snapshot can carry steps whose plan is forgotten, or belongs to an earlier start of the
-        job. The oldest plan that loads the snapshot is used for those.
+        A step that was restored from a snapshot may name an unknown plan, such as one from an
+        earlier launch of the job. The oldest plan that loads the snapshot is then returned instead.
         """
         if report.generation in self._plans:
             return self._plans[report.generation]
@@ -266,10 +266,11 @@ class StepAssembler:
 
 
 def _replica_digests(plan: Plan, reports: Sequence[StepDone]) -> tuple[tuple[int, str], ...]:
-    """Return the weights digest of each replica whose ranks have all reported theirs.
+    """Return a checksum of each replica's weights, for the replicas whose ranks have all reported.
 
-    The ranks must also agree on the replicated tensors. With the distributed optimizer, there is
-    one digest for each copy of the optimizer state instead, and the owners' copy is the first.
+    A replica whose ranks disagree on the replicated tensors gets "differs-within-replica". With the
+    distributed optimizer, the result instead has one checksum per copy of the optimizer state:
+    first the primary copy, then its backups.
     """
     found: list[tuple[int, str]] = []
     by_member = {report.member: report for report in reports if report.sharded_digest is not None}
@@ -299,9 +300,10 @@ def _replica_digests(plan: Plan, reports: Sequence[StepDone]) -> tuple[tuple[int
 def _with_experts(
     plan: Plan, reports: Sequence[StepDone], dense: tuple[tuple[int, str], ...]
 ) -> tuple[tuple[int, str], ...]:
-    """Add the digests of the EP groups' expert weights to the digests of the dense weights.
+    """Extend the replicas' checksums of the dense weights to cover the expert weights too.
 
-    Each copy of the experts that differs from the first one adds another digest.
+    If the copies of the experts disagree, the result has an extra checksum for each differing
+    version.
     """
     if (
         not dense

@@ -107,7 +107,7 @@ _AFTER_PHASE = {
 
 
 class _Mark(NamedTuple):
-    """The moment `at` which the job switched to the activity `state`, such as recovering.
+    """A record that the job switched to an activity (`state`), such as recovery, at time `at`.
 
     If a new plan caused the switch, `dropped` is the fraction of the preceding work that was
     discarded.
@@ -119,10 +119,10 @@ class _Mark(NamedTuple):
 
 
 class _Generation(NamedTuple):
-    """The properties of a plan that affect how the time of its steps is accounted.
+    """The properties of a plan that are needed to classify the time of its steps.
 
     `size` is the number of replicas, or 0 in a job of fixed size. `defers` says whether a step may
-    defer samples to the next one.
+    run a smaller batch and leave the remaining samples to the next step.
     """
 
     strength: Strength = Strength()
@@ -143,9 +143,10 @@ class _Workload(NamedTuple):
 
 
 class _Commit(NamedTuple):
-    """A committed step whose time has not been assigned to activities yet.
+    """A finished step whose time has not been classified (as training, recovery and so on) yet.
 
-    At the end of a run, `step` is None, and the work after the last step counts as `rest`.
+    A `step` of None marks the end of the run. The work after the last step then counts as the
+    activity `rest`.
     """
 
     at: float
@@ -353,9 +354,10 @@ class TimeBreakdown:
         self._state = State.STARTUP
 
     def _stall(self, step: int, seconds: float) -> None:
-        """Record that a save blocked `step`, whose time may already be accounted for.
+        """Reclassify `seconds` of `step` as checkpoint time, because a save blocked the step.
 
-        The stall is taken first from the time by which the step exceeded its full-speed time.
+        The seconds are taken first from the step's lost time, and then from its productive time. If
+        the step's time is not classified yet, the seconds are remembered until it is.
         """
         if step < len(self._worth[WORK]):
             for state in reversed(WORTH):
@@ -364,7 +366,10 @@ class TimeBreakdown:
             self._stalls[step] = self._stalls.get(step, 0.0) + seconds
 
     def _move(self, step: int, source: State, target: State, most: float) -> float:
-        """Reassign up to `most` seconds of a past step to another activity, and return how many."""
+        """Reclassify up to `most` seconds of a past step from the activity `source` to `target`.
+
+        Returns the number of seconds that were reclassified.
+        """
         moved = min(most, self._worth[source][step])
         self._worth[source][step] -= moved
         self._totals[source] -= moved
@@ -372,7 +377,7 @@ class TimeBreakdown:
         return float(moved)
 
     def _discard_steps(self, step: int) -> None:
-        """Count the committed steps from `step` on as redo, because they are repeated."""
+        """Reclassify the time of `step` and all later steps as redone work, after a rollback."""
         self._settle_next(None)
         for state, worth in self._worth.items():
             lost = math.fsum(worth[step:])
@@ -384,13 +389,16 @@ class TimeBreakdown:
     # Settling.
 
     def _settle_next(self, following: _Commit | None) -> None:
-        """Account for the time up to the pending commit, and make `following` the pending one."""
+        """Classify the time of the step that was held back, and hold back `following` instead.
+
+        The latest step is held back because journal entries about it may still arrive.
+        """
         if self._next is not None:
             self._settle(self._next)
         self._next = following
 
     def _settle(self, commit: _Commit) -> None:
-        """Assign all time up to this commit to activities."""
+        """Classify the time up to the end of this step as training, recovery, startup and so on."""
         until = max(commit.at, self._settled_to)
         if self.late_steps and commit.step is not None and commit.at < self._settled_to:
             # A snapshot carried this step over from the previous start, whose time is settled.
@@ -427,9 +435,9 @@ class TimeBreakdown:
             self._take_out_warm_up()
 
     def _take_out_warm_up(self) -> None:
-        """Count as slow the time by which the first steps exceeded the full-speed step time.
+        """Reclassify the warm-up overhead of the first steps from productive to slow time.
 
-        Those steps had nothing to be compared with, and may have compiled kernels.
+        The normal step time was not known when those steps ran, and they may have compiled kernels.
         """
         worth = self._worth[WORK]
         for step in range(self._first_step, len(worth)):
@@ -438,7 +446,10 @@ class TimeBreakdown:
             )
 
     def _is_plain(self, commit: _Commit) -> bool:
-        """Return whether a step directly follows those already accounted, as nearly all do."""
+        """Return whether this is simply the next training step, with no pause or event before it.
+
+        That is true of nearly all steps.
+        """
         is_next = self._state is WORK and commit.step == len(self._worth[WORK])
         is_known = commit.workload == self._workload and self._speed.steps >= WARM_STEPS
         pauses = commit.valid_seconds or commit.save_seconds
@@ -451,7 +462,10 @@ class TimeBreakdown:
         return productive
 
     def _settle_work(self, commits: Iterable[float], strength: Strength) -> None:
-        """Account for the time of uninterrupted steps, given the times of their commits."""
+        """Split the time of consecutive, uninterrupted steps into productive and lost time.
+
+        `commits` has the time at which each step ended.
+        """
         times = [self._settled_to, *commits]
         if times != sorted(times):
             times = list(accumulate(times, max))
@@ -531,6 +545,9 @@ def time_breakdown_of(entries: Sequence[JournalEntry], steps: Iterable[StepLine]
 
 
 def _finished(spans: Sequence[tuple[State, float]]) -> list[tuple[State, float]]:
-    """Return the (activity, seconds) spans, with the last training span extended to the end."""
+    """Merge the last training interval in `spans` with all later intervals, as training time.
+
+    Each interval is a pair of an activity and its seconds.
+    """
     last = max((index for index, span in enumerate(spans) if span[0] is WORK), default=0)
     return [*spans[:last], (WORK, sum(seconds for _, seconds in spans[last:]))]

@@ -22,10 +22,10 @@ MOST_WAITING_BYTES = 16 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True, eq=False)
 class WaitingLine:
-    """A journal or step line that is waiting to be written to `file`.
+    """A line of the journal or of steps.jsonl that is waiting to be written to `file`.
 
-    The line can be recreated from the store's changes since the revision `since`. That is None if
-    the line does not come from the store.
+    If the line is lost, replaying the key-value store from revision `since` recreates it. `since`
+    is None for a line that does not come from the store.
     """
 
     file: LineFile
@@ -78,10 +78,10 @@ class LineWriter:
 
     @property
     def since(self) -> int | None:
-        """The oldest store revision whose lines are not safely written, or None if all are.
+        """The key-value store revision from which all unwritten lines can be recreated, or None.
 
-        The latest step line never counts as safe, because it may turn out to be only partly
-        written.
+        The latest line of steps.jsonl always counts as unwritten, because it may turn out to be
+        incomplete on disk.
         """
         with self._lock:
             lines = (item for item in self._lines if isinstance(item, WaitingLine))

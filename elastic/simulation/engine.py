@@ -72,7 +72,10 @@ def simulate(
 
 @dataclass(slots=True)
 class _Stretch:
-    """The training time since a rollback, and the time that its work would take at full speed."""
+    """A period of training between two rollbacks.
+
+    `seconds` is its length, and `work` is the time that the same steps would take at full speed.
+    """
 
     seconds: float = 0.0
     work: float = 0.0
@@ -106,9 +109,10 @@ class _Run:
         return self._result()
 
     def _note(self, simultaneous: Iterable[Change]) -> list[Failure]:
-        """Tell the recovery policy of failures and repairs, and return the failures of busy GPUs.
+        """Apply simultaneous failures and repairs, and return the failures that hit a GPU in use.
 
-        A layout says only how many GPUs are idle, so those with the highest numbers count as idle.
+        The simulation knows only how many GPUs are idle, so it treats the highest-numbered GPUs as
+        the idle ones.
         """
         at_work, hits = self._layout.gpus + self._gpus_out, []
         for _, block, before, after, failure in simultaneous:

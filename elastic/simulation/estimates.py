@@ -32,9 +32,9 @@ from everstep.elastic.simulation.scenario import Scenario
 class EverstepEstimate:
     """An estimate of the replicas' TP degrees and throughput after failures, on everstep's loop.
 
-    A replica runs at the TP degree of its pipeline stage with the fewest GPUs. A spare node
-    replaces only a TP group that has no GPU left. For the other empty groups, replicas are dropped,
-    and their healthy groups fill the gaps.
+    A replica's TP degree is the GPU count of its smallest pipeline stage. Spare nodes replace only
+    TP groups that have lost all their GPUs. When the spares run out, replicas are dropped, and
+    their healthy TP groups replace the lost ones.
     """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
@@ -100,18 +100,19 @@ def rank_of(shape: JobShape, gpu: int) -> tuple[int, int, int]:
 
 @lru_cache(maxsize=4)
 class _EverstepChoice:
-    """The best layout for given counts of reduced-TP replicas, cached across a job's seeds."""
+    """A cached search for the fastest layout on everstep's loop, shared by all random seeds."""
 
     def __init__(self, shape: JobShape) -> None:
         self._shape, self._model = shape, throughput_model(shape, {})
         self.best = cache(self._best)
 
     def _best(self, dropped: int, split: int, slots: int, at_most: tuple[int, ...]) -> Layout:
-        """Return the best layout for these counts of dropped and reduced-TP replicas.
+        """Return the fastest layout, given how many replicas are dropped or at each TP degree.
 
-        One of the `dropped` replicas may run at the TP degree `split`. Of the others, `at_most[d]`
-        have a degree of `d` or less. If TP groups may span nodes, `slots` is the number of slots
-        that the healthy GPUs can fill, each of which is one TP rank in every stage.
+        `dropped` counts the dropped replicas. If `split` is not 0, one of them runs after all, at
+        TP degree `split`. `at_most[d]` counts the other replicas whose TP degree is `d` or less. If
+        TP groups may span nodes, `slots` is the highest sum of TP degrees that the healthy GPUs
+        allow.
         """
         shape, replicas, left = self._shape, Counter[int](), self._shape.replicas - dropped
         for degree, count in enumerate((*at_most, left)):
@@ -157,7 +158,7 @@ class MegatronEstimate:
     """An estimate of the replicas' TP degrees and throughput after failures, on Megatron's loop.
 
     Every plan regroups all healthy GPUs into as many replicas at full TP as possible, and forms
-    reduced-TP guests from the rest. A TP group takes its GPUs from one scale-up domain.
+    reduced-TP replicas from the rest. A TP group takes its GPUs from one scale-up domain.
     """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
@@ -172,9 +173,9 @@ class MegatronEstimate:
         self._domains[after] += 1
 
     def layouts(self) -> Layouts:
-        """Return the current layout as both the immediate and the final layout after a failure.
+        """Return the estimated layout after the failures so far, as both fields of `Layouts`.
 
-        Megatron's loop needs no follow-up plan.
+        On Megatron's loop, the first plan after a failure is already the final one.
         """
         shape, domains = self._shape, +self._domains
         together = rules_of(shape).replicas_together
@@ -190,10 +191,11 @@ class MegatronEstimate:
 
 
 def _take(domains: Counter[int], degree: int, groups_each: int, most: int) -> int:
-    """Form up to `most` replicas of `groups_each` TP groups each, and return their number.
+    """Form up to `most` replicas from the free GPUs in `domains`, and return how many were formed.
 
-    A TP group has `degree` GPUs, which are removed from the scale-up `domains` that have the
-    fewest.
+    Each replica needs `groups_each` TP groups of `degree` GPUs. `domains` counts the scale-up
+    (NVLink) domains by their number of free GPUs, and is updated. The domains with the fewest free
+    GPUs are used first.
     """
     made = min(most, sum(gpus // degree * n for gpus, n in domains.items()) // groups_each)
     groups = made * groups_each
@@ -210,7 +212,7 @@ def _take(domains: Counter[int], degree: int, groups_each: int, most: int) -> in
 
 @lru_cache(maxsize=4)
 class _MegatronChoice:
-    """The choice of the reduced-TP guests that run, cached across a job's seeds."""
+    """A cached choice of the reduced-TP replicas on Megatron's loop, shared by all random seeds."""
 
     def __init__(self, shape: JobShape, lowest_degree: int) -> None:
         sizes = (size for size in allowed_sizes(shape) if size.degree >= lowest_degree)
@@ -219,10 +221,9 @@ class _MegatronChoice:
         self._shape, self.best = shape, cache(self._best)
 
     def _best(self, whole: int, possible: tuple[tuple[GuestSize, int], ...]) -> Layout:
-        """Return the layout that reaches the best speed with the fewest reduced-TP guests.
+        """Return the fastest layout, using no more reduced-TP replicas than that speed needs.
 
-        The best speed is that with all guests that fit. If the guests gain too little, the layout
-        has none.
+        The layout has no reduced-TP replicas at all if they add too little throughput.
         """
         shape, guests = self._shape, [size for size, count in possible for _ in range(count)]
         if whole < fewest_replicas(shape) or whole_memory_problem(shape, whole):

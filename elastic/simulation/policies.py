@@ -108,7 +108,7 @@ class EverstepLoop(Strategy):
 class MegatronLoop(Strategy):
     """The policy of Megatron's loop: all ranks restart from a snapshot in host memory.
 
-    Replicas that lost a GPU may continue as reduced-TP guests.
+    Replicas that lost a GPU may continue at a reduced TP degree.
     """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
@@ -184,7 +184,7 @@ class WholeReplicas(Strategy):
         return Layout.of(shape, Counter({shape.tensor: replicas}), throughput)
 
     def grows(self, present: Layout, possible: Layout) -> bool:
-        """Return whether adding replicas pays off before the next failure restarts the job."""
+        """Return whether to add replicas now, instead of at the restart after the next failure."""
         return possible.throughput - present.throughput > self._least_gain
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
@@ -220,7 +220,7 @@ def why_not(scenario: Scenario, policy: Policy) -> str:
 
 
 def layout_after(scenario: Scenario, policy: Policy, lost: Iterable[int]) -> Layout:
-    """Return the layout of a job that has lost these GPUs, if resharding costs nothing."""
+    """Return the layout that `policy` chooses without the `lost` GPUs, ignoring recovery costs."""
     job = strategy(replace(scenario, costs=FREE), policy)
     failures = [Failure(0, gpu, 1, inf) for gpu in lost]
     for _, block, before, after, _ in changes(scenario, failures, job.block):

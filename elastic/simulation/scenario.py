@@ -29,11 +29,13 @@ class Policy(StrEnum):
 
 
 class Batch(StrEnum):
-    """The handling of the global batch while replicas are missing.
+    """What happens to the global batch size while a simulated job lacks replicas.
 
-    With SHRINK, the policies DROP and RESTART shrink the batch with the replicas. With KEEP, they
-    run more microbatches instead. With PAUSE, no policy trains below full speed, including
-    everstep's.
+    - SHRINK: Under the recovery policies DROP and RESTART, the batch shrinks in proportion to the
+      replicas.
+    - KEEP: Under those policies, the remaining replicas run more microbatches.
+    - PAUSE: Under every policy, including everstep's, training pauses until it can run at full
+      speed.
     """
 
     SHRINK = "shrink"
@@ -178,7 +180,10 @@ class Scenario:
 
 
 def megatron_twin(shape: JobShape) -> JobShape:
-    """Describe the same job for Megatron's loop, without model sizes and allowing any TP degree."""
+    """Convert a job description for everstep's loop into one for Megatron's loop.
+
+    The result has no model sizes, and allows replicas to continue at any reduced TP degree.
+    """
     together, context = (
         (shape.ep_groups.size, shape.ep_groups.context) if shape.ep_groups else (1, 1)
     )

@@ -25,10 +25,10 @@ InfiniteHBD trace is 2.3%."""
 
 
 class Check(NamedTuple):
-    """The planned, simulated and estimated layouts of a job that lacks the `lost` GPUs.
+    """Three predictions of a job's layout after it loses the `lost` GPUs, for comparison.
 
-    All three are for the same training loop. `planned` is the real planner's, and `simulated` is
-    the one that this job's simulation uses.
+    `planned` comes from the real planner, and `estimated` from the fast approximation. `simulated`
+    is the layout that this job's simulation uses. All three are for the training loop `loop`.
     """
 
     loop: Policy
@@ -74,10 +74,10 @@ def _random_state(scenario: Scenario, random: Generator) -> frozenset[int]:
 
 
 def _last_plan(shape: JobShape, planner: Planner, lost: frozenset[int]) -> Layout:
-    """Return the layout after all plans that the controller of everstep's loop asks for.
+    """Return the layout that a job on everstep's loop settles on after losing the `lost` GPUs.
 
-    One plan handles the failures, one uses the workers that are then idle, and one moves the
-    failures into fewer replicas.
+    The controller makes up to three plans. The first handles the failures, the second uses the
+    workers that are then idle, and the third concentrates the missing GPUs in fewer replicas.
     """
     everyone, workers, homes = planner.workers(), planner.workers(lost), planner.homes
     full = plan_generation(shape, Situation(1, everyone, Answers(), {}, "", homes))

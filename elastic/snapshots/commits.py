@@ -21,7 +21,10 @@ SLOTS = 3
 
 
 class Commits:
-    """Which of one rank's snapshots are committed, under one plan. A step identifies a snapshot."""
+    """One rank's record of its pending and committed (safely copied) snapshots, under one plan.
+
+    Snapshots are identified by their step numbers.
+    """
 
     def __init__(self) -> None:
         self.committed: int | None = None

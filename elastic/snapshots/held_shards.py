@@ -22,7 +22,7 @@ Content = TypeVar("Content")
 
 
 class SlotId(NamedTuple):
-    """The ID of one of the `commits.SLOTS` snapshot buffers that a rank has under one plan."""
+    """The ID of a snapshot buffer. Each rank has `commits.SLOTS` such buffers per plan."""
 
     generation: int
     rank: int
@@ -95,7 +95,7 @@ class HeldShards(Generic[Content]):
         }
 
     def admit(self, generation: int) -> None:
-        """Raise Refused if the ranks of plan `generation` may not write snapshots any more."""
+        """Raise Refused if a newer plan has replaced the writer's plan, number `generation`."""
         if generation < self.generation:
             raise Refused(
                 f"generation {generation} is over, because generation {self.generation} was "
@@ -103,9 +103,9 @@ class HeldShards(Generic[Content]):
             )
 
     def fence(self, generation: int) -> tuple[HeldSnapshot, ...]:
-        """Block writes by ranks of plans before `generation`, and return their snapshots.
+        """Reject further writes from plans older than number `generation`.
 
-        The oldest snapshot comes first.
+        Returns the snapshots that this node holds from those plans, the oldest first.
         """
         self.generation = max(self.generation, generation)
         ranks: dict[tuple[SnapshotId, int], set[int]] = {}
@@ -115,7 +115,7 @@ class HeldShards(Generic[Content]):
         return tuple(HeldSnapshot(*key, tuple(sorted(ranks[key]))) for key in sorted(ranks))
 
     def keep(self, generation: int, *kept: SnapshotId | None) -> None:
-        """Drop the snapshots taken under plans before `generation`, except `kept`."""
+        """Drop the snapshots of plans older than number `generation`, except those in `kept`."""
         if generation < self.generation:
             # This plan is stale. The next plan may rely on any snapshot that was reported since.
             return

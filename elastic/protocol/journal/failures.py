@@ -72,7 +72,7 @@ class WorkerStack(Struct, frozen=True, kw_only=True):
 class HangEntry(JournalEntry, frozen=True, kw_only=True, tag="hang"):
     """Training hangs, and the workers that cause the hang were identified.
 
-    On Megatron's loop, the ranks of reduced-TP guest replicas are numbered after Megatron's ranks.
+    On Megatron's loop, the ranks of reduced-TP replicas are numbered after Megatron's ranks.
     """
 
     cause: str

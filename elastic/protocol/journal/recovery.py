@@ -204,13 +204,12 @@ class TakenBackEntry(JournalEntry, frozen=True, kw_only=True, tag="taken_back"):
 
 
 class CalibratedEntry(JournalEntry, frozen=True, kw_only=True, tag="calibrated"):
-    """Measured step times differed from the plan's estimate by over 5 %, and the estimate was
-    corrected.
+    """The plan's estimate was corrected, because measured step times differed from it by over 5 %.
 
     On everstep's loop, a new leader measures again. On Megatron's loop, the median of 20 steps with
-    reduced-TP guest replicas is compared with 20 earlier steps without guests, at the full batch
-    size and without stragglers, evaluations or saves. That correction survives a change of leader,
-    ends when all GPUs are back, and is withdrawn if the new plan is no faster.
+    reduced-TP replicas is compared with 20 earlier steps without them, at the full batch size and
+    without stragglers, evaluations or saves. That correction survives a change of leader, ends when
+    all GPUs are back, and is withdrawn if the new plan is no faster.
     """
 
     generation: int

@@ -32,10 +32,11 @@ from everstep.health.liveness import Stalled
 
 
 class ForkServerLost(msgspec.Struct, frozen=True, tag="ForkServerLost", array_like=True):
-    """A report that an agent's fork server exited, for the `number`-th time since it registered.
+    """A report that a node's fork server, the process that starts its workers, has exited.
 
-    `life` is the number of that registration. Running workers are not affected, but no new worker
-    starts until `ForkServerReady`.
+    Running workers are not affected, but no new worker starts until `ForkServerReady`. `life`
+    counts the registrations of the node's agent, and `number` counts these exits since the latest
+    one.
     """
 
     node: int
@@ -207,7 +208,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag="NodeReport", array_like=True)
 
 
 class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
-    """A summary of a worker's reports under the plan that it is switching to or running."""
+    """A summary of what a worker has reported since it began to switch to its current plan."""
 
     member: Member
     generation: int

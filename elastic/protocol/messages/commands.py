@@ -52,8 +52,8 @@ class Fence(msgspec.Struct, frozen=True, tag="Fence", array_like=True):
     """The order to kill a worker. Key ``commands/fence/<device>``.
 
     `kind` is the type of the failure, and `evidence` describes what the worker did. A worker that
-    is to be killed as hung is spared if it has answered the latest order to stop (`Quiesce`),
-    unless the hang `is_certain`.
+    is only suspected of hanging (`is_certain` is false) is not killed if it has answered the latest
+    order to stop (`Quiesce`).
     """
 
     member: Member
@@ -83,8 +83,8 @@ class Stop(msgspec.Struct, frozen=True, tag="Stop", array_like=True):
 class SaveRequested(msgspec.Struct, frozen=True, tag="SaveRequested", array_like=True):
     """The order to save a checkpoint after the next committed step. Key ``commands/save/<tier>``.
 
-    The order applies to workers of plan `generation` whose latest save is of step `after` or
-    earlier.
+    Only workers that run plan number `generation` obey the order, and only if they have not already
+    saved a step later than `after`.
     """
 
     generation: int

@@ -166,18 +166,19 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
 
     @property
     def finalized(self) -> Finalized | None:
-        """The report that this step's checkpoint is complete, if this step report implies so.
+        """The `Finalized` (checkpoint complete) report that this step report implies, or None.
 
-        It substitutes for the worker's own `Finalized` report, which a failure may prevent.
+        It is needed because a failure may keep the worker from sending the real `Finalized` report.
         """
         checkpoint = CheckpointId(self.step, self.generation)
         return Finalized(checkpoint, self.member, 0) if self.is_saved and self.awaited else None
 
     def is_of_guest(self, plan: Plan | None) -> bool:
-        """Return whether a reduced-TP guest replica of `plan` sent this report.
+        """Return whether this report comes from a reduced-TP replica of `plan` on Megatron's loop.
 
-        A guest's timings do not represent the step. If a step was restored from a snapshot, a new
-        worker reports it under the old replica.
+        The timings of such a replica are not representative of the step. The sender is checked as
+        well as the replica number, because a new worker reports steps restored from a snapshot
+        under their original replica number.
         """
         if plan is None or self.awaited or self.member not in plan.guest_members:
             return False
@@ -240,11 +241,12 @@ class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", arra
 
 
 class GuestsRefused(msgspec.Struct, frozen=True, tag="GuestsRefused", array_like=True):
-    """A report that the model cannot run as a reduced-TP guest replica on Megatron's loop.
+    """A report that the model cannot run at a reduced TP degree on Megatron's loop.
 
-    `reason` says why. A rank of a replica at full TP sends the report after building the model, and
-    continues. A guest sends the report if it raises an exception before its first gradient or runs
-    out of memory. The guest's worker is then ready for another plan, as after `ScriptRaised`.
+    `reason` says why. A rank of a full-TP replica sends the report after building the model, and
+    continues. A rank of a reduced-TP replica sends it if it raises an exception before its first
+    gradient or runs out of memory. That rank's worker is then ready for another plan, as after
+    `ScriptRaised`.
     """
 
     generation: int
