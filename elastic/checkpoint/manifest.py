@@ -77,7 +77,7 @@ class Tier(StrEnum):
 
 
 class CheckpointId(NamedTuple):
-    """A checkpoint's ID: its last committed step, and the plan generation that saved it."""
+    """A checkpoint's ID: its last committed step, and the recovery generation that saved it."""
 
     step: int
     generation: int
@@ -105,7 +105,7 @@ def checkpoint_id(folder: str) -> CheckpointId | None:
 
 
 def shard_file(stage: int, writer: SlotRef) -> str:
-    """Return the file name of the checkpoint shard of one pipeline stage, replica and TP slot."""
+    """Return the file name of the checkpoint shard of one pipeline stage, replica and TP rank."""
     return f"s{stage}-r{writer.replica}-t{writer.slot}.distcp"
 
 
@@ -117,7 +117,7 @@ def index_file(shard: str) -> str:
 def newest_first(ids: Iterable[CheckpointId]) -> list[CheckpointId]:
     """Sort checkpoints in the order in which a job should try to resume from them.
 
-    The plan generation is compared first, because it only grows. A later generation may have
+    The recovery generation is compared first, because it only grows. A later generation may have
     resumed from an older step, and checkpoints saved beyond that step belong to an abandoned
     history.
     """
@@ -252,7 +252,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def id(self) -> CheckpointId:
-        """The checkpoint's step, and the plan generation that saved it."""
+        """The checkpoint's step, and the recovery generation that saved it."""
         return CheckpointId(self.step, self.generation)
 
     @property

@@ -33,10 +33,11 @@ class FolderTaken(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """A job as the owner of the directory `folder`.
+    """A job's exclusive claim on the directory `folder`, which keeps other jobs from writing there.
 
     `name` is the same in all processes of the job, and `who` describes the job in messages. A
-    directory that cannot be written or read has no owner, so that storage errors end no job.
+    directory that cannot be written or read counts as unclaimed, so a storage error does not end
+    the job.
     """
 
     folder: str

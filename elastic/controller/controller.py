@@ -4,7 +4,7 @@ The controller receives events with the current time, and returns actions (effec
 to perform. `TABLE` has the handler for each phase and event, and `elastic.controller.phases` has
 the transitions between phases. docs/protocol.md shows both tables.
 
-A job starts in QUIESCING as plan generation 1, in which all workers are awaited and none has to
+A job starts in QUIESCING as recovery generation 1, in which all workers are awaited and none has to
 stop. Every decision is in the store before anyone acts on it. So a new leader can continue from the
 store, whichever phase the previous leader was lost in (`Controller.begin`).
 """
@@ -145,7 +145,7 @@ class Controller:
 
     @property
     def generation(self) -> int:
-        """The number of the newest plan generation, which may not have its plan yet."""
+        """The number of the newest recovery generation, which may not have its plan yet."""
         return self._job.generation
 
     @property

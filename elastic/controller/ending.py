@@ -38,7 +38,8 @@ class Ending:
     deadline: float
     """The time at which the job ends even without its final checkpoint."""
     asked_in: int = 0
-    """The latest plan generation whose workers were asked for the final checkpoint, at `asked_at`.
+    """The latest recovery generation whose workers were asked for the final checkpoint, at
+    `asked_at`.
     """
     asked_at: float = math.inf
     is_noted: bool = False

@@ -1,4 +1,4 @@
-"""The controller's state of a job, and how the job moves from one plan generation to the next.
+"""The controller's state of a job, and how the job moves from one recovery generation to the next.
 
 This module is pure. A generation is the period during which one plan applies. The controller
 announces a new generation, the workers stop (quiesce), the controller makes a plan, and the workers

@@ -21,7 +21,7 @@ from everstep.elastic.protocol.messages import Finalized, StepDone
 
 
 def journaled_checkpoints(journaled: Journaled) -> list[CheckpointId]:
-    """Return the checkpoints in the journal, ordered by step and then by plan generation."""
+    """Return the checkpoints in the journal, ordered by step and then by recovery generation."""
     saves = (entry for entry in journaled.of(CheckpointEntry) if entry.tier == Tier.SHARED)
     return sorted(CheckpointId(entry.step, entry.generation) for entry in saves)
 

@@ -19,7 +19,7 @@ from everstep.ntp.layout.groups import Coordinate
 class Membership:
     """The job's agents, and the ready worker of each GPU.
 
-    `homes` has the preferred GPU of each position (replica, pipeline stage, TP slot), and all other
+    `homes` has the preferred GPU of each position (replica, pipeline stage, TP rank), and all other
     GPUs are spares. `changes` is a counter that increases whenever a worker becomes ready or is
     lost, or a node begins to drain or is asked to. `idle` has the ready workers that have no work,
     as of the last `set_active`.

@@ -22,7 +22,8 @@ from everstep.health.events import DeviceId
 
 @dataclass(slots=True)
 class ScriptError:
-    """A script's exception at one step, with the plan generations and GPUs in which it occurred."""
+    """A script's exception at one step, with the recovery generations and GPUs in which it
+    occurred."""
 
     step: int
     text: str
@@ -71,7 +72,7 @@ class ScriptErrors:
                 self._error(entry.step, entry.error).generations.add(entry.generation)
 
     def raised_in(self, generation: int) -> list[ScriptError]:
-        """Return the script errors of one plan generation, with the most frequent one first."""
+        """Return the script errors of one recovery generation, with the most frequent one first."""
         errors = (error for error in self._errors.values() if generation in error.generations)
         return sorted(errors, key=lambda error: (-len(error.generations), error.step, error.text))
 

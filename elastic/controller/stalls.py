@@ -23,7 +23,8 @@ from everstep.health.liveness import Stalled
 class Stalls:
     """The nodes' reports that all their workers are waiting (stalls), which reveal a deadlock.
 
-    Only stalls in the watched plan generation count. `now` is a reading of one clock, in seconds.
+    Only stalls in the watched recovery generation count. `now` is a reading of one clock, in
+    seconds.
     """
 
     def __init__(self) -> None:

@@ -31,7 +31,7 @@ class Kind(NamedTuple):
 
     kind: str
     target: str = "slot"
-    """The type of the fault's target: a worker (TP slot), a node or the name of a component."""
+    """The type of the fault's target: a worker (TP rank), a node or the name of a component."""
     event: type[JournalEntry] = FailureEntry
     """The journal entry that shows that the job detected the fault."""
     needs: tuple[str, ...] = ("replicas",)

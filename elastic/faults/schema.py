@@ -233,7 +233,7 @@ SECONDS: Final = "must be a number of seconds"
 
 @validated(frozen=True, slots=True, config=NO_OTHERS)
 class SlotTarget:
-    """A fault's target that is one worker, given by its replica, TP slot and pipeline stage."""
+    """A fault's target that is one worker, given by its replica, TP rank and pipeline stage."""
 
     replica: Whole
     slot: Whole

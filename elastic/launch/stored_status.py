@@ -132,7 +132,7 @@ def _condition(
 
 
 def _vacant(plan: Plan) -> tuple[str, ...]:
-    """Return the (replica, stage, TP slot) coordinates in the plan's layout that have no worker."""
+    """Return the (replica, stage, TP rank) coordinates in the plan's layout that have no worker."""
     return tuple(
         str(Coordinate(replica.replica, stage, slot))
         for replica in plan.layout.replicas

@@ -45,7 +45,7 @@ from everstep.ntp.reshard.plan import Move
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """The number of parameters that one TP slot sends to another, over all pipeline stages."""
+    """The number of parameters that one TP rank sends to another, over all pipeline stages."""
 
     source: SlotRef
     target: SlotRef
@@ -153,11 +153,11 @@ class Forecast:
         return max(before.values()), max(after.values())
 
     def sent(self) -> dict[SlotRef, int]:
-        """Return the number of parameters that each TP slot sends during resharding."""
+        """Return the number of parameters that each TP rank sends during resharding."""
         return _totals((transfer.source, transfer.elements) for transfer in self.transfers)
 
     def received(self) -> dict[SlotRef, int]:
-        """Return the number of parameters that each TP slot receives during resharding."""
+        """Return the number of parameters that each TP rank receives during resharding."""
         return _totals((transfer.target, transfer.elements) for transfer in self.transfers)
 
 
@@ -361,7 +361,7 @@ def _least(sizes: Sequence[AtomSizes], before: Plan, after: Plan) -> int:
 
 
 def slot_bytes(shape: JobShape, plan: Plan, element: ElementBytes) -> dict[SlotRef, int]:
-    """Return the bytes of training state that each TP slot holds in its largest pipeline stage."""
+    """Return the bytes of training state that each TP rank holds in its largest pipeline stage."""
     parts, experts, found = parts_by_replica(plan.layout, plan.holders), plan.experts, {}
     known: dict[tuple[int, int, int, float | None], int] = {}
 

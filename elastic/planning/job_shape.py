@@ -1,7 +1,7 @@
 """The description of a job and its cluster that the planner works with. Pure.
 
 `JobShape` describes the job, and `home_devices` gives the preferred GPU of each position (replica,
-pipeline stage, TP slot). Failures change neither of them.
+pipeline stage, TP rank). Failures change neither of them.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class PlacementRules:
     """Whether a worker on another node may replace a lost rank of a TP group that still has others.
     """
     least_gain: float = 0.02
-    """The throughput that a plan must gain to take a working GPU from its TP slot, as a fraction of
+    """The throughput that a plan must gain to take a working GPU from its TP rank, as a fraction of
     the throughput of one replica at full TP."""
     device_memory_bytes: int = 0
     """The memory of each GPU that the model's state may use. 0 means unlimited."""
@@ -122,7 +122,7 @@ class MegatronRules:
     """The checkpoint in the run's own --save directory from which the job resumes.
 
     With None, the job starts as the script's flags say. The checkpoint is assigned the journal's
-    latest plan generation, so that only rollbacks in later generations can discard it."""
+    latest recovery generation, so that only rollbacks in later generations can discard it."""
     snapshot_on_disk: SnapshotId | None = None
     """The snapshot that the job loads instead of `saved`, if the agents wrote one to disk that is
     newer than every checkpoint."""

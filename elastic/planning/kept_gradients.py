@@ -1,6 +1,6 @@
 """The gradients that survive an interrupted step, and the split of its other samples. Pure.
 
-A replica keeps its gradients if all its workers report gradients from the same plan generation
+A replica keeps its gradients if all its workers report gradients from the same recovery generation
 (`elastic.protocol.session`) and the replica has not changed since. Its workers must have the same
 positions and layout in three plans: that generation's plan, the plan of the state, and the new
 plan. A worker discards its gradients when it adopts a plan that does not keep them, so it never

@@ -38,7 +38,7 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 
 Row = tuple[Assignment, ...]
-"""The workers of one replica, by pipeline stage and TP slot."""
+"""The workers of one replica, by pipeline stage and TP rank."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,17 +46,17 @@ class IncompleteReplica:
     """The remaining workers of a replica that lacks at least one worker."""
 
     row: Row
-    """The workers that hold the shards of their pipeline stage and TP slot. If no worker holds
+    """The workers that hold the shards of their pipeline stage and TP rank. If no worker holds
     state, these are the workers on the replica's preferred GPUs."""
     returned: Row
     """The unassigned workers on the preferred GPUs of the replica's vacant ranks."""
     held_slots: tuple[int, ...]
-    """The TP slots across which the replica's state is sharded. It is empty if no worker holds any.
+    """The TP ranks across which the replica's state is sharded. It is empty if no worker holds any.
     """
     holding: Counter[int]
-    """The number of pipeline stages in which each TP slot has a worker of `row`."""
+    """The number of pipeline stages in which each TP rank has a worker of `row`."""
     present: Counter[int]
-    """The number of pipeline stages in which each TP slot has a worker of `row` or `returned`."""
+    """The number of pipeline stages in which each TP rank has a worker of `row` or `returned`."""
     nodes: frozenset[int]
     """The nodes of the workers in `row` and `returned`."""
 
@@ -92,7 +92,7 @@ class AvailableWorkers:
 class Placement:
     """The workers of each replica once TP degrees are decided. Dropped replicas are omitted.
 
-    `active` has the TP slots in use of the replicas that lacked a worker. `arrivals` has the
+    `active` has the TP ranks in use of the replicas that lacked a worker. `arrivals` has the
     workers that got a new position in the layout, and `departures` has those that lose the position
     whose shards they hold.
     """
@@ -128,7 +128,7 @@ def survivors_in_place(
     free: Collection[Member],
     homes: Mapping[Coordinate, DeviceId],
 ) -> AvailableWorkers:
-    """Put each surviving worker at the replica, stage and TP slot whose shards it holds.
+    """Put each surviving worker at the replica, stage and TP rank whose shards it holds.
 
     `source` is the placement of the plan that the state comes from, and `lost` has its assignments
     without a survivor. `free` has the workers that hold no state.
@@ -153,7 +153,7 @@ def available_workers(
 
     The workers of `rows` keep their positions in the layout, and `free` workers return to the
     default positions of their GPUs if those are vacant. The training state is sharded across the TP
-    slots of `source`.
+    ranks of `source`.
     """
     at_home = {member.device: member for member in free}
     whole: dict[int, Row] = {}
@@ -343,9 +343,9 @@ def _nodes_short_of_workers(
 
 
 def _divide(row: Row, by_slot: Mapping[int, int], slots: Sequence[int]) -> tuple[Row, Row]:
-    """Split a replica's workers (`row`) into those in the TP slots `slots` and the others.
+    """Split a replica's workers (`row`) into those in the TP ranks `slots` and the others.
 
-    `by_slot` has all TP slots of `row`.
+    `by_slot` has all TP ranks of `row`.
     """
     if by_slot.keys() <= (kept := set(slots)):
         return row, ()

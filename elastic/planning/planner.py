@@ -13,7 +13,7 @@ Plan, or NoPlan if the job cannot continue. Both carry a reason. The planner dec
 4. The size and the split of the batch (`elastic.planning.batch_split`), and the gradients that
    replicas keep from the interrupted step (`elastic.planning.kept_gradients`).
 
-A TP slot that lacks a worker in one pipeline stage is vacated in all stages, which frees its other
+A TP rank that lacks a worker in one pipeline stage is vacated in all stages, which frees its other
 workers. Anything unchanged since the plan that the state comes from is reused, so the planning time
 depends mostly on the size of the change.
 
@@ -400,7 +400,7 @@ def _moves(
 
 
 def _is_filled(placement: Placement, left: Assignment) -> bool:
-    """Return whether another worker takes over the TP slot that a worker has left."""
+    """Return whether another worker takes over the TP rank that a worker has left."""
     return left.coordinate.slot in placement.active.get(left.coordinate.replica, ())
 
 

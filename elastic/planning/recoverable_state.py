@@ -12,7 +12,7 @@ adopted that plan may still hold older state, which is then ignored.
 
 Any layout that resumes with the same step is acceptable, because a layout change does not alter the
 state. Workers do not judge for themselves whether their state is valid, since a late message can
-leave a worker with the right plan generation but obsolete state.
+leave a worker with the right recovery generation but obsolete state.
 """
 
 from __future__ import annotations

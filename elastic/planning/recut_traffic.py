@@ -37,7 +37,7 @@ def recut_elements(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
     """Return the total number of elements that move when the optimizer is resharded.
 
     `sizes` has one item per pipeline stage. The controller calls this during a recovery, so it
-    inspects only the TP slots of replicas that changed. A worker that changes its position in the
+    inspects only the TP ranks of replicas that changed. A worker that changes its position in the
     layout counts as a new worker.
     """
     if plan.source_layout is None or not plan.recuts:

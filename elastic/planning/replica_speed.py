@@ -1,8 +1,8 @@
 """Each replica's time per sample, measured from the step reports of all ranks. Pure.
 
 A replica is as slow as its slowest rank, so a step counts once all its ranks have reported it. The
-first step of a plan generation does not count, because buffers are new and caches are cold. Earlier
-steps do not count either, because another generation computed them. Later steps enter an
+first step of a recovery generation does not count, because buffers are new and caches are cold.
+Earlier steps do not count either, because another generation computed them. Later steps enter an
 exponential moving average, which restarts when the replica's layout changes. Until the first new
 measurement, the planner scales the old value by the work of the new layout. Replicas in an EP group
 wait for each other, so they are not measured. Neither are replicas on Megatron's loop.

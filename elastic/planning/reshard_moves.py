@@ -1,6 +1,6 @@
 """The transfers of shards between workers when the layout changes. Pure.
 
-`ntp.reshard.plan` works on TP slots. This module adds the workers, some of which are lost, change
+`ntp.reshard.plan` works on TP ranks. This module adds the workers, some of which are lost, change
 position, or leave. The workers in the new plan send the state, and if they do not hold all of it,
 any survivor may send. If the state comes from a checkpoint, the first replica of the new layout
 reads it and sends it to the others (`moves_from_first`).

@@ -4,9 +4,9 @@ Most keys hold a message (`elastic.protocol.messages`), whose type and fields de
 `key_of`, `encode` and `decode`. The other keys hold plain numbers or names, and each has its own
 function.
 
-Values carry their plan generation and are overwritten, so ten thousand reports need not be deleted
-after each failure. Failures are never deleted, because they prevent the controller from trusting a
-late record of a dead worker.
+Values carry their recovery generation and are overwritten, so ten thousand reports need not be
+deleted after each failure. Failures are never deleted, because they prevent the controller from
+trusting a late record of a dead worker.
 """
 
 from __future__ import annotations

@@ -95,7 +95,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     donors: tuple[Assignment, ...]
     """The surviving workers that get no rank in this plan, and only send their shards to others."""
     movers: tuple[Assignment, ...]
-    """The surviving workers that move to another position (replica, pipeline stage, TP slot), each
+    """The surviving workers that move to another position (replica, pipeline stage, TP rank), each
     listed with its old position. They send their old shards and receive new ones. If another worker
     fills the old position of a mover or donor, that position is listed with a replica number beyond
     the job's real ones (`elastic.planning.reshard_moves`)."""
@@ -103,8 +103,8 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The workers that start without training state, and discard any that they held. Empty if no
     worker's state is used."""
     source_generation: int
-    """The plan generation whose parallel layout the workers' state has before resharding, or 0 if
-    no worker's state is used."""
+    """The recovery generation whose parallel layout the workers' state has before resharding, or 0
+    if no worker's state is used."""
     moves: tuple[ReshardPlan, ...]
     """The distinct sets of shard transfers from the layout of `source_generation` to the new one.
     They are empty if the workers derive their own transfers (`recuts`), or if a job with the
@@ -354,7 +354,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return self.source_layout is not None and member not in self.newcomers
 
     def has_new_position(self, member: Member) -> bool:
-        """Return whether a worker gets a replica, stage or TP slot that it did not have before."""
+        """Return whether a worker gets a replica, stage or TP rank that it did not have before."""
         return member in self.newcomers or any(member == mover for _, mover in self.movers)
 
     def reads(self, place: Coordinate) -> bool:

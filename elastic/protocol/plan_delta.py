@@ -44,8 +44,8 @@ class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_on
     """A new plan, published as its difference from the previous plan.
 
     The fields of `Decision`, and the fields without a docstring, are copied from the plan. The
-    layout to reshard from is identified by its plan generation alone. Key ``plan/<generation>``,
-    created once.
+    layout to reshard from is identified by its recovery generation alone. Key
+    ``plan/<generation>``, created once.
     """
 
     base: int

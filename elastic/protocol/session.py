@@ -21,7 +21,7 @@ keeps its old shards until it has passed the barrier, in case the new layout is 
 (`elastic.planning.recoverable_state`).
 
 A rank *keeps* its gradients if it is stopped after its backward pass but before another replica's
-gradients were added to them. It reports the plan generation in which it computed them.
+gradients were added to them. It reports the recovery generation in which it computed them.
 `elastic.planning.kept_gradients` decides which of these gradients are used, and the rest are
 discarded.
 """
@@ -61,8 +61,8 @@ class Session:
     """The result of the latest commit vote (a step's final all-reduce), which only the trainer
     interprets. It is kept until the next vote because a peer may still need it."""
     kept: int = 0
-    """The plan generation that computed the current step's gradients, if they are complete and not
-    yet reduced with those of other replicas. Otherwise 0."""
+    """The recovery generation that computed the current step's gradients, if they are complete and
+    not yet reduced with those of other replicas. Otherwise 0."""
 
     @property
     def step(self) -> int:
@@ -127,12 +127,12 @@ class StepProgress:
     """The step whose commit vote (final all-reduce) gave the result `vote`, or -1."""
     vote: tuple[float, ...] | None
     layout_generation: int
-    """The plan generation whose parallel layout the worker's shards have, or 0."""
+    """The recovery generation whose parallel layout the worker's shards have, or 0."""
     pending_generation: int
-    """The plan generation for which the worker has received new shards, but not yet passed the
+    """The recovery generation for which the worker has received new shards, but not yet passed the
     barrier that ends resharding, or 0."""
     kept: int = 0
-    """The plan generation that computed the worker's reusable gradients for the step after
+    """The recovery generation that computed the worker's reusable gradients for the step after
     `committed`, or 0."""
 
     @property

@@ -85,7 +85,7 @@ def share_of(part: OptimizerShard | None) -> float:
 
 
 _Kind = tuple[int, int]
-"""The identity of a TP shard: the index of a shard map, and a TP slot. Workers of the same kind own
+"""The identity of a TP shard: the index of a shard map, and a TP rank. Workers of the same kind own
 the same sharding units (atoms)."""
 
 

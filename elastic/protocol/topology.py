@@ -48,7 +48,7 @@ class Assignment(NamedTuple):
 
 
 Places = Mapping[Coordinate, Member]
-"""The worker at each position (replica, pipeline stage, TP slot)."""
+"""The worker at each position (replica, pipeline stage, TP rank)."""
 
 
 def changed_places(

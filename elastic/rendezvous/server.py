@@ -1,8 +1,8 @@
 """The rendezvous store, through which workers exchange the addresses of their communicators.
 
 Each agent serves one store for the job, and a plan names the store to use. The store holds the
-small values that torch writes while it builds process groups. Each key is prefixed with its plan
-generation.
+small values that torch writes while it builds process groups. Each key is prefixed with its
+recovery generation.
 
 The store is a dictionary with a few request types. It replaces torch's TCPStore, which would die
 with a worker that hosted it, and would load torch into any other host process. TCPStore also does a
@@ -69,7 +69,7 @@ Request = Put | Add | Await | Has
 
 @dataclass(slots=True)
 class _Generation:
-    """The rendezvous keys of one plan generation, and the connections that have used them."""
+    """The rendezvous keys of one recovery generation, and the connections that have used them."""
 
     keys: set[str] = field(default_factory=set)
     clients: set[asyncio.StreamReader] = field(default_factory=set)

@@ -104,7 +104,7 @@ _NEXT_PHASE = {"rebuild": "resharding", "reshard": "resuming"}
 def of_size(members: Mapping[str, str | None], replicas: int) -> dict[str, str | None]:
     """Return the workers by position, limited to the job's current number of replicas.
 
-    A position is a replica, a pipeline stage and a TP slot. Positions that the job had only at a
+    A position is a replica, a pipeline stage and a TP rank. Positions that the job had only at a
     larger size are dropped, so that they do not count as vacant.
     """
     numbers = {slot: int(slot.split()[1]) for slot in members}
@@ -137,9 +137,9 @@ class JobStats:
     workers: int = 0
     """The number of workers when all GPUs are present."""
     members: dict[str, str | None] = field(default_factory=dict)
-    """The worker at each position (replica, stage, TP slot), or None if the position is vacant."""
+    """The worker at each position (replica, stage, TP rank), or None if the position is vacant."""
     active: int = 0
-    """The number of positions (replica, stage, TP slot) that have a worker."""
+    """The number of positions (replica, stage, TP rank) that have a worker."""
     ready: dict[int, tuple[str, ...]] = field(default_factory=dict)
     """The workers that are ready, by node."""
     quarantined: dict[str, QuarantinedEntry] = field(default_factory=dict)

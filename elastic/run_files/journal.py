@@ -13,8 +13,8 @@ leader, which continues after the last line, misses none of them.
 
 steps.jsonl has each step of the job's history once. When a plan rolls back to a checkpoint, the
 lines of the repeated steps are removed after all earlier writes, and the `taken_back` entry says
-how many there were. A new leader recognizes such lines by their plan generation, and removes any
-that remain.
+how many there were. A new leader recognizes such lines by their recovery generation, and removes
+any that remain.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ OPTIONAL = ("samples", "first_sample", "stage", "flops", "gpus", "peak_flops", "
 
 
 DiscardedSteps = tuple[tuple[int, int], ...]
-"""The plan generations that rolled back to a checkpoint, each with the first repeated step."""
+"""The recovery generations that rolled back to a checkpoint, each with the first repeated step."""
 
 
 def is_void(generation: int, step: int, discarded: DiscardedSteps) -> bool:

@@ -168,14 +168,15 @@ def _line(failure: Mapping[str, Any], evidence: str) -> str:
 
 
 class _ByGeneration(Generic[OfGeneration]):
-    """An index of journal entries by plan generation, for runs with 10,000 entries and lookups."""
+    """An index of journal entries by recovery generation, for runs with 10,000 entries and
+    lookups."""
 
     def __init__(self, entries: Sequence[OfGeneration]) -> None:
         self._entries: Sequence[OfGeneration] = entries
         self._highest = list(accumulate((entry.generation for entry in entries), max))
 
     def first(self, least: int) -> OfGeneration | None:
-        """Return the first journal entry whose plan generation is at least `least`, or None."""
+        """Return the first journal entry whose recovery generation is at least `least`, or None."""
         index = bisect_left(self._highest, least)
         return self._entries[index] if index < len(self._entries) else None
 

@@ -69,8 +69,8 @@ def shard_files(folder: str) -> list[Path]:
 def shard_name(rank: int, world_size: int, token: str) -> str:
     """Return the name of a rank's snapshot file.
 
-    Two launches of a job may both write a snapshot of the same step and plan generation. The name
-    includes a hash of the launch's token, so that their files never combine into one snapshot.
+    Two launches of a job may both write a snapshot of the same step and recovery generation. The
+    name includes a hash of the launch's token, so that their files never combine into one snapshot.
     """
     start = hashlib.sha256(token.encode()).hexdigest()[:8]
     return f"rank-{rank:05}-of-{world_size:05}-{start}.share"

@@ -5,10 +5,10 @@ snapshot buffers (slots) on the rank's own node, and in the slot with the same I
 (buddy) node.
 
 The planner chooses a snapshot from the nodes' reports, and must not miss a committed snapshot. So a
-node locks out (fences) the ranks of earlier plan generations at the moment it reports. Those ranks
-may still be alive, but they cannot add, overwrite or drop a shard on this node. A step is committed
-only after both nodes have accepted each of its shards, so a committed step appears in both nodes'
-reports.
+node locks out (fences) the ranks of earlier recovery generations at the moment it reports. Those
+ranks may still be alive, but they cannot add, overwrite or drop a shard on this node. A step is
+committed only after both nodes have accepted each of its shards, so a committed step appears in
+both nodes' reports.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class _Shard(Generic[Content]):
 class HeldShards(Generic[Content]):
     """The complete snapshot shards that one agent process holds in its node's memory.
 
-    Writers call `clear`, `add` and `release`, which raise Refused once their plan generation is
+    Writers call `clear`, `add` and `release`, which raise Refused once their recovery generation is
     locked out (fenced). The agent calls `fence` and `keep`.
     """
 

@@ -102,7 +102,7 @@ class _Shard:
 
 @dataclass(eq=False, slots=True)
 class _Client:
-    """A client's connection, its plan generation, and the connection to its backup node."""
+    """A client's connection, its recovery generation, and the connection to its backup node."""
 
     channel: Channel
     buddy: Channel | None = None

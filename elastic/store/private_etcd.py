@@ -251,7 +251,8 @@ async def _first_of(notices: int, pid: int) -> None:
 
 
 def _claim_data(parent: Path) -> tuple[Path, int]:
-    """Create and lock a data directory under `parent`, and remove stale ones without a lock."""
+    """Create and lock a data directory under `parent`. Remove old ones that no process has
+    locked."""
     for old in parent.glob(f"{NAME}*"):
         with suppress(OSError):
             lock = os.open(old / "lock", os.O_RDWR)

@@ -6,7 +6,7 @@ waiting on the other end. `ProcessGroups.abort` may be called from any thread.
 
 Communicators are created directly, without torch's default group, so only their members take part.
 All ranks create them in the same order, with an explicit timeout, under a store prefix that
-contains the number of the plan generation.
+contains the number of the recovery generation.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ def owned_atoms(spec: TensorSpec, shards: ShardMap, slot: int) -> tuple[Range, .
 
 
 def bucket_places(bucket: Bucket, shards: ShardMap, slot: int) -> Mapping[str, range]:
-    """Return the index range of each tensor in a TP slot's buffer for a bucket."""
+    """Return the index range of each tensor in a TP rank's buffer for a bucket."""
     places, start = {}, 0
     for blocks in reversed(parameters_of(bucket)):
         start += -start % PARAMETER_ALIGNMENT

@@ -275,7 +275,7 @@ def _check_degrees(tp_base: int, tp_spares: int) -> None:
 
 
 def _checked(slots_by_rank: SlotsByRank, tp_base: int) -> dict[RankKey, tuple[int, ...]]:
-    """Return the map of inactive TP slots, sorted and without duplicates, after validating it."""
+    """Return the map of inactive TP ranks, sorted and without duplicates, after validating it."""
     entries: dict[RankKey, tuple[int, ...]] = {}
     for key, slots in slots_by_rank.items():
         ranks = key if isinstance(key, tuple) else (key,)
@@ -293,7 +293,7 @@ def _checked(slots_by_rank: SlotsByRank, tp_base: int) -> dict[RankKey, tuple[in
 
 
 def _entries(config: NonuniformTPConfig) -> dict[RankKey, tuple[int, ...]]:
-    """Return the config's map of inactive TP slots, or the implied map if it has none."""
+    """Return the config's map of inactive TP ranks, or the implied map if it has none."""
     if config.non_active_ranks_per_dp:
         return _checked(config.non_active_ranks_per_dp, config.tp_base)
     if config.tp_spares == 0:
@@ -303,7 +303,7 @@ def _entries(config: NonuniformTPConfig) -> dict[RankKey, tuple[int, ...]]:
 
 
 def _by_replica(entries: Mapping[RankKey, tuple[int, ...]]) -> dict[int, set[int]]:
-    """Return the TP slots of each replica that are inactive in any of its stages."""
+    """Return the TP ranks of each replica that are inactive in any of its stages."""
     vacant: dict[int, set[int]] = {}
     for key, slots in entries.items():
         vacant.setdefault(key[0] if isinstance(key, tuple) else key, set()).update(slots)

@@ -38,19 +38,19 @@ class SlotRef(NamedTuple):
 
 
 AxisHomes = tuple[Axis, tuple[Range, ...]]
-"""A sharded axis, and the range of it that each TP slot owns at full TP (its base shard)."""
+"""A sharded axis, and the range of it that each TP rank owns at full TP (its base shard)."""
 
 
 @dataclass(frozen=True, slots=True)
 class AxisShards:
-    """The TP slots that own the sharding units (atoms) of one axis in one replica.
+    """The TP ranks that own the sharding units (atoms) of one axis in one replica.
 
     Raises ValueError unless every atom is owned exactly once.
     """
 
     axis: Axis
     home: tuple[Range, ...]
-    """The range that each TP slot owns at full TP (its base shard). These ranges are contiguous
+    """The range that each TP rank owns at full TP (its base shard). These ranges are contiguous
     from 0."""
     owned: tuple[tuple[Range, ...], ...]
     """The ranges that each TP slot owns, in storage order, starting with its range in `home`. A
@@ -108,7 +108,7 @@ def _ascend(ranges: Sequence[Range]) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ShardMap:
-    """The TP slots that own the sharding units (atoms) of one replica, for each axis of the model.
+    """The TP ranks that own the sharding units (atoms) of one replica, for each axis of the model.
 
     Raises ValueError if there is no axis, or if the axes disagree, repeat or are out of order.
     """
@@ -135,7 +135,7 @@ class ShardMap:
         return tuple((shards.axis, shards.home) for shards in self.axes)
 
     def axis(self, axis: Axis) -> AxisShards:
-        """Return the TP slots' shards on a sharding axis. Raises ValueError if it is unknown."""
+        """Return the TP ranks' shards on a sharding axis. Raises ValueError if it is unknown."""
         for shards in self.axes:
             if shards.axis == axis:
                 return shards
@@ -183,7 +183,7 @@ class ReplicaLayout:
 
     @property
     def degree(self) -> int:
-        """The replica's TP degree, which is its number of active TP slots."""
+        """The replica's TP degree, which is its number of active TP ranks."""
         return len(self.active)
 
 

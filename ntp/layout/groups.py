@@ -61,8 +61,8 @@ class GroupSpec:
     axis: GroupAxis
     index: tuple[int, ...]
     """The index among groups of the same kind: () for WORLD and RESHARD (the reshard group),
-    (stage,) for STAGE, (replica, stage) for TENSOR, (replica, TP slot) for PIPELINE, (EP group,
-    stage) for EP_GROUP, and (stage, TP slot, first replica) for the data-parallel groups."""
+    (stage,) for STAGE, (replica, stage) for TENSOR, (replica, TP rank) for PIPELINE, (EP group,
+    stage) for EP_GROUP, and (stage, TP rank, first replica) for the data-parallel groups."""
     ranks: tuple[int, ...]
 
     def __post_init__(self) -> None:

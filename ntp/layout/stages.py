@@ -86,7 +86,7 @@ def stage_specs(
 ) -> tuple[TensorSpec, ...]:
     """Return the tensors of a stage in model order. A tied weight appears only once.
 
-    With `sequence_parallel`, a TP slot sees only its part of the sequence after the embeddings, so
+    With `sequence_parallel`, a TP rank sees only its part of the sequence after the embeddings, so
     its gradients of all later replicated tensors are partial.
     """
     return tuple(

@@ -220,7 +220,7 @@ class ModelNumerics:
 
 
 def slot_config(model: Definition, numerics: ModelNumerics, slot: Slot) -> Any:
-    """Return the configuration of one TP slot, which has no parallelism except its TP group."""
+    """Return the configuration of one TP rank, which has no parallelism except its TP group."""
     from megatron.core.tensor_parallel import layers
     from megatron.core.utils import is_te_min_version
 

@@ -73,7 +73,7 @@ class Dispatch:
     ) -> Callable[[], Tensor]:
         """Start sending token `rows` to their experts. Return a function that awaits the outputs.
 
-        `compute` receives the rows for this TP slot's experts, and the number of rows of each
+        `compute` receives the rows for this TP rank's experts, and the number of rows of each
         expert.
         """
         sent = [int(lengths.sum()) for lengths in torch.tensor(runs).split(self._lengths)]

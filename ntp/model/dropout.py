@@ -43,7 +43,7 @@ class Place(IntEnum):
 def hidden_dropout(slot: Slot, config: Any, site: int, hidden: Tensor) -> Tensor:
     """Apply dropout to `hidden` states of shape ``[sequence, batch, channels]``.
 
-    With sequence parallelism, `hidden` is the TP slot's part of the sequence.
+    With sequence parallelism, `hidden` is the TP rank's part of the sequence.
     """
     if not (config.hidden_dropout and slot.sequences.keys):
         return hidden

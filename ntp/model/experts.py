@@ -83,7 +83,7 @@ class ExpertShard(nn.Module):
     def forward(self, hidden: Tensor, **_unused: Any) -> tuple[Tensor, None]:
         """Return the layer's output, shaped like `hidden`, and None, since the biases are included.
 
-        `hidden` is ``[sequence, batch, h]``, or this TP slot's part of it with sequence
+        `hidden` is ``[sequence, batch, h]``, or this TP rank's part of it with sequence
         parallelism.
         """
         entered = self._enter(hidden)
@@ -110,7 +110,7 @@ class ExpertShard(nn.Module):
     def _ep_group_experts(
         self, tokens: Tensor, gates: Tensor, experts: Tensor
     ) -> Callable[[], Tensor]:
-        """Return a function that computes the EP group's output for this TP slot's tokens."""
+        """Return a function that computes the EP group's output for this TP rank's tokens."""
         dispatch, parts = self._slot.dispatch, EvenParts(len(tokens), self._group.size())
         assert dispatch is not None
         start, stop = (parts.bound(self._group.rank() + n) * experts.shape[-1] for n in (0, 1))
@@ -202,7 +202,7 @@ class ExpertShard(nn.Module):
         return values
 
     def _enter(self, hidden: Tensor) -> Tensor:
-        """Return all tokens of the replica. Backward sums their gradients over the TP slots."""
+        """Return all tokens of the replica. Backward sums their gradients over the TP ranks."""
         from megatron.core.tensor_parallel.mappings import (
             copy_to_tensor_model_parallel_region,
             gather_from_sequence_parallel_region,
@@ -213,7 +213,7 @@ class ExpertShard(nn.Module):
         return copy_to_tensor_model_parallel_region(hidden, group=self._group)  # type: ignore[no-any-return]
 
     def _leave(self, output: Tensor) -> Tensor:
-        """Sum the output over the TP slots, and scatter it if sequence parallelism is on."""
+        """Sum the output over the TP ranks, and scatter it if sequence parallelism is on."""
         from megatron.core.tensor_parallel.mappings import (
             reduce_from_tensor_model_parallel_region,
             reduce_scatter_to_sequence_parallel_region,

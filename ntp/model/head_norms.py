@@ -21,7 +21,7 @@ from everstep.ntp.model.split_kv_groups import SplitKvGroups
 
 
 def normalize_across_heads(attention: nn.Module, whole: Any, slot: Slot) -> None:
-    """Replace the QK norms of a TP slot's `attention`. `whole` is the unsharded configuration."""
+    """Replace the QK norms of a TP rank's `attention`. `whole` is the unsharded configuration."""
     heads, groups = whole.num_attention_heads, whole.num_query_groups
     owned = slot.owned[QUERY_HEAD if slot.all_heads else KV_GROUP]
     atoms = [atom for run in owned for atom in range(run.start, run.stop)]

@@ -1,6 +1,6 @@
 """Support for multi-latent attention (MLA) with uneven shards.
 
-The down projections belong to no head, so they are replicated on every TP slot.
+The down projections belong to no head, so they are replicated on every TP rank.
 
 All heads share one positional key. No column-parallel layer lies between that key and the heads, so
 without sequence parallelism megatron-core never sums its gradient over the TP group, even with

@@ -130,7 +130,7 @@ def _layer(
 ) -> nn.Module:
     """Build layer `number` (counted from 0), or a copy of it as the MTP layer at `mtp_depth`.
 
-    `whole` is the configuration of the unsharded model, and `local` is the TP slot's.
+    `whole` is the configuration of the unsharded model, and `local` is the TP rank's.
     """
     from megatron.core.transformer.spec_utils import build_module
 
@@ -187,7 +187,7 @@ def _recomputed(forward: Callable[..., Any], slot: Slot, *given: Any, **named: A
 
 
 def _own_rows(embedding: Any, rows: Tensor, slot: Slot) -> None:
-    """Restrict megatron-core's embedding to the token ids that the TP slot owns."""
+    """Restrict megatron-core's embedding to the token ids that the TP rank owns."""
     embedding.word_embeddings = VocabularyShard(
         embedding.word_embeddings.weight, rows, slot.group, embedding.reduce_scatter_embeddings
     )
@@ -217,7 +217,7 @@ def _gpt_model_class() -> Any:
     from megatron.core.models.gpt import GPTModel
 
     class UnevenGPTModel(GPTModel):  # type: ignore[misc]
-        """GPTModel whose loss finds the target among the rows that this TP slot owns."""
+        """GPTModel whose loss finds the target among the rows that this TP rank owns."""
 
         slot: Slot
         chunk: Chunk

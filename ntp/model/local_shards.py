@@ -42,7 +42,7 @@ ALIGNMENT = 8
 class BufferPlacement:
     """The location of one tensor in a flat buffer.
 
-    `shape` is the shape of the TP slot's local tensor. The buffer holds the range `elements` of
+    `shape` is the shape of the TP rank's local tensor. The buffer holds the range `elements` of
     that flattened tensor, starting at `offset`.
     """
 

@@ -3,7 +3,7 @@
 | megatron-core's module | replacement | reason |
 | norms | `Norm` | They reject sequence parallelism, although norms work per position. |
 | DotProductAttention | `ntp.model.attention` | It keeps all scores, and rejects MLA. |
-| MoELayer | `ntp.model.experts` | It needs the same number of experts on each TP slot. |
+| MoELayer | `ntp.model.experts` | It needs the same number of experts on each TP rank. |
 | MLA down projections | `ntp.model.latent` | They are sharded evenly. |
 
 A hybrid model is built as a GPT whose layers have either a mixer or an MLP, as in HybridModel.
@@ -36,7 +36,7 @@ HYBRID_LAYERS: Final = {
 
 
 def layer_specs(spec: Any, config: Any, slot: Slot) -> tuple[list[Any], Any]:
-    """Return the specs of all layers and of the final norm, for a TP slot with `config`.
+    """Return the specs of all layers and of the final norm, for a TP rank with `config`.
 
     `spec` is a `Definition.spec`. Raises ModelRefused.
     """

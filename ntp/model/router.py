@@ -33,7 +33,7 @@ from everstep.ntp.model.slot import Slot
 
 
 class Router(nn.Module):
-    """A top-k router that is replicated on each TP slot.
+    """A top-k router that is replicated on each TP rank.
 
     Its parameters are ``weight`` [experts, h], and ``bias`` if linear layers have biases.
     """

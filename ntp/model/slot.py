@@ -43,14 +43,14 @@ class Slot:
 
     @classmethod
     def of(cls, shards: ShardMap, slot: int, group: Any) -> Slot:
-        """Build TP slot number `slot` of a replica from the replica's shard map."""
+        """Build TP rank number `slot` of a replica from the replica's shard map."""
         heads = [run for other in range(shards.tp_base) for run in shards.owned(QUERY_HEAD, other)]
         return cls(
             {on_axis.axis: on_axis.owned[slot] for on_axis in shards.axes}, group, all_heads=heads
         )
 
     def atoms(self, axis: Axis) -> int:
-        """Return the number of sharding units (atoms) that this TP slot owns on `axis`."""
+        """Return the number of sharding units (atoms) that this TP rank owns on `axis`."""
         return sum(map(len, self.owned[axis]))
 
     def with_loss(self, values: Tensor, loss: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""Window sizes for operations that scan all of a TP slot's state.
+"""Window sizes for operations that scan all of a TP rank's state.
 
 Intermediate results take only the memory of one window, whatever the size of the state. A CPU is
 fastest when a window fits in its cache. A GPU is fastest when each kernel runs for longer than it

@@ -32,7 +32,7 @@ from everstep.ntp.reshard.senders import (
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """A transfer of the sharding units `atoms` of `axis` from the TP slot `source` to `target`.
+    """A transfer of the sharding units `atoms` of `axis` from the TP rank `source` to `target`.
 
     If axis and atoms are both None, the move covers all replicated tensors. Raises ValueError if
     only one of them is None.
@@ -162,7 +162,7 @@ def _check_living(source: ParallelLayout, target: ParallelLayout, living: Living
 
 
 def _stays(before: ReplicaLayout | None, after: ReplicaLayout, alive: frozenset[int]) -> bool:
-    """Return whether all TP slots of a replica already have their shards of the new layout."""
+    """Return whether all TP ranks of a replica already have their shards of the new layout."""
     return before is not None and before.shards == after.shards and alive.issuperset(after.active)
 
 

@@ -35,7 +35,7 @@ FEW_SENDERS = 8
 if that many ranks hold it."""
 
 Living = Mapping[int, frozenset[int]]
-"""For each replica in ascending order, the TP slots whose worker is alive and has its shards."""
+"""For each replica in ascending order, the TP ranks whose worker is alive and has its shards."""
 
 
 def atom_name(axis: Axis) -> str:
@@ -57,7 +57,7 @@ def atoms_name(axis: Axis | None, atoms: Range | None) -> str:
 
 
 class NoHolder(ValueError):
-    """No surviving process holds a shard that a TP slot of the new layout needs."""
+    """No surviving process holds a shard that a TP rank of the new layout needs."""
 
     def __init__(self, axis: Axis | None, atoms: Range | None) -> None:
         super().__init__(f"No surviving worker holds {atoms_name(axis, atoms)}.")
@@ -79,7 +79,7 @@ class Need(NamedTuple):
 
 
 Send = tuple[Need, Range, SlotRef]
-"""A receiver's request for missing shard data, one range of that data, and the TP slot that sends
+"""A receiver's request for missing shard data, one range of that data, and the TP rank that sends
 the range."""
 
 

@@ -1,4 +1,4 @@
-"""A wrapper of megatron-core's DistributedDataParallel (DDP) for one bucket of a TP slot's tensors.
+"""A wrapper of megatron-core's DistributedDataParallel (DDP) for one bucket of a TP rank's tensors.
 
 DDP owns the bucket's parameter and gradient buffers, accumulates gradients in them, and decides
 when to reduce-scatter and all-gather each shard. It calls those collectives on a data-parallel

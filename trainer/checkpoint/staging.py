@@ -89,8 +89,8 @@ class CheckpointShard:
 class Staging:
     """The staging memory of one checkpoint shard, and the batched copies (`parts`) that fill it.
 
-    The constructor allocates the memory, so no earlier shard there may still be in use. It raises
-    OSError if there is not enough memory.
+    The constructor reallocates the shared memory, so create a Staging only when the previous shard
+    has been written. Raises OSError if there is not enough memory.
     """
 
     def __init__(self, memory: int, share: CheckpointShard, state: Sequence[StateChunk]) -> None:

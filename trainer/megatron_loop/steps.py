@@ -62,8 +62,9 @@ class HostMemoryShort(RuntimeError):
 class Steps:
     """The hooks that run between Megatron's steps to take snapshots and save checkpoints.
 
-    They also run the votes by which the ranks agree on these actions. Ranks of reduced-TP replicas
-    do not use them. The class implements `adapter.loop.Listener`. Create it before the script runs.
+    The hooks also run the votes in which the ranks agree on when to do so. Ranks of reduced-TP
+    replicas do not use this class. The class implements `adapter.loop.Listener`. Create it before
+    the script runs.
     """
 
     def __init__(

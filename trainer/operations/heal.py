@@ -28,7 +28,7 @@ CHECKS_SECONDS = 90.0
 class _FiredFault:
     """An injected fault that has fired, with the workers that it hit.
 
-    `members` has the workers' IDs, and `places` their replica, pipeline stage and TP slot. Both
+    `members` has the workers' IDs, and `places` their replica, pipeline stage and TP rank. Both
     sets are empty for a fault of a whole node.
     """
 
@@ -49,7 +49,7 @@ class _FiredFault:
 
 
 def heal(run_dir: Path, target: Mapping[str, int]) -> ExitCode:
-    """End the injected faults of a node, a TP slot or the whole job, and wait for the GPUs' return.
+    """End the injected faults of a node, a TP rank or the whole job, and wait for the GPUs' return.
 
     Raises ValueError if there are no such faults, and OSError.
     """

@@ -17,7 +17,7 @@ because the other replicas have the same weights. The states are:
     RERUNNING_AGAIN_FROM_CHECKPOINT  There are no other GPUs, so the cause is undecided.
 
 A job with one replica leaves the step to the controller, which moves the suspect ranks to other
-GPUs if there are any. The next plan generation then begins in one of the last two states
+GPUs if there are any. The next recovery generation then begins in one of the last two states
 (`elastic.protocol.plan.PendingRerun`). So does a job that is restarted after it ended on an
 undecided step.
 

@@ -1,4 +1,4 @@
-"""Connects a TP slot's model with its expert-parallel and context-parallel peers under one plan."""
+"""Connects a TP rank's model with its expert-parallel and context-parallel peers under one plan."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def link_to_ep_group(
 
 
 def _kv_groups(model: Any, shards: ShardMap, number: int) -> list[int]:
-    """Return the KV group of each key/value head that a TP slot computes with."""
+    """Return the KV group of each key/value head that a TP rank computes with."""
     slot = Slot.of(shards, number, None)
     if not slot.all_heads:
         return [group for run in slot.owned[KV_GROUP] for group in range(run.start, run.stop)]

@@ -1,7 +1,7 @@
 """A run's initial weights, which are either loaded or generated from seed, name and index.
 
 Each element is drawn from its own counter, which is its index in the *global* tensor (Salmon et al.
-2011, "Parallel random numbers: as easy as 1, 2, 3"). So a TP slot draws only the elements that it
+2011, "Parallel random numbers: as easy as 1, 2, 3"). So a TP rank draws only the elements that it
 holds, on its own device, and every layout, stage and replica gets the same values.
 
 The values must be bitwise equal between a vectorized loop and its tail, and between CPUs and GPUs,

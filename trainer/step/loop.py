@@ -40,7 +40,7 @@ from everstep.trainer.step.voting import Voting, local_batch_results
 
 
 class StepLoop:
-    """The loop that runs the training steps of the current plan generation."""
+    """The loop that runs the training steps of the current recovery generation."""
 
     def __init__(
         self,

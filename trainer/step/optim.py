@@ -1,4 +1,4 @@
-"""Connects the state of a TP slot with megatron-core's DDP and its Adam optimizer.
+"""Connects the state of a TP rank with megatron-core's DDP and its Adam optimizer.
 
 On a GPU the optimizer is Transformer Engine's fused Adam, or else torch's. On a CPU it is torch's
 unfused Adam, because the fused kernel rounds the last few elements of a tensor differently there,
@@ -103,7 +103,7 @@ class Optimizer:
         self.publish()
 
     def gradient(self, name: str) -> Tensor:
-        """Return the flattened gradient of the TP slot's whole local tensor `name`."""
+        """Return the flattened gradient of the TP rank's whole local tensor `name`."""
         return self._bucket_of[name].gradient(name)
 
     def update(

@@ -1,4 +1,4 @@
-"""The state of one TP slot that must survive a failure: master parameters and Adam's two moments.
+"""The state of one TP rank that must survive a failure: master parameters and Adam's two moments.
 
 There is no other state, because the learning rate, the data and the initial values are functions of
 the seed and the step. The state has the optimizer's precision, float32 or float64, and lives in

@@ -1,4 +1,4 @@
-"""The training state of one TP slot under the current plan, and the state received for the next."""
+"""The training state of one TP rank under the current plan, and the state received for the next."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Totals:
 
 @dataclass(frozen=True)
 class TrainState:
-    """Everything that one TP slot trains with under one plan.
+    """Everything that one TP rank trains with under one plan.
 
     This is the model, the optimizers, the gradient sync, and the checks for numerical faults.
     """

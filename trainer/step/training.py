@@ -1,4 +1,4 @@
-"""The model that one worker trains: a megatron-core GPT with the state of the worker's TP slot.
+"""The model that one worker trains: a megatron-core GPT with the state of the worker's TP rank.
 
 This module resets and applies a step's gradients, and saves the state. `trainer.step.layout_switch`
 carries the state from plan to plan, and `trainer.step.loop` runs the steps on it.
@@ -188,7 +188,7 @@ class Training(LayoutSwitch):
 
     @property
     def is_writing(self) -> bool:
-        """Whether this TP slot's shard of an earlier checkpoint is still being written."""
+        """Whether this TP rank's shard of an earlier checkpoint is still being written."""
         return self._saver is not None and self._saver.is_busy
 
     def save(self, checkpoint: CheckpointId, tiers: frozenset[Tier]) -> None:

@@ -1,6 +1,6 @@
 """A digest of the model's weights that is independent of the layout.
 
-The digests of a replica's TP slots, or of all optimizer shards, have the same sum at any layout.
+The digests of a replica's TP ranks, or of all optimizer shards, have the same sum at any layout.
 Two copies of the weights are bitwise equal exactly if their digests are equal, up to the small
 probability that `trainer.checkpoint.chunk_digest` gives.
 """

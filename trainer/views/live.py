@@ -122,7 +122,7 @@ WAITING_LINES = 10_000
 counted."""
 RECENT_EVENTS = 6
 GRID_ROWS = 8
-"""The most rows in the panel's table of TP slots. A larger job shows only replicas that lost a GPU.
+"""The most rows in the panel's table of TP ranks. A larger job shows only replicas that lost a GPU.
 """
 BAR_COLUMNS = 60
 MARGIN_COLUMNS = 6
@@ -374,7 +374,7 @@ class _Panel:
         yield Panel(Group(*rows), title=self._title, title_align="left", padding=(0, 2))
 
     def _grid(self, columns: int) -> RenderableType:
-        """Return a table of the job's TP slots, with a row for each pipeline stage of each replica.
+        """Return a table of the job's TP ranks, with a row for each pipeline stage of each replica.
 
         A large job shows only the rows that lack a GPU.
         """

@@ -29,7 +29,7 @@ TOLERANCE = 0.01
 
 
 def random_places(shape: JobShape, lost: int, seed: int) -> list[Coordinate]:
-    """Return the replica, pipeline stage and TP slot of `lost` randomly chosen workers."""
+    """Return the replica, pipeline stage and TP rank of `lost` randomly chosen workers."""
     slots = (divmod(n, shape.tensor) for n in Random(seed).sample(range(shape.workers), lost))
     return sorted(Coordinate(*divmod(group, shape.stages), slot) for group, slot in slots)
 

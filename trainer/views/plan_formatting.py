@@ -59,7 +59,7 @@ def numbers(values: Sequence[int]) -> str:
 
 
 def failure_title(forecast: Forecast) -> str:
-    """Return a title naming the lost TP slots, with pipeline stages if only some stages fail."""
+    """Return a title naming the lost TP ranks, with pipeline stages if only some stages fail."""
     devices = len(forecast.before.placement)
     if not forecast.failed:
         return f"all {counted(devices, 'GPU')} in use"

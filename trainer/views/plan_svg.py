@@ -54,12 +54,12 @@ class _Sheet:
 
     @property
     def bars(self) -> float:
-        """The total width of the bars that show one TP slot's shard sizes."""
+        """The total width of the bars that show one TP rank's shard sizes."""
         return min(0.72 * self.column, 100.0)
 
     @property
     def wide(self) -> bool:
-        """Whether a TP slot's column is wide enough for labels with words."""
+        """Whether a TP rank's column is wide enough for labels with words."""
         return self.column >= 100
 
     @property

@@ -37,7 +37,7 @@ from everstep.trainer.views.plan_formatting import (
 )
 
 TABLES_SHOWN = 6
-"""The most groups of identical replicas for which a table of TP slots is printed. The others get
+"""The most groups of identical replicas for which a table of TP ranks is printed. The others get
 only a title."""
 
 ANY_WIDTH = 10_000
@@ -80,7 +80,7 @@ def _replicas(forecast: Forecast, element: ElementBytes) -> Iterator[RenderableT
 
 @dataclass(frozen=True, slots=True)
 class _Slots:
-    """The TP slots of a replica as a table, or as lines if the table is wider than the terminal."""
+    """The TP ranks of a replica as a table, or as lines if the table is wider than the terminal."""
 
     table: Table
     lines: Group
@@ -93,7 +93,7 @@ class _Slots:
 def _slots(
     forecast: Forecast, element: ElementBytes, alike: ReplicasAlike, shards: ShardMap
 ) -> RenderableType:
-    """List the shard ranges, the memory and the transferred bytes of each TP slot of a replica."""
+    """List the shard ranges, the memory and the transferred bytes of each TP rank of a replica."""
     sizes = forecast.shape.sizes
     whole = sum(stage.of(axis.axis) * axis.atoms for stage in sizes for axis in shards.axes)
     sent, received = forecast.sent(), forecast.received()

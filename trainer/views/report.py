@@ -53,7 +53,7 @@ NO_WORK = (
 MOST_ROWS = 500
 """The most rows in a table. The latest rows are shown."""
 MOST_DRAWINGS = 20
-"""The most drawings of shard layouts, one for each set of TP slots without a GPU. The latest sets
+"""The most drawings of shard layouts, one for each set of TP ranks without a GPU. The latest sets
 are drawn."""
 STYLE = """
 :root { color-scheme: light dark; --ink: #1f2328; --dim: #59636e; --ground: #ffffff;

@@ -13,7 +13,7 @@ class CheckpointEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint")
     step: int
     """The last step that the checkpoint includes."""
     generation: int
-    """The plan generation that saved the checkpoint."""
+    """The recovery generation that saved the checkpoint."""
     tier: str = "shared"
     """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
     bytes: int
@@ -40,7 +40,7 @@ class CheckpointSkippedEntry(JournalEntry, frozen=True, kw_only=True, tag="check
     """The step of the skipped save. If that save was scheduled by time, this is the step of the
     earlier, unfinished save."""
     generation: int
-    """The plan generation that ran `step`."""
+    """The recovery generation that ran `step`."""
     tier: str = "shared"
     """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
     reason: str
@@ -55,7 +55,7 @@ class CheckpointGivenUpEntry(JournalEntry, frozen=True, kw_only=True, tag="check
     step: int | None
     """The step that was being saved, or null if no worker began to write."""
     generation: int
-    """The plan generation in which the save was attempted."""
+    """The recovery generation in which the save was attempted."""
     tier: str = "shared"
     """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
     failures: int
@@ -93,7 +93,7 @@ class CheckpointRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="check
     step: int
     """The step of the checkpoint."""
     generation: int
-    """The plan generation that saved the checkpoint."""
+    """The recovery generation that saved the checkpoint."""
     tier: str = "shared"
     """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
     member: str | UnsetType = UNSET
@@ -121,7 +121,7 @@ class NoSnapshotsEntry(JournalEntry, frozen=True, kw_only=True, tag="no_snapshot
     identified_by = ("generation",)
 
     generation: int
-    """The plan generation in which snapshots turned out to be impossible."""
+    """The recovery generation in which snapshots turned out to be impossible."""
     reason: str
     """The reason why no snapshots are taken."""
     saves: bool
@@ -145,7 +145,7 @@ class SnapshotWrittenEntry(JournalEntry, frozen=True, kw_only=True, tag="snapsho
     identified_by = ("generation", "step")
 
     generation: int
-    """The plan generation that took the snapshot."""
+    """The recovery generation that took the snapshot."""
     step: int
     """The step of the snapshot."""
     folder: str
@@ -156,7 +156,7 @@ class SnapshotNotWrittenEntry(JournalEntry, frozen=True, kw_only=True, tag="snap
     """The agents could not write a snapshot from memory to disk."""
 
     generation: int
-    """The plan generation that took the snapshot."""
+    """The recovery generation that took the snapshot."""
     step: int
     """The step of the snapshot."""
     folder: str

@@ -99,7 +99,7 @@ class StalledEntry(JournalEntry, frozen=True, kw_only=True, tag="stalled"):
     """
 
     generation: int
-    """The plan generation in which the workers stalled."""
+    """The recovery generation in which the workers stalled."""
     reason: str
     """A description of the stall."""
 

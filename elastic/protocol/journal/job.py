@@ -77,7 +77,7 @@ class TookOverEntry(JournalEntry, frozen=True, kw_only=True, tag="took_over"):
     """Another controller became the leader of the running job."""
 
     generation: int
-    """The job's plan generation when the new controller took over."""
+    """The job's recovery generation when the new controller took over."""
     step: int
     """The step that was in progress."""
 
@@ -154,7 +154,7 @@ class ProfileEntry(JournalEntry, frozen=True, kw_only=True, tag="profile"):
     id: int
     """The number of the `everstep profile` request."""
     generation: int
-    """The plan generation in which the trace is recorded."""
+    """The recovery generation in which the trace is recorded."""
     member: str
     """The worker that records the trace."""
     rank: int

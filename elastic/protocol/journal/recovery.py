@@ -130,7 +130,7 @@ class GroupsNotKeptEntry(JournalEntry, frozen=True, kw_only=True, tag="groups_no
     identified_by = ("generation",)
 
     generation: int
-    """The plan generation that creates the process groups again."""
+    """The recovery generation that creates the process groups again."""
     workers: Sequence[str]
     """Some workers whose process groups were broken, each with the point at which it stopped."""
 
@@ -141,7 +141,7 @@ class PhaseDoneEntry(JournalEntry, frozen=True, kw_only=True, tag="phase_done"):
     identified_by = ("generation", "phase")
 
     generation: int
-    """The plan generation that is starting."""
+    """The recovery generation that is starting."""
     phase: str
     """The finished phase of the recovery: `quiesce` (stopping the workers), `rebuild`, `reshard` or
     `resume`."""
@@ -176,7 +176,7 @@ class RestoredEntry(JournalEntry, frozen=True, kw_only=True, tag="restored"):
     identified_by = ("generation",)
 
     generation: int
-    """The plan generation that loaded the training state."""
+    """The recovery generation that loaded the training state."""
     step: int
     """The first step after the loaded state."""
     checkpoint: str | None
@@ -196,7 +196,7 @@ class TakenBackEntry(JournalEntry, frozen=True, kw_only=True, tag="taken_back"):
     identified_by = ("generation", "step")
 
     generation: int
-    """The plan generation that repeats the discarded steps."""
+    """The recovery generation that repeats the discarded steps."""
     step: int
     """The first step that is repeated."""
     steps: int
@@ -213,7 +213,7 @@ class CalibratedEntry(JournalEntry, frozen=True, kw_only=True, tag="calibrated")
     """
 
     generation: int
-    """The plan generation whose step times were measured."""
+    """The recovery generation whose step times were measured."""
     paces: Mapping[str, float]
     """The measured time per sample divided by the estimate, by TP degree (such as `TP3`) or under
     the key `guests` for the reduced-TP replicas of Megatron's loop."""
@@ -234,7 +234,7 @@ class GuestsRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="guests_re
     identified_by = ("generation", "reason")
 
     generation: int
-    """The plan generation in which reduced-TP guest replicas turned out to be impossible."""
+    """The recovery generation in which reduced-TP guest replicas turned out to be impossible."""
     member: str | None
     """The worker that reported the problem, or null."""
     reason: str

@@ -44,7 +44,7 @@ class UpdateAppliedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_ap
     id: str
     """The identifier of the `everstep update` request."""
     generation: int
-    """The first plan generation that runs with the requested change."""
+    """The first recovery generation that runs with the requested change."""
     step: int
     """The first step that runs with the requested change."""
     loop: str
@@ -61,7 +61,7 @@ class UpdateRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_r
     id: str
     """The identifier of the `everstep update` request."""
     generation: int
-    """The plan generation that tried the requested change."""
+    """The recovery generation that tried the requested change."""
     step: int
     """The step at which the job continues without the requested change."""
     loop: str
@@ -133,7 +133,7 @@ class ScaleRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_rev
     reason: str
     """The reason why the job could not train at the new size."""
     generation: int
-    """The plan generation that returns to the previous size."""
+    """The recovery generation that returns to the previous size."""
 
 
 class ScaledEntry(JournalEntry, frozen=True, kw_only=True, tag="scaled"):
@@ -148,7 +148,7 @@ class ScaledEntry(JournalEntry, frozen=True, kw_only=True, tag="scaled"):
     reason: str
     """The reason for the scaling request."""
     generation: int
-    """The first plan generation at the new size."""
+    """The first recovery generation at the new size."""
     replicas: int
     """The number of replicas that the job has reached."""
     free: Sequence[int]

@@ -15,7 +15,7 @@ class AnomalyEntry(JournalEntry, frozen=True, kw_only=True, tag="anomaly"):
     step: int
     """The step that had the anomaly."""
     generation: int
-    """The plan generation that ran the step."""
+    """The recovery generation that ran the step."""
     kind: str
     """The kind of anomaly: `nan`, `inf`, `spike` (of the loss), `grad_norm`, `grad_sum`, `weights`,
     or `user_code` for an exception in a data set, a loss function or a callback."""
@@ -74,7 +74,7 @@ class RollbackEntry(JournalEntry, frozen=True, kw_only=True, tag="rollback"):
     """The job rolls back to a checkpoint, and skips the data that caused a numerical fault."""
 
     generation: int
-    """The plan generation in which the numerical fault occurred."""
+    """The recovery generation in which the numerical fault occurred."""
     step: int
     """The step that had the numerical fault."""
     data: tuple[int, int]
@@ -92,7 +92,7 @@ class StepsCorruptEntry(JournalEntry, frozen=True, kw_only=True, tag="steps_corr
     identified_by = ("generation", "step", "last_step")
 
     generation: int
-    """The plan generation in which the corruption was found."""
+    """The recovery generation in which the corruption was found."""
     step: int
     """The first corrupt step."""
     last_step: int
@@ -110,7 +110,7 @@ class ScriptErrorEntry(JournalEntry, frozen=True, kw_only=True, tag="script_erro
     step: int
     """The step that was in progress."""
     generation: int
-    """The plan generation that ran the step."""
+    """The recovery generation that ran the step."""
     member: str
     """The worker that raised the exception."""
     error: str

@@ -10,8 +10,8 @@ replaces the previous one. A long job therefore leaves no more keys than a short
 deleted once no reader can need them (`elastic.protocol.plan_history`). Failures and the keys that
 number an agent's registrations are few, and are never deleted.
 
-Every message that could arrive late carries its plan generation. A field named `at` is a time on
-the job's clock (`elastic.store.job_clock`). Messages are encoded as arrays, because field names
+Every message that could arrive late carries its recovery generation. A field named `at` is a time
+on the job's clock (`elastic.store.job_clock`). Messages are encoded as arrays, because field names
 would take up most of their bytes.
 """
 

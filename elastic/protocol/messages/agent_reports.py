@@ -197,8 +197,8 @@ class NodeAlive(msgspec.Struct, frozen=True, tag="NodeAlive", array_like=True):
 class NodeReport(msgspec.Struct, frozen=True, tag="NodeReport", array_like=True):
     """The answers of a node's workers to an order to stop (`Quiesce`). Key ``reports/<node>``.
 
-    `snapshots` lists the snapshots in the agent's memory. Ranks of earlier plan generations cannot
-    add to them after this report.
+    `snapshots` lists the snapshots in the agent's memory. Ranks of earlier recovery generations
+    cannot add to them after this report.
     """
 
     generation: int
@@ -219,7 +219,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     committed: int
     """The last step that the worker reported as committed, or -1."""
     committed_in: int = 0
-    """The plan generation in which the step `committed` ran."""
+    """The recovery generation in which the step `committed` ran."""
     written: tuple[ShardWritten, ...] = ()
     """The latest checkpoint shard that the worker wrote to each storage tier (local or shared)."""
     refused: CheckpointRefused | None = None

@@ -154,14 +154,16 @@ class ScaleState(msgspec.Struct, frozen=True, tag="ScaleState", array_like=True)
     replicas: int = 0
     """The number of replicas that the job reached most recently."""
     generation: int = 0
-    """The plan generation in which the job reached `replicas`, or 0 if that was before the request.
+    """The recovery generation in which the job reached `replicas`, or 0 if that was before the
+    request.
     """
     free: tuple[int, ...] = ()
     """The nodes that the job did not need with `replicas` replicas."""
     refused: str = ""
     """The reason why the latest scaling request was rejected, if it was."""
     returns_in: int = 0
-    """The plan generation that returns to `replicas`, if the job could not train at another size.
+    """The recovery generation that returns to `replicas`, if the job could not train at another
+    size.
     """
 
 

@@ -333,7 +333,7 @@ class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
     member: Member
     step: int
     number: int
-    """The number of this anomaly among those of the same step and plan generation."""
+    """The number of this anomaly among those of the same step and recovery generation."""
     kind: AnomalyKind
     diagnosis: Diagnosis
     remedy: Remedy
