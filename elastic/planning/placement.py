@@ -130,8 +130,8 @@ def survivors_in_place(
 ) -> AvailableWorkers:
     """Put each surviving worker at the replica, stage and TP rank whose shards it holds.
 
-    `source` is the placement of the plan that the state comes from, and `lost` has its assignments
-    without a survivor. `free` has the workers that hold no state.
+    `source` says where the workers were before the failure, and `lost` lists the workers among them
+    that did not survive. `free` has the workers that hold no state.
     """
     rows = dict(source)
     gone = set(lost)

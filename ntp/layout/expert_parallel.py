@@ -84,9 +84,9 @@ class EpGroups:
 
 
 def together(replicas: Sequence[ReplicaLayout], size: int) -> dict[int, tuple[ReplicaLayout, ...]]:
-    """Return the replicas of each EP or CP group, by group number.
+    """Group the replicas (one TP x PP grid each) that do expert or context parallelism together.
 
-    A group has `size` consecutive replicas, or fewer if some were lost.
+    The result maps each group's number to `size` consecutive replicas, or fewer if some were lost.
     """
     return {
         n: tuple(members)

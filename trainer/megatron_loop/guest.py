@@ -82,7 +82,8 @@ class GuestRank:
         return progress
 
     def train(self) -> NoReturn:
-        """Compute gradients for each step that rank 0 of the full-TP replicas announces."""
+        """Compute this reduced-TP replica's gradients whenever the undamaged replicas start a
+        step."""
         self._connect()
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
         while True:
