@@ -68,7 +68,7 @@ def test_the_norm_before_experts_is_stored_once_for_both_kinds_of_layers(tmp_pat
         ({"pre_layernorm": False, "post_layernorm": True}, "it has pre_layernorm, which"),
         ({"qk_layernorm_across_heads": True}, "it has qk_layernorm_across_heads"),
         ({"window_size": [3, 0], "window_rotary_base": 100}, "it has window_rotary_base"),
-        ({"hybrid_layer_pattern": "*-"}, "hybrids"),
+        ({"hybrid_layer_pattern": "*-"}, "hybrid models"),
         ({"mtp_num_layers": 1}, "multi-token prediction"),
     ],
 )
