@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
@@ -230,7 +229,7 @@ class _Life:
             self._failures,
             self._snapshots.start(spec.host) if spec.has_snapshots else "",
             spec.rack,
-            spec.kube_node or socket.gethostname(),
+            spec.host_name,
         )
         lease = await store.lease(spec.health.lease_seconds)
         try:

@@ -96,6 +96,8 @@ class NodeSpec:
     """Whether the job runs Megatron's loop, so that the agent holds its snapshots."""
     rack: str = ""
     """The name of the group of nodes that may fail together with this node, if it is known."""
+    host_name: str = ""
+    """The name by which operators know the node. The journal reports it with each failure."""
 
 
 @dataclass(slots=True)

@@ -8,6 +8,7 @@ agents, which `make_candidate` and `node_spec` derive from it.
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -131,6 +132,7 @@ def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: st
         kube_node=kube_node,
         has_snapshots=run.shape.megatron is not None,
         rack=rack_of(os.environ) if run.shape.megatron is not None else "",
+        host_name=kube_node or socket.gethostname(),
     )
 
 

@@ -30,7 +30,7 @@ def test_the_ranks_find_that_a_snapshot_cannot_hold_their_state(stock, tmp_path)
         job.run.output.count("No snapshots are taken, because the optimizer's state 'counts'") == 1
     )
     assert not job.entries("script_error")
-    assert "none, as the optimizer's state" in everstep("status", job.run.directory).output
+    assert "none, because the optimizer's state" in everstep("status", job.run.directory).output
 
 
 @pytest.mark.chaos

@@ -92,7 +92,7 @@ class FaultInjector:
     def reached(self, worker: SimWorker, point: str) -> None:
         """A worker's step came to a point."""
         if point == "computing" and worker.gradient.goes_on:
-            self.happened("resuming")
+            self.happened("reusing gradients")
         session = worker.machine.session
         step = session.committed if point == "committed" else session.step
         self._spring(point, step, worker)

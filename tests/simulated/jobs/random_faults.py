@@ -86,9 +86,9 @@ class SimFault:
     """Something bad that happens once, when its trigger comes.
 
     `trigger`: "time" (at `at` seconds), the name of a phase that a controller enters (for the
-    `at`-th time), a point of a step (in step `at`), "resuming" (the `at`-th time that a worker
-    goes on with a step from gradients that it kept), or a kind of key that is written, or deleted
-    ("no ..."), for the `at`-th time. `seconds` is how long it lasts, where it passes.
+    `at`-th time), a point of a step (in step `at`), "reusing gradients" (the `at`-th time that a
+    worker continues a step with gradients that it kept), or a kind of key that is written, or
+    deleted ("no ..."), for the `at`-th time. `seconds` is the duration of a temporary fault.
     """
 
     trigger: str
@@ -149,7 +149,7 @@ def _faults_on_processes(rng: Random, steps: int) -> list[SimFault]:
     if rng.random() < 0.4:
         # Somebody is lost in a step that goes on from what is left of its last attempt.
         at, delay = rng.randint(1, 6), 0.8 * rng.random()
-        faults.append(SimFault("resuming", at, Kind.KILL, 1, delay, 0.5))
+        faults.append(SimFault("reusing gradients", at, Kind.KILL, 1, delay, 0.5))
     return faults
 
 
