@@ -95,6 +95,7 @@ def test_a_run_that_has_begun_stays_on_its_loop(tmp_path):
         ("", SGD, "has no GPUs. On GPUs, Megatron's loop accepts all flags"),
         ("--loop megatron", SGD, "Megatron's loop runs on GPUs"),
         ("--dry-run", "--flag-of-a-fork", "unrecognized arguments: --flag-of-a-fork"),
+        ("--dry-run", "--set cluster.spare_devices=1", "put it before the script's name"),
         ("--loop megatron --nproc-per-node 3", "--tensor-model-parallel-size 2", "multiple of 2"),
     ],
 )

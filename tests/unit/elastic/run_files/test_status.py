@@ -174,6 +174,14 @@ def test_a_directory_without_a_run_is_refused(tmp_path: Path) -> None:
     assert "journal.jsonl is missing or empty. The directory contains notes.txt" in found.output
 
 
+def test_the_parent_of_a_run_directory_gets_a_suggestion(tmp_path: Path) -> None:
+    (tmp_path / "run").mkdir()
+    write(tmp_path / "run", LOST, steps(104.0))
+    found = CliRunner().invoke(app, ["status", str(tmp_path)])
+    assert found.exit_code == 2
+    assert f"Did you mean {tmp_path / 'run'}?" in found.output
+
+
 def test_status_and_report_have_the_same_figures(tmp_path: Path) -> None:
     more = {"tokens": 4096, "learning_rate": 3e-4, "grad_norm": 0.75, "slowest": [1, 1.25]}
     lines = [line | more for line in steps(*range(104, 124))]
