@@ -23,7 +23,7 @@ from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.controller.takeover import read_snapshot
 from everstep.elastic.launch.kube_nodes import drain_requests
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of, leader_key
-from everstep.elastic.protocol.messages import DrainRequested
+from everstep.elastic.protocol.messages import DrainRequested, DrainSource
 from everstep.elastic.store.port import Store
 from everstep.health.node_signals import NodeState
 
@@ -36,8 +36,6 @@ Despite --no-kill, srun kills the step when its connection to one node is reset,
 SLURM_PTY_PORT is set (step_launch.c, Slurm 22.05 to 26.05). Without --pty, the port is not used.
 SLURM_OOM_KILL_STEP overrides TaskPluginParam=OOMKillStep. Unlike --oom-kill-step=0, it is also
 accepted by Slurm before 24.11."""
-OURS = "Slurm: "
-"""The prefix that marks the reason of a request to drain a node as coming from this module."""
 REPORTED = "everstep: "
 """The prefix of the drain reason that a job sets in Slurm. The job keeps using the node's other
 GPUs."""
@@ -184,18 +182,16 @@ async def follow_drains(
         found = await store.get_prefix(f"{job_prefix(job)}requests/drain/")
         requests = (decode(job, key, value) for key, value in found.values.items())
         asked = {
-            request.node: request.reason
-            for request in requests
-            if isinstance(request, DrainRequested)
+            request.node: request for request in requests if isinstance(request, DrainRequested)
         }
         known = {node: states[name] for node, name in names.items() if name in states}
         draining = {node for node, state in known.items() if state.reason}
         leaving = {node for node in draining if known[node].is_faulty(settings.fault_words)}
-        leaving |= {node for node, why in asked.items() if why and not why.startswith(OURS)}
+        leaving |= {node for node in asked if asked[node].belongs_to_another(DrainSource.SLURM)}
         if draining - leaving:
             leaving |= await _replaceable(store, job, spares, draining - leaving, leaving, asked)
         to_leave = {names[node]: known[node] for node in draining & leaving}
-        for request in drain_requests(names, to_leave, asked, ours=OURS):
+        for request in drain_requests(names, to_leave, asked, manager=DrainSource.SLURM):
             await store.put(key_of(job, request), encode(request))
 
 
@@ -205,7 +201,7 @@ async def _replaceable(
     spares: Spares,
     draining: set[int],
     leaving: set[int],
-    asked: Mapping[int, str],
+    asked: Mapping[int, DrainRequested],
 ) -> set[int]:
     """Return the `draining` nodes whose work can move to spare GPUs.
 
@@ -216,7 +212,7 @@ async def _replaceable(
     now = read_snapshot([message for message in messages if message is not None])
     if not now.plans or now.announced is not None:
         # Until the next plan exists, it is unknown which workers are spares.
-        return {node for node in draining if asked.get(node)}
+        return {node for node in draining if node in asked and asked[node].reason}
     usable = {
         worker
         for agent in now.nodes

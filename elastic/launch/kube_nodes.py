@@ -35,14 +35,12 @@ from everstep.elastic.protocol.keys import (
     leader_key,
     node_of_agent,
 )
-from everstep.elastic.protocol.messages import AgentRecord, DrainRequested
+from everstep.elastic.protocol.messages import AgentRecord, DrainRequested, DrainSource
 from everstep.elastic.store.port import Change, Store
 from everstep.health.node_signals import AllListed, NodeState, Unreachable
 
 LOOK_SECONDS, FIRST_LOOK_SECONDS = 60.0, 2.0
 """The interval between checks on missing agents' pods, and the delay of the first check."""
-OURS = "Kubernetes: "
-"""The prefix that marks the reason of a request to drain a node as coming from this module."""
 
 Notify = Callable[[str], None]
 
@@ -56,23 +54,26 @@ def _say_end(task: asyncio.Task[None], notify: Notify) -> None:
 def drain_requests(
     kube_nodes: Mapping[int, str],
     states: Mapping[str, NodeState],
-    asked: Mapping[int, str],
+    asked: Mapping[int, DrainRequested],
     *,
     all_known: bool = True,
-    ours: str = OURS,
+    manager: DrainSource = DrainSource.KUBERNETES,
 ) -> Iterator[DrainRequested]:
     """Yield the updates that bring the job's drain requests in line with the nodes' `states`.
 
-    `kube_nodes` maps each node with an agent to its Kubernetes node, and `asked` has the reasons of
-    the current requests. A request is withdrawn only if the states of all Kubernetes nodes are
-    known. Requests from other sources, whose reasons lack the prefix `ours`, are left alone.
+    `kube_nodes` maps each node with an agent to its Kubernetes node, and `asked` has the current
+    request for each node. A request is withdrawn only if the states of all Kubernetes nodes are
+    known. Requests that did not come from the cluster manager `manager` are left alone.
     """
     for node, kube_node in sorted(kube_nodes.items()):
-        state, present = states.get(kube_node), asked.get(node, "")
-        wanted = f"{ours}{state.reason} on {kube_node}" if state and state.reason else ""
-        is_ours = not present or present.startswith(ours)
-        if wanted != present and is_ours and (wanted or all_known):
-            yield DrainRequested(node, wanted)
+        state, present = states.get(kube_node), asked.get(node, DrainRequested(node))
+        wanted = f"{manager}: {state.reason} on {kube_node}" if state and state.reason else ""
+        if wanted == present.reason or present.belongs_to_another(manager):
+            continue
+        if wanted:
+            yield DrainRequested(node, wanted, manager)
+        elif all_known:
+            yield DrainRequested(node)
 
 
 class KubeNodes:
@@ -103,7 +104,7 @@ class KubeNodes:
         self._notify = notify
         self._leads = False
         self._kube_nodes: dict[int, str] = {}
-        self._asked: dict[int, str] = {}
+        self._asked: dict[int, DrainRequested] = {}
         self._states: dict[str, NodeState] = {}
         # The time at which to delete the pods of lost agents, by Kubernetes node.
         self._deletions: dict[str, float] = {}
@@ -195,8 +196,8 @@ class KubeNodes:
             case AgentRecord(node=node, kube_node=kube_node):
                 self._kube_nodes[node] = kube_node
                 self._told.pop(node, None)
-            case DrainRequested(node, reason):
-                self._asked[node] = reason
+            case DrainRequested(node):
+                self._asked[node] = message
             case _:
                 if (gone := node_of_agent(self._job, news.key)) is not None:
                     self._kube_nodes.pop(gone, None)
@@ -213,7 +214,7 @@ class KubeNodes:
         for request in drain_requests(
             self._kube_nodes, self._states, self._asked, all_known=self._all_known
         ):
-            self._asked[request.node] = request.reason
+            self._asked[request.node] = request
             await self._store.put(key_of(self._job, request), encode(request))
         now = asyncio.get_running_loop().time()
         seconds = self._settings.replace_lost_pods_after_seconds or math.inf

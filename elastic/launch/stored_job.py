@@ -27,7 +27,7 @@ from everstep.elastic.protocol.keys import (
     start_key,
     token_key,
 )
-from everstep.elastic.protocol.messages import DrainRequested, Stop, StopRequested
+from everstep.elastic.protocol.messages import DrainRequested, DrainSource, Stop, StopRequested
 from everstep.elastic.store.port import (
     AlreadyExists,
     Change,
@@ -223,7 +223,7 @@ async def request_drain(store: Store, job: str, node: int, reason: str) -> None:
     stored, _ = await read_job(store, job)
     if stored.stop is not None:
         raise NoJob(over_message(job, stored.stop))
-    request = DrainRequested(node, reason)
+    request = DrainRequested(node, reason, DrainSource.USER if reason else None)
     await store.put(key_of(job, request), encode(request))
 
 

@@ -53,6 +53,7 @@ from everstep.elastic.protocol.messages.commands import (
 )
 from everstep.elastic.protocol.messages.requests import (
     DrainRequested,
+    DrainSource,
     HealRequested,
     ScaleRequested,
     StopRequested,
@@ -97,6 +98,7 @@ __all__ = [
     "ConnectionLost",
     "DeviceNotice",
     "DrainRequested",
+    "DrainSource",
     "Failed",
     "FaultFired",
     "FaultFiredNotice",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
+
 import msgspec
 
 
@@ -18,6 +20,14 @@ class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like
     """Whether the request comes from `everstep stop`, after which the job must not be restarted."""
 
 
+class DrainSource(StrEnum):
+    """Who asked to drain a node. A cluster manager withdraws only its own drain requests."""
+
+    USER = "user"
+    KUBERNETES = "Kubernetes"
+    SLURM = "Slurm"
+
+
 class DrainRequested(msgspec.Struct, frozen=True, tag="DrainRequested", array_like=True):
     """A request from a user or a node watcher to drain a node. Key ``requests/drain/<node>``.
 
@@ -27,6 +37,17 @@ class DrainRequested(msgspec.Struct, frozen=True, tag="DrainRequested", array_li
 
     node: int
     reason: str = ""
+    source: DrainSource | None = None
+    """Who asked for the drain. It is None in a withdrawal, and in a request of version 0.3."""
+
+    def belongs_to_another(self, manager: DrainSource) -> bool:
+        """Return whether somebody other than this cluster manager wants the node drained."""
+        if not self.reason:
+            return False
+        if self.source is None:
+            # A job that is upgraded in place still has requests that name their source this way.
+            return not self.reason.startswith(f"{manager}: ")
+        return self.source is not manager
 
 
 class ScaleRequested(msgspec.Struct, frozen=True, tag="ScaleRequested", array_like=True):

@@ -12,7 +12,7 @@ from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.controller.events import PodTrouble
 from everstep.elastic.launch.kube_nodes import KubeNodes, drain_requests
 from everstep.elastic.protocol.keys import decode, encode, key_of, leader_key
-from everstep.elastic.protocol.messages import AgentRecord, DrainRequested
+from everstep.elastic.protocol.messages import AgentRecord, DrainRequested, DrainSource
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.node_signals import AllListed, NodeState
 from everstep.health.probes import kubernetes
@@ -20,23 +20,27 @@ from everstep.health.probes import kubernetes
 TIMEOUT_SECONDS = 30.0
 Tell = Callable[[NodeState | AllListed], None]
 GOES = NodeState("gpu-7", "taint x")
-OURS = "Kubernetes: taint x on gpu-7"
+OURS = DrainRequested(1, "Kubernetes: taint x on gpu-7", DrainSource.KUBERNETES)
+BY_USER = DrainRequested(1, "Kubernetes: upgrade on Monday", DrainSource.USER)
 
 
 @pytest.mark.parametrize(
     ("states", "asked", "requests"),
     [
         ({}, {}, []),
-        ({"gpu-7": GOES}, {}, [DrainRequested(1, OURS)]),
+        ({"gpu-7": GOES}, {}, [OURS]),
         ({"gpu-7": GOES}, {1: OURS}, []),
-        ({"gpu-7": GOES}, {1: "a person wants it"}, []),
+        ({"gpu-7": GOES}, {1: BY_USER}, []),
+        ({"gpu-7": GOES}, {1: DrainRequested(1)}, [OURS]),
+        ({}, {1: BY_USER}, []),
         ({"gpu-7": NodeState("gpu-7")}, {1: OURS}, [DrainRequested(1)]),
-        ({}, {1: "Kubernetes: taint x on gpu-3"}, [DrainRequested(1)]),
-        ({}, {1: "a person wants it"}, []),
+        # Version 0.3 stored no source.
+        ({}, {1: DrainRequested(1, "Kubernetes: taint x on gpu-3")}, [DrainRequested(1)]),
+        ({}, {1: DrainRequested(1, "a person wants it")}, []),
     ],
 )
 def test_only_own_requests_are_discarded(
-    states: dict[str, NodeState], asked: dict[int, str], requests: list[DrainRequested]
+    states: dict[str, NodeState], asked: dict[int, DrainRequested], requests: list[DrainRequested]
 ) -> None:
     kube_nodes = {0: "gpu-6", 1: "gpu-7"}
     assert list(drain_requests(kube_nodes, states, asked)) == requests
@@ -89,7 +93,7 @@ def test_the_leading_controller_asks_for_the_node_and_takes_that_back(
             assert await troubles.get() == PodTrouble(0, "ImagePullBackOff")
             tell(GOES)
             tell(AllListed())
-            assert await asked() == DrainRequested(1, OURS)
+            assert await asked() == OURS
             tell(NodeState("gpu-7"))
             assert await asked() == DrainRequested(1)
             await store.put(leader_key("job"), b"others")
