@@ -45,7 +45,7 @@ class Assignment:
 
     @property
     def guest(self) -> Guest | None:
-        """The reduced-TP guest replica that this rank belongs to, or None at full TP."""
+        """This rank's replica if it runs at a reduced TP degree (a guest), or else None."""
         return self.plan.guest_of(self.place.replica)
 
     @property

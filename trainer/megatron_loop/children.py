@@ -19,9 +19,10 @@ from everstep.elastic.linux.system_calls import end_with, pidfd_open
 
 
 class Child:
-    """A forked process that closes the connections `others` and runs `main`.
+    """A forked child process that runs `main`, with a pipe to its parent.
 
-    `main` receives the child's end of `connection`. `sentinel` is a file descriptor that becomes
+    The child first closes the inherited connections in `others`. `main` receives the child's end of
+    the pipe, and `connection` is the parent's end. `sentinel` is a file descriptor that becomes
     readable when the process ends.
     """
 

@@ -56,13 +56,13 @@ class GuestCheck:
             self._link.send(GuestsRefused(assignment.plan.generation, assignment.spec.member, why))
 
     def step_begins(self, step: int) -> None:
-        """Handle the start of a step, before its first forward pass."""
+        """Do nothing. Subclasses use this hook, which runs before a step's first forward pass."""
 
     def steps_reported(self, steps: Sequence[StepDone]) -> None:
-        """Handle the steps that this rank has just reported as committed."""
+        """Do nothing. Subclasses use this hook, which runs after finished steps are reported."""
 
     def dismiss(self, *, pauses: bool) -> None:
-        """Do nothing. Subclasses use this hook, which runs before the ranks exit or restart."""
+        """Do nothing. A subclass stops the reduced-TP replicas here, before an exit or restart."""
 
     def _why_no_guests(self, callback: str) -> str:
         """Return why the script or its model cannot run at a reduced TP degree, or "".
@@ -111,7 +111,10 @@ class GuestExchange(GuestCheck):
             guest_steps.tell_vocabulary(rendezvous.publish_vocabulary)
 
     def state_loaded(self, state: TrainingState) -> None:
-        """Let the reduced-TP replicas build their data loaders while the others build theirs."""
+        """Tell the reduced-TP replicas to build their data loaders, once the weights are loaded.
+
+        In a new run they are told later, because rank 0 may have to build the data set indexes.
+        """
         super().state_loaded(state)
         if self._has_indexes:
             self._order(state.iteration)
@@ -160,7 +163,11 @@ class GuestExchange(GuestCheck):
         self._sums.add_counts(tokens)
 
     def gradients_reduced(self, reports: Reports, full_count: int, factor: Tensor | None) -> None:
-        """Add reduced-TP replicas' gradients, times `factor`, and losses to this rank's."""
+        """Add the gradients and losses of the reduced-TP replicas to those of this rank.
+
+        With a per-token loss, the added gradients are multiplied by `factor`, which is one over the
+        token count of the global batch.
+        """
         self._gradients.add(GRADIENTS, factor)
         replicas = self._replicas()
         self._sums.add_losses(reports, len(replicas.share(full_count)), full_count * replicas.full)

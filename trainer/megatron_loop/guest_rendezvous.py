@@ -46,10 +46,10 @@ class Order(msgspec.Struct, frozen=True):
 
 
 class Routes(NamedTuple):
-    """A rank's tensor transfers between full-TP and reduced-TP replicas, by when they occur.
+    """The tensor transfers of one rank between full-TP and reduced-TP replicas.
 
-    They occur `once` before the first step, at the start of each step (`weights`), or at its end
-    (`gradients`).
+    The transfers in `once` run before the first step. Those in `weights` run at the start of each
+    step, and those in `gradients` at its end.
     """
 
     once: list[Route]

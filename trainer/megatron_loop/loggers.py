@@ -201,7 +201,10 @@ class Loggers:
 
     @contextmanager
     def _recording(self) -> Iterator[LoggedSteps | None]:
-        """Yield the `LoggedSteps`, or None if they cannot be opened. File errors only warn."""
+        """Yield the record of what each iteration logged, or None if it cannot be opened.
+
+        A file error inside the `with` block only causes a warning.
+        """
         try:
             self._record = self._record or LoggedSteps(self._folder)
         except OSError as error:

@@ -59,7 +59,11 @@ class Restore:
         self._entries: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
 
     def index_at(self, position: str) -> Index:
-        """Return the snapshot index of the nearest rank with these model-parallel coordinates."""
+        """Return the table of contents of the snapshot shard that a rank at `position` saved.
+
+        `position` is a rank's model-parallel coordinates. If several ranks match, the one closest
+        to this rank is used.
+        """
         while not (found := [index for index in self._indexes if index.position == position]):
             self._open_next(f"a rank at {position}")
         return found[0]
@@ -89,7 +93,7 @@ class Restore:
         return {entry.kind: entry.form for _, entry in self._entries[parameter]}
 
     def read(self, regions: Sequence[Region]) -> None:
-        """Fill these ranges of weights and optimizer state (regions) from the snapshot."""
+        """Load the given slices of weights and optimizer state from the snapshot, in place."""
         pieces: defaultdict[int, list[_Piece]] = defaultdict(list)
         for region in regions:
             for rank, piece in self._pieces_of(region):

@@ -23,9 +23,10 @@ WEIGHT = "weight"
 
 
 class Form(msgspec.Struct, frozen=True, array_like=True):
-    """The properties that are needed to allocate a tensor again.
+    """The dtype, device type, shape and strides with which to allocate a saved tensor on restore.
 
-    If `shape` and `strides` are not set, the tensor has those of its parameter.
+    If `shape` and `strides` are not set, they are those of the model parameter that the tensor
+    belongs to.
     """
 
     dtype: str
@@ -97,7 +98,7 @@ def view_of(entry: Entry, memory: Tensor) -> Tensor:
 
 
 def in_pieces(tensors: Iterable[Tensor]) -> list[list[Tensor]]:
-    """Split and group flat tensors, so that each group has at most `PIECE_BYTES`."""
+    """Split and group flat tensors into lists of at most 16 MiB (`PIECE_BYTES`) each."""
     pieces: list[list[Tensor]] = []
     free_bytes = -1
     for tensor in tensors:

@@ -71,7 +71,11 @@ class LargeState(Protocol):
 
 
 class Memory(Protocol):
-    """The agent's shared memory, as `elastic.snapshots.client.SnapshotWriter` provides it."""
+    """The interface to the shared host memory in which a node keeps training state snapshots.
+
+    The node's agent process owns the memory. `elastic.snapshots.client.SnapshotWriter` implements
+    this interface.
+    """
 
     def memory(self, slot: int, size: int) -> mmap.mmap:
         """Return the shared memory of this rank's snapshot buffer number `slot`."""
@@ -100,9 +104,10 @@ class SmallState:
 
 @dataclass(frozen=True, slots=True)
 class _Slot:
-    """A pinned snapshot buffer, with a view for each saved tensor range.
+    """A buffer of pinned host memory that holds one snapshot of this rank's training state.
 
-    `pieces` groups the views for copying.
+    `views` has a view into the buffer for each saved tensor slice. `pieces` groups the views for
+    copying.
     """
 
     whole: Tensor
@@ -172,9 +177,9 @@ class Snapshots:
                 self._arrived.result()
 
     def is_complete(self, step: int) -> bool:
-        """Return whether this rank's shard of `step` is on two nodes, or snapshots are off.
+        """Return whether this rank's snapshot of `step` is stored on two nodes.
 
-        Raises the error of a background thread that has failed.
+        Returns True if snapshots are off. Raises the error of a background thread that has failed.
         """
         if not self.are_on:
             return True

@@ -71,8 +71,9 @@ class Locator:
     ) -> StackSnapshot:
         """Return the training thread's stack, and whether the thread waits for another rank.
 
-        The GPU and the process groups are queried only if the wait `has_lasted`. A rank that
-        `is_reading` data does not wait for another rank.
+        The GPU and the process groups are queried only if `has_lasted` is true, which means that
+        the rank has made no progress for some time. `is_reading` means that the rank is in its data
+        loader, and so is not waiting for another rank.
         """
         frames = [frame for frame in training_frames() if not _PYTHON.match(frame)]
         shown = [frame for frame in frames if not _PLUMBING.search(frame)] or frames

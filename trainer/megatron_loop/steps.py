@@ -203,7 +203,7 @@ class Steps:
         self._snapshots.before_update()
 
     def step_logged(self, step: int, logged: Logged) -> None:
-        """Queue a step's metrics, which are reported once the step can survive a failure."""
+        """Queue a step's metrics, to be reported once a failure can no longer undo the step."""
         self._done = step
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
         self._loggers.add_speed(done, logged.tensorboard_interval, self.votes.peak_memory)
@@ -272,7 +272,10 @@ class Steps:
         self.commit_pending()
 
     def commit_pending(self) -> None:
-        """Wait until the snapshots in progress are committed. All ranks must call this."""
+        """Wait until all ranks have completed their pending in-memory snapshots.
+
+        All ranks must call this.
+        """
         assert self._snapshots is not None
         self._count_vote()
         self._snapshots.wait()
@@ -345,7 +348,10 @@ class Steps:
         self._has_snapshot, self._interval = [], interval
 
     def _capture_graph(self, call: Call) -> None:
-        """Wait for the background threads, whose CUDA calls would break a graph capture."""
+        """Run a CUDA graph capture after the background threads have stopped using the GPU.
+
+        A CUDA call from another thread would break the capture.
+        """
         if self._snapshots is not None:
             self._snapshots.wait_for_gpu()
             self._snapshots.before_update()
@@ -355,7 +361,10 @@ class Steps:
     # Checkpoints, and the end.
 
     def _finalize(self) -> None:
-        """Report the checkpoints that were being saved as complete, which commits their steps."""
+        """Tell the controller that the pending checkpoint saves have finished.
+
+        The steps up to the newest of these checkpoints are reported as final (committed).
+        """
         self._exchange_metrics(f"checkpoint {self._unfinalized[-1]} after vote {self._votes_cast}")
         self._report(self._unfinalized[-1], is_saved=True)
         for step in self._unfinalized if self._assignment.rank == 0 else ():
@@ -399,7 +408,7 @@ class Steps:
             )
 
     def leave(self, *, pauses: bool = False) -> None:
-        """Wait until no other rank needs this rank. All ranks must call this."""
+        """Wait at a final barrier before this rank exits or restarts. All ranks must call this."""
         self._finalizing.shutdown()
         self._guests.dismiss(pauses=pauses)
         # The store ends with rank 0, which may be gone as soon as all have voted.

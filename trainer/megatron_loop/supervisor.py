@@ -254,7 +254,7 @@ class Supervisor:
 
     @property
     def _connections(self) -> list[Connection]:
-        """The connections that a new child must close."""
+        """This process's open connections, which a newly forked child must close."""
         return [self._agent, *(child.connection for child in self._children)]
 
     def _show(self, activity: Activity, generation: int) -> None:

@@ -28,10 +28,10 @@ class Result(NamedTuple):
 
 
 class Votes:
-    """One `rank`'s side of the votes by which `world_size` ranks agree, such as on when to save.
+    """Lets a rank vote with all other ranks on joint actions, such as saving a checkpoint.
 
-    All ranks must vote in the same order. `peak_memory` is the highest value that any rank has
-    given in the votes counted so far.
+    All ranks must vote in the same order. `peak_memory` is the highest peak GPU memory that any
+    rank has reported in the votes counted so far.
     """
 
     def __init__(self, store: dist.Store, rank: int, world_size: int) -> None:

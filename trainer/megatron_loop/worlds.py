@@ -44,7 +44,10 @@ def set_variables(assignment: Assignment) -> None:
 
 
 def divide_global_batch(assignment: Assignment) -> Callable[[], Replicas]:
-    """Make this rank run its part of the unchanged global batch when the job's size has changed."""
+    """Make Megatron split the same global batch among the replicas that are running now.
+
+    The number of data-parallel replicas may have changed since the job started.
+    """
     config, guests, own = assignment.config, assignment.plan.guests, assignment.guest
     if config.megatron.bridge:
         return bridge_fewer_replicas.install(config.parallel.devices)

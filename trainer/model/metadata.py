@@ -63,9 +63,9 @@ def model_metadata(config: RunConfig, *, checked: bool = False) -> ModelMetadata
 
 
 def sharded(config: RunConfig) -> ModelMetadata:
-    """Return the metadata of a job's model, in the units that the job shards across TP ranks.
+    """Return a model's metadata, with its tensors divided into the units that TP ranks own.
 
-    KV groups may be split into query heads, and experts into blocks.
+    Depending on the job's settings, KV groups are split into query heads, and experts into blocks.
     """
     model, parallel = model_metadata(config), config.parallel
     is_cut = parallel.split_kv_groups or model.counts.kv_groups < parallel.tensor
@@ -73,7 +73,7 @@ def sharded(config: RunConfig) -> ModelMetadata:
 
 
 def expert_blocks(config: RunConfig) -> int:
-    """Return the number of sharding units (atoms) into which each expert is split."""
+    """Return the number of blocks into which each MoE expert is split for sharding."""
     parallel = config.parallel
     usual = gcd(USUAL_BLOCKS, model_metadata(config).most_blocks) if parallel.shares_experts else 1
     return parallel.expert_atoms or usual

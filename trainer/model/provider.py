@@ -240,7 +240,10 @@ def _problems(model: Definition) -> Iterator[str]:
 
 
 def _own_option_problems(config: Any) -> Iterator[str]:
-    """Yield an error for each of everstep's own model options that is set but cannot apply."""
+    """Yield an error if `qk_layernorm_across_heads` or `window_rotary_base` is set incorrectly.
+
+    everstep adds these two options to megatron-core's configuration.
+    """
     if config.qk_layernorm_across_heads:
         needed = {"qk_layernorm": True, "normalization": "RMSNorm"} | dict.fromkeys(
             (

@@ -121,9 +121,9 @@ def resume_invariants(config: RunConfig, corpus: str) -> dict[str, Value]:
 
 
 def softmax_rows(settings: Mapping[str, Any]) -> int:
-    """Return the number of vocabulary rows in the softmax of a run that stored `settings`.
+    """Return how many vocabulary rows a run's output softmax covered, from its stored settings.
 
-    Later rows are padding that was never trained.
+    Any further rows of the embedding are padding that was never trained.
     """
     return int(settings.get(UNPADDED) or settings[VOCABULARY])
 
@@ -168,8 +168,8 @@ def changes_within(
 ) -> dict[str, tuple[Value, Value]]:
     """Return the changed settings that would have affected the run's first `steps` steps.
 
-    Settings that may vary between training stages are excluded. `lag` is the number of batches by
-    which these steps fell behind in the data, which `train.batch_tolerance` allows.
+    Settings that may vary between training stages are excluded. With `train.batch_tolerance`, a
+    step may defer samples to the next step. `lag` is the amount deferred so far, in batches.
     """
     found, unused = changes(before, now), {*STAGED, STAGES}
     if LEAVE_OUT in found:

@@ -22,8 +22,8 @@ _LENGTHS: Final = {"warmup_steps", "decay_steps", "lr_wsd_decay_steps"}
 def may_differ(config: RunConfig) -> bool:
     """Return whether this job's results may depend on the numerics version, `train.revision`.
 
-    Only in that case must every node look up the run's revision, so this function must not need the
-    model metadata.
+    If they may, every node has to look up which version the run uses. All nodes call this function,
+    so it must not need the model metadata.
     """
     model, train = config.model, config.train
     return not config.on_megatron_loop and bool(
@@ -75,10 +75,10 @@ def has_fixed_microbatches(config: RunConfig) -> bool:
 
 
 def refusals(fields: Mapping[str, str], layers: str | None, is_megatrons: bool) -> Iterator[str]:
-    """Yield the reasons why a new run cannot start with a model whose metadata has these `fields`.
+    """Yield an error for each model setting that everstep's loop rejects in a new run.
 
-    `layers` is model.transformer_impl. `is_megatrons` says whether the job was started from a
-    Megatron command line.
+    `fields` has the model's megatron-core settings, and `layers` is model.transformer_impl.
+    `is_megatrons` says whether the job was started from a Megatron command line.
     """
     found, is_local = {}, layers != "transformer_engine"
     if "global_aux_loss" in _balancing(fields):

@@ -40,9 +40,10 @@ class StageRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The `id`, `step` and `settings` of an `everstep update` that is not part of `trained`."""
 
     def flattened(self) -> StageRecord:
-        """Return a copy in which the changes from `everstep update` are ordinary settings.
+        """Return a copy in which the changes from `everstep update` are merged into the settings.
 
-        The changes move from the field `update` into the field `trained`.
+        The changes move from the field `update` into `trained`, which has the settings that the
+        workers start with.
         """
         if self.update is None:
             return self
@@ -82,7 +83,7 @@ def of_checkpoint(settings: Mapping[str, Any]) -> StageRecord:
 
 
 def stage_of(manifest: Manifest, config: RunConfig) -> TrainingStage:
-    """Return the training stage that trained a checkpoint's step.
+    """Return the training stage (a range of steps with its own settings) of a checkpoint's step.
 
     `config` supplies the settings that an old checkpoint lacks.
     """

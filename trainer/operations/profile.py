@@ -82,7 +82,10 @@ class ProfileProgress:
         self.wait(self._is_done)
 
     def wait(self, happened: Callable[[], object]) -> None:
-        """Wait until `happened` is true, printing progress. Exit if it cannot happen in time."""
+        """Print the profiling progress until `happened()` returns true.
+
+        The command exits if its timeout expires, or if the job ends or stops training.
+        """
 
         job, until = self._job, self._began + self._seconds
         while not job.wait(happened, min(PROGRESS_SECONDS, until - time.monotonic())):
@@ -157,7 +160,10 @@ class ProfileProgress:
         return ExitCode.FAILED if "failed" in states else ExitCode.COMPLETED
 
     def _location(self, written: ProfileEntry) -> str:
-        """Return where a trace is. Hosts may mount the run directory elsewhere, or not share it."""
+        """Return the path of a profiler trace, with its host if the file is not visible here.
+
+        Other hosts may mount the run directory at a different path, or not share it at all.
+        """
         here = self._job.run_dir.joinpath(*Path(written.path or "").parts[-3:])
         if here.exists():
             return f"{here} ({here.stat().st_size / 1e6:.1f} MB)"

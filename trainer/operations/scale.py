@@ -55,7 +55,10 @@ class ScaleProgress:
         self._began, self._seconds = time.monotonic(), seconds
 
     def listen(self, entry: object) -> None:
-        """Show a journal entry about this scale request, and set `code` if it is the last."""
+        """Print a job event that concerns this `everstep scale` request.
+
+        If the event ends the request, this also sets the command's exit code, `code`.
+        """
 
         if self.code is not None:
             return
@@ -99,7 +102,7 @@ class ScaleProgress:
 
     @property
     def patience(self) -> float:
-        """The seconds until the next progress message (`still_waiting`) or the timeout."""
+        """The seconds until `everstep scale` prints its next progress message or times out."""
         return max(0.0, min(PROGRESS_SECONDS, self._began + self._seconds - time.monotonic()))
 
     def still_waiting(self, how: str) -> None:

@@ -57,9 +57,10 @@ def calibrate(run_dir: Path) -> dict[str, float]:
 
 
 def _costs_of(recovery: Recovery, plan: PlanEntry, step: float) -> Iterator[tuple[str, float]]:
-    """Yield the name and the seconds of each phase of one recovery, or of one GPU's rejoining.
+    """Yield the name and the duration in seconds of each phase of one recovery.
 
-    `plan` is the plan under which training continued.
+    The return of a GPU to the job also counts as a recovery. `plan` describes the layout in which
+    training continued, and `step` is the usual step time.
     """
     seconds = recovery.seconds
     # The time of a failure is known only if it was injected.

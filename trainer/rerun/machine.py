@@ -71,7 +71,7 @@ class RerunValidationStatus(StrEnum):
 
 
 class Next(Enum):
-    """The action that a rank takes after a run of a step, such as committing or rerunning it."""
+    """What a rank does after computing a step, such as applying the update or running it again."""
 
     COMMIT = auto()
     """Apply the optimizer update."""
@@ -296,7 +296,7 @@ class RerunMachine:
         anomaly: AnomalyKind | None,
         in_a_row: int,
     ) -> Ruling:
-        """Diagnose an anomalous step from the result of its rerun after a recovery.
+        """Diagnose a NaN or spike from the rerun of its step after the job was reconfigured.
 
         The rerun used other GPUs if any were available.
         """

@@ -63,11 +63,14 @@ class StepResult:
 
     @property
     def is_applicable(self) -> bool:
-        """Whether the step's optimizer update can be applied."""
+        """Whether the loss and gradient norm are finite, and the replicas' gradients agree."""
         return self.sums_agree and math.isfinite(self.loss) and math.isfinite(self.grad_norm)
 
     def difference(self, other: StepResult) -> float:
-        """Return the largest relative difference from another run of the step."""
+        """Return the largest relative difference in loss or gradient norm from `other`.
+
+        `other` is the result of computing the same step another time.
+        """
         if self.sums_agree != other.sums_agree:
             return math.inf
         mine, theirs = ((*run.losses, run.loss, run.grad_norm) for run in (self, other))

@@ -117,7 +117,7 @@ class Reruns:
             torch.use_deterministic_algorithms(False)
 
     def forget(self) -> None:
-        """Discard the runs of the current step, because user code failed in one of them."""
+        """Discard the results of the current step and its reruns, after an error in user code."""
         self._machine.forget()
 
     def judge(
@@ -201,9 +201,9 @@ class Reruns:
     def _culprit(self, first: int | None, is_clear: bool = True) -> tuple[Member, ...]:
         """Return the worker that first sent an incorrect tensor, if it can be identified.
 
-        `first` is the position of this rank's first incorrect tensor among those that it exchanged.
-        `is_clear` is false if that tensor barely exceeded the tolerance. The rank is then not
-        blamed, as if the tensor had come from another pipeline stage.
+        `first` is the index of this rank's first incorrect tensor among those that it exchanged.
+        `is_clear` is false if that tensor barely exceeded the tolerance, in which case this rank is
+        not blamed.
         """
         table = torch.zeros(len(self._plan.placement), 2, dtype=torch.float64, device=self._device)
         coordinates = [coordinate for coordinate, _ in self._plan.placement]
@@ -221,9 +221,10 @@ class Reruns:
         return tuple(member for coordinate, member in self._plan.placement if coordinate == culprit)
 
     def _trace_of(self, ep_group: int) -> Trace:
-        """Fetch tensor checksums from the rank that has this rank's position in `ep_group`.
+        """Fetch the tensor checksums of this rank's counterpart in the EP group `ep_group`.
 
-        That rank recorded them while its EP group recomputed the batch of the preceding EP group.
+        The counterpart recorded them while its group recomputed the batch of the preceding EP
+        group.
         """
         mine = self._elsewhere
         length = torch.tensor([len(mine.sums)], device=self._device)

@@ -70,7 +70,7 @@ class SpikeDetector:
         self.forget()
 
     def forget(self) -> None:
-        """Discard the history, because it does not apply to the steps that follow."""
+        """Discard the recorded losses and gradient norms, so that spike detection starts over."""
         self._loss: _Series
         self._grad_norm: _Series
         if self._settings.rule == "megatron":

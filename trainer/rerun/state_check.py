@@ -88,7 +88,7 @@ class StateCheck:
         return self._every is not None and step > 0 and step % self._every == 0
 
     def has_digests(self, step: int) -> bool:
-        """Return whether `claim` computes checksums in `step`, which synchronizes the GPU."""
+        """Return whether `step` computes corruption checksums, which needs a GPU sync."""
         return self._gradients is not None or self.is_due(step)
 
     def updated(self, step: int) -> None:
@@ -96,9 +96,10 @@ class StateCheck:
         self._after = self._digests() if self.is_due(step + 1) else None
 
     def claim(self, step: int) -> list[float]:
-        """Return this rank's corruption checksums for the all-reduce that commits `step`.
+        """Return the checksums that this rank adds to the final all-reduce of `step`.
 
-        Call this after the step's last use of the weights and optimizer state.
+        Their sums over all ranks reveal silent data corruption. Call this after the step's last use
+        of the weights and optimizer state.
         """
         is_due = self.is_due(step)
         self._before = self._digests() if is_due else ()
@@ -114,7 +115,7 @@ class StateCheck:
         return [*limbs(state % MODULUS), *limbs(gradients % MODULUS), float(is_altered)]
 
     def _of_experts(self) -> int:
-        """Return this rank's term of a checksum that is zero if all copies of the experts agree."""
+        """Return this rank's term of a global sum that is 0 if each expert's copies agree."""
         experts, copies, total = self._plan.experts, self._before[1:], 0
         for copy, digests in enumerate(copies):
             assert experts is not None
@@ -124,11 +125,12 @@ class StateCheck:
         return total * EXPERTS
 
     def _balance(self, digests: Digests, holders: Holders) -> int:
-        """Return this rank's term of a sum over all ranks that is zero if their states agree.
+        """Return this rank's term of a sum over all ranks that is zero if their checksums agree.
 
-        `holders` lists the replicas that hold each optimizer shard, which must agree on it. All TP
-        ranks must agree on the replicated tensors. In each such set, the first member subtracts its
-        checksum once for every other member, and the others add theirs.
+        `holders` lists, for each optimizer shard, the replicas that must have identical copies of
+        it. Tensors that are not TP-sharded must be identical on all TP ranks. In each set of ranks
+        that must agree, the first rank subtracts its checksum once for every other rank, and the
+        other ranks add theirs.
         """
         if not digests:
             return 0
@@ -147,13 +149,16 @@ class StateCheck:
         )
 
     def hear(self, claims: list[float]) -> None:
-        """Evaluate the corruption checksums that the commit vote has summed over all ranks."""
+        """Record whether the all-reduced checksums show corrupt training state or gradients."""
         state, gradients, altered = claims[:LIMBS], claims[LIMBS:-1], claims[-1]
         self.is_violated = altered > 0 or joined(state) != 0
         self.sums_differ = joined(gradients) != 0
 
     def find(self) -> Corruption:
-        """Find the ranks with corrupt state. All ranks must call this if `is_violated` is true."""
+        """Find the ranks whose weights or optimizer state are corrupt.
+
+        All ranks must call this once the checksums have shown corruption (`is_violated`).
+        """
         found = self._compare(self._before[0], self._holders, self._is_altered)
         if self._computed_with:
             found += self._compare(self._computed_with, self._everybody, self._is_altered)
@@ -186,7 +191,7 @@ class StateCheck:
         return found
 
     def _compare_experts(self) -> Corruption:
-        """Compare the copies of the experts, treating each copy as a replica."""
+        """Find corrupt ranks by comparing the checksums of all copies of the MoE experts."""
         experts = self._plan.experts
         assert experts is not None
         digests: dict[Coordinate, Digests] = {}
@@ -206,7 +211,10 @@ class StateCheck:
     def _gathered(
         self, digests_here: Digests, is_altered_here: bool
     ) -> tuple[dict[Coordinate, Digests], set[Coordinate]]:
-        """Gather all ranks' digests, and the ranks whose state changed between optimizer steps."""
+        """All-gather the checksums of the ranks' weights and optimizer state.
+
+        Also returns the ranks whose state changed outside an optimizer step.
+        """
         coordinates = [coordinate for coordinate, _ in self._plan.placement]
         flat = [part for number in chain(*digests_here) for part in limbs(number)]
         table = torch.zeros(

@@ -38,7 +38,10 @@ class Compared(NamedTuple):
 
 
 def state_digest(kinds: Sequence[Compared]) -> tuple[tuple[int, int], ...]:
-    """Return two checksums per item of `kinds`: of its TP-sharded and its replicated tensors."""
+    """Checksum each set of tensors in `kinds`, such as a rank's parameters or its gradients.
+
+    Each set gets two checksums: one of its TP-sharded tensors, and one of its replicated tensors.
+    """
     parts = [part for kind in kinds for part in kind]
     found = iter(torch.stack([_sum(tensor.detach()) for part in parts for tensor in part]).tolist())
     sums = [sum(islice(found, len(part))) % MODULUS for part in parts]
@@ -53,10 +56,10 @@ def _sum(values: Tensor) -> Tensor:
 
 
 def limbs(number: int) -> list[float]:
-    """Split a number modulo 2**64 into limbs that can be summed exactly as floats."""
+    """Split a 64-bit checksum into four 16-bit parts, which a float all-reduce sums exactly."""
     return [float(number >> 16 * index & 0xFFFF) for index in range(LIMBS)]
 
 
 def joined(parts: Sequence[float]) -> int:
-    """Combine the limb-wise sums of several numbers into their sum modulo 2**64."""
+    """Rebuild a 64-bit checksum from its four 16-bit parts, which may be sums over ranks."""
     return sum(int(part) << 16 * index for index, part in enumerate(parts)) % MODULUS

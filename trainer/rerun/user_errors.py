@@ -32,7 +32,11 @@ callback succeeds on another worker."""
 
 
 class BatchGroup(NamedTuple):
-    """The TP, PP and CP ranks that share a batch, which form CP group `number` of `ep_group`."""
+    """The TP, PP and CP ranks that compute on the same local batch.
+
+    `ep_group` is the index of their expert-parallel group, and `number` is the index of their
+    context-parallel group within it.
+    """
 
     ep_group: int
     number: int
@@ -71,9 +75,9 @@ class Attempt:
         return self.raised | self.differing
 
     def first_group(self, plan: Plan) -> BatchGroup:
-        """Return the first group of ranks that share a batch and had an error in user code.
+        """Return the ranks that share the first local batch on which the user's code failed.
 
-        All groups then retry that batch to diagnose the error.
+        All replicas then retry that batch to diagnose the error.
         """
         groups = batch_groups(plan)
         return next((group for group in groups if self.failed & {*group.places}), groups[0])
@@ -110,7 +114,7 @@ def judge(
 
 
 def callback_warning(step: int, what: str) -> Finding:
-    """Return the diagnosis that the script's `on_step` callback has failed on the first rank."""
+    """Return a warning that the script's `on_step` callback has failed on the first rank."""
     return _finding(Diagnosis.UNDECIDED, Remedy.CONTINUE, f"after step {step}, {what}")
 
 

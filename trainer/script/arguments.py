@@ -235,10 +235,10 @@ def fate_of(name: str, of_model: Collection[str]) -> tuple[Fate, str]:
 def judge(
     given: Iterable[str], of_model: Collection[str], spelt: Callable[[str], str], notes: list[str]
 ) -> list[str]:
-    """Check the `given` arguments, and return the names of those that are ignored.
+    """Check which of a script's Megatron arguments are supported, and return the ignored ones.
 
-    Adds a note for each argument that is ignored or works differently. `spelt` formats a name as
-    the user wrote it. Raises ModelRefused for unsupported arguments.
+    Appends to `notes` for each argument that is ignored or works differently. `spelt` formats a
+    name as the user wrote it. Raises ModelRefused for unsupported arguments.
     """
     found: defaultdict[tuple[Fate, str], list[str]] = defaultdict(list)
     for name in given:

@@ -115,7 +115,7 @@ def provider_of(build: Callable[[], Any], *sources: Any) -> Callable[[], Any]:
 
 
 def _arguments_of(build: Callable[[], Any]) -> dict[str, Any]:
-    """Return the arguments that `build` passes to GPTModel or HybridModel, without building it."""
+    """Return the arguments that `build` passes to GPTModel or HybridModel. No model is built."""
     from megatron.core.models.gpt import GPTModel
     from megatron.core.models.hybrid.hybrid_model import HybridModel
 
@@ -164,7 +164,7 @@ def builder_of(model: Any, groups: Any) -> Callable[[], Any]:
 
 
 def data_of(provider: Callable[[list[int]], Any], train: Any, settings: Any) -> dict[str, Any]:
-    """Return the `data` and `valid` arguments of `everstep.train` for a data set provider.
+    """Convert a Megatron data set provider to the `data` and `valid` arguments of `everstep.train`.
 
     The provider is asked for as many samples as Megatron would ask for.
     """
@@ -210,7 +210,11 @@ def loss_of(forward_step: Callable[[Any, Any], Any], *told: Any) -> Callable[[An
 
 
 def on_step_of(callbacks: Any, steps: int) -> Callable[[Mapping[str, Any]], None] | None:
-    """Return an `on_step` that fires those of Megatron's callbacks that only need step metrics."""
+    """Return a per-step hook that calls a script's Megatron callbacks.
+
+    Only callbacks for the end of a step, of an evaluation and of training are supported. Any other
+    callback raises ModelRefused.
+    """
     if callbacks is None:
         return None
     if others := sorted(filter(callbacks.has_callbacks, callbacks.events - {*EVENTS})):

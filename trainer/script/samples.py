@@ -51,10 +51,10 @@ class Sample(NamedTuple):
 
 
 class ScriptSamples:
-    """A `trainer.data.samples.Samples` that reads a script's data set.
+    """Reads the samples of each training step from the data set that a user's script provides.
 
-    ``before(step)`` returns the number of samples that earlier steps took. `first` is the first
-    sample of the data set.
+    It implements `trainer.data.samples.Samples`. ``before(step)`` returns the number of samples
+    that earlier steps took. `first` is the first sample of the data set.
     """
 
     def __init__(self, data: DataSet, before: Callable[[int], int], seed: int) -> None:

@@ -65,7 +65,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     code once."""
 
     def digests(self) -> dict[str, str]:
-        """Return the digest of each imported file, by its name."""
+        """Return a hash of each of the user's Python files that the job imports, by file name."""
         named = [(name, xxh3_64_hexdigest(self.files[at])) for name, at in self.imported.items()]
         digests, rest = dict(named[:MOST_DIGESTS]), sorted(named[MOST_DIGESTS:])
         if rest:

@@ -97,9 +97,9 @@ class ScriptTask(Task):
         return thread.open(partial(open_script_data, self._recipe, self._config.train))
 
     def restaged(self, first: Samples, train: TrainConfig, sources: Mapping[str, str]) -> Samples:
-        """Return the already open data set, set up for the batch sizes in `train`.
+        """Return a reader of the script's open data set that uses the batch sizes in `train`.
 
-        A later training stage cannot change anything else about a script's data.
+        The batch sizes are the only data settings that can change during a script's run.
         """
         return cast(ScriptSamples, first).with_batches_of(train)
 

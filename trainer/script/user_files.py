@@ -73,7 +73,7 @@ class _Search:
         self._installed = {root for root in others if any(root.glob("*.dist-info"))}
 
     def extended(self, paths: Sequence[str], modules: Sequence[str]) -> Snapshot:
-        """Return the snapshot extended by these files and modules, and by all that they import."""
+        """Add `paths`, `modules` and their imports to the user's code snapshot, and return it."""
         imported = dict(self._start.imported)
         named, seen = set(imported.values()), set[str]()
         waiting = deque([*paths, *(path for name in modules for path in self._resolve(name))])

@@ -54,7 +54,10 @@ def lone_groups() -> Any:
 
 
 def alone(group: Any = None) -> AbstractContextManager[None]:
-    """Return a context in which `parallel_state` has only this rank, or only the TP `group`."""
+    """Return a context in which Megatron's `parallel_state` shows this rank as the only rank.
+
+    If `group` is given, it is the TP group, and the other groups still have only this rank.
+    """
     lone = lone_groups().tp
     return using_groups(lone if group is None else group, lone)
 

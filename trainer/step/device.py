@@ -12,7 +12,7 @@ from everstep.trainer.process.accelerators import accelerator_of
 
 
 def take_device(device: DeviceId, config: RunConfig) -> tuple[torch.device, str]:
-    """Make this process compute on `device`, and return the torch device and the backend name."""
+    """Select this process's GPU or CPU, and return it with the communication backend's name."""
     torch.set_num_threads(1)
     sharing = config.cluster.share_gpus
     index = accelerator_of(device, config.cluster, torch.cuda.device_count())

@@ -27,9 +27,10 @@ def link_to_ep_group(
     model: Any,
     device: torch.device,
 ) -> None:
-    """Set up expert dispatch and context parallelism for the `slot` at `place`.
+    """Set up MoE token dispatch and context parallelism for one TP rank's model shard, `slot`.
 
-    `model` is the configuration of the whole model.
+    `place` is the rank's replica, pipeline stage and TP rank. `model` is the configuration of the
+    whole model.
     """
     ep_groups, ep_group, sums = plan.ep_groups, groups.ep_group, groups.tensor.sums
     if ep_groups is None or ep_group is None:

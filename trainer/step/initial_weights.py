@@ -99,7 +99,7 @@ def _held(state: ShardState) -> Iterator[tuple[TensorSpec, list[StateBlock]]]:
 
 
 def _copy(whole: Tensor, blocks: Sequence[StateBlock]) -> None:
-    """Fill the local blocks of a tensor from the whole tensor."""
+    """Copy this rank's slices of the unsharded tensor `whole` into its local `blocks`."""
     for spec, box, target in blocks:
         everything = Box((0,) * len(spec.shape), spec.shape)
         target.copy_(whole.view(spec.shape)[box.slices_in(everything)])

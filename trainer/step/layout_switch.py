@@ -1,11 +1,11 @@
-"""The model and the state of one TP slot, and their switch from one layout to the next.
+"""Moves one TP rank's model and optimizer state from one parallel layout to the next.
 
-If a plan changes this slot's layout, the slot receives the missing state into separate buffers. The
-current state stays valid until every worker has received its own and the runtime calls `promote`.
-The next state then replaces it, without a second copy of the elements that stay. If a plan leaves
-the replica's layout unchanged, the state and the model are kept, and the slot only sends.
-`trainer.step.resharding` exchanges the state, `trainer.step.restoring` reads it from a checkpoint,
-and `trainer.step.loop` runs the steps on it.
+If a plan changes this rank's layout, the rank receives the missing state into separate buffers. The
+current state stays valid until every worker has received its new state and the runtime calls
+`promote`. The new state then replaces the old one, without a second copy of the elements that stay.
+If a plan leaves the replica's layout unchanged, the rank keeps its state and its model, and only
+sends. `trainer.step.resharding` exchanges the state, `trainer.step.restoring` reads it from a
+checkpoint, and `trainer.step.loop` runs the training steps.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class LayoutSwitch:
         return self._config.train.dtype == "float16"
 
     def donate(self, plan: Plan, place: Coordinate) -> None:
-        """Hand this worker's state to the ranks that need it, as the worker is not in `plan`."""
+        """Send this worker's weights and optimizer state to its peers before it leaves the job."""
         self._resharding.exchange(plan, self._had, None)
         self._agree_on_loss_scale(self.loss_scale)
 
@@ -192,7 +192,7 @@ class LayoutSwitch:
         return NextState(plan, place, states, changes, self._built(plan, place), scale)
 
     def _built(self, plan: Plan, place: Coordinate) -> tuple[nn.Module, ...]:
-        """Build the model chunks of the rank at `place`, without allocating their parameters."""
+        """Build this rank's model chunks for a new layout, without allocating their parameters."""
         slot = Slot.of(plan.layout.replica(place.replica).shards, place.slot, self._groups.tensor)
         slot.blocks = expert_blocks(self._config)
         if (experts := plan.experts) is not None:
@@ -295,7 +295,7 @@ class LayoutSwitch:
         totals: Totals,
         chunks: tuple[nn.Module, ...],
     ) -> TrainState:
-        """Build the TrainState for `plan`, and set up its communication with the other ranks."""
+        """Build this rank's training state for a new layout, and connect it to the other ranks."""
         groups, parallel = self._groups, self._config.parallel
         self._link(plan, place, chunks)
         groups.gathers = bool(plan.holders)

@@ -38,7 +38,7 @@ class LossScale(NamedTuple):
 
     @classmethod
     def of(cls, numbers: Sequence[float]) -> LossScale:
-        """Build a loss scale from its fields, or from a saved `record`."""
+        """Build the loss scaler's state from its field values, such as those in a checkpoint."""
         return cls(numbers[0], *map(int, numbers[1:]))
 
     @property

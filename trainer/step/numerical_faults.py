@@ -19,7 +19,10 @@ from everstep.trainer.step.optim import Optimizer
 
 
 class NumericalFaults:
-    """The injected numerical faults of this GPU. `take` returns a due fault of the given kinds."""
+    """Injects NaNs, loss spikes and bit flips on this GPU, to test fault tolerance.
+
+    ``take(kinds)`` returns a scheduled fault of one of these kinds if it is due, or else None.
+    """
 
     def __init__(self, take: Callable[[Collection[FaultInjection]], Fault | None]) -> None:
         self._take = take
@@ -33,7 +36,7 @@ class NumericalFaults:
         return self._persistent is not None
 
     def begin(self) -> None:
-        """Reset the loss factor at the start of a run of a step."""
+        """Reset the injected multiplier of the loss to 1, before a step is run or rerun."""
         self.loss_factor = 1.0
 
     def spoil(self, hidden: Tensor) -> Tensor:

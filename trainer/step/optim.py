@@ -103,7 +103,10 @@ class Optimizer:
         self.publish()
 
     def gradient(self, name: str) -> Tensor:
-        """Return the flattened gradient of the TP rank's whole local tensor `name`."""
+        """Return the flattened gradient of this TP rank's shard of the parameter `name`.
+
+        The result covers the whole TP shard, even with the distributed optimizer.
+        """
         return self._bucket_of[name].gradient(name)
 
     def update(

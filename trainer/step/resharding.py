@@ -80,10 +80,11 @@ class Resharding:
     def _prepare(
         self, state: ShardState, before: Sequence[ShardState], gained: Sequence[Boxes]
     ) -> LayoutChange | None:
-        """Allocate or reuse the buffers of `state`, a shard of the new layout.
+        """Provide the buffers for `state`, this rank's weights and Adam moments in the new layout.
 
-        If `state` keeps only part of its old data, this returns a LayoutChange that builds the
-        buffers later. `before` has the corresponding old state, or is empty if there is none.
+        `before` has the corresponding old state, if there is one, and its buffers are reused if the
+        shard is unchanged. If the new shard keeps only some of the old elements, this returns a
+        LayoutChange that builds the buffers later.
         """
         if state.persistent:
             return None
@@ -100,9 +101,9 @@ class Resharding:
 
 
 def _moves(plan: Plan, stage: int, me: int, states: Sequence[ShardState]) -> Iterator[BoxMove]:
-    """Yield a pipeline stage's shard transfers from and to the rank `me`.
+    """Yield the resharding transfers that the rank `me` sends or receives in a pipeline stage.
 
-    `states` are the states that this rank has or will have in the stage.
+    `states` are the weights and optimizer state that this rank holds or will hold in that stage.
     """
     dense = states[0]
     if planned := plan.moves_of(stage).moves:

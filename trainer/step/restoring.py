@@ -58,7 +58,7 @@ _Read = Callable[[Callable[[], None]], int]
 
 @dataclass(frozen=True, slots=True)
 class Restoring:
-    """The reader of a job's checkpoints at `location`."""
+    """Loads a worker's weights and optimizer state from the checkpoints at the path `location`."""
 
     groups: ProcessGroups
     location: str
@@ -109,7 +109,7 @@ class Restoring:
         return manifest
 
     def read_initial(self, plan: Plan, place: Coordinate, read: _Read) -> None:
-        """Make every rank `read` the initial weights, and wait until all are done.
+        """Load the weights of `checkpoint.initial` by calling `read`, and wait for all ranks.
 
         Raises ValueError on failure, because there is no older checkpoint to fall back to.
         """
@@ -162,7 +162,7 @@ class Restoring:
 
 
 class _Abandoned(Exception):
-    """The training thread has stopped waiting for this read."""
+    """Raised to end a background checkpoint read that the training thread no longer waits for."""
 
 
 class _Reading(threading.Thread):
@@ -256,7 +256,7 @@ class _Reading(threading.Thread):
         return total + (replicated if place.slot_ref == (first.replica, first.active[0]) else 0)
 
     def _open(self) -> Checkpoint:
-        """Open the plan's checkpoint, on the nodes' disks or at the shared location."""
+        """Open the checkpoint that the controller chose, on node-local disks or shared storage."""
         job, plan = self._job, self._plan
         assert plan.checkpoint is not None
         if plan.sources:

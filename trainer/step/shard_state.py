@@ -67,7 +67,7 @@ class ShardState:
 
     @property
     def kinds(self) -> list[tuple[LocalShards, torch.Tensor]]:
-        """A (layout, flat buffer) pair for the master parameters and for each Adam moment."""
+        """The flat buffers of the master parameters and Adam moments, each with its layout."""
         return list(zip(self.shards.kinds, self.persistent, strict=False))
 
     @property

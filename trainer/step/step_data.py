@@ -28,10 +28,10 @@ VALIDATION_REMEDY = "Fix the error, or resume without validation: --set train.va
 
 @dataclass(frozen=True, slots=True)
 class GuardedSamples:
-    """`Samples` whose reads never raise.
+    """A data set reader that returns dummy samples instead of raising when a read fails.
 
-    If a read fails, `failed` is called and every sample is the `placeholder`, so that the rank can
-    keep up with its peers until the commit vote.
+    The error is passed to `failed`, and `placeholder` provides the dummy sample. The rank can thus
+    take part in all collectives up to the all-reduce that ends the step.
     """
 
     ahead: ReadAhead

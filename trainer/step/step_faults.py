@@ -74,9 +74,9 @@ class StepFaults:
         return self.hook.take(kinds, machine.coordinate, step, self._clock.now())
 
     def _had_predecessor(self, plan: Plan, step: int) -> bool:
-        """Return whether this worker redoes `step` in a position that another worker had before.
+        """Return whether this worker has taken over another worker's rank and is redoing `step`.
 
-        In that case, the faults injected for this position and step have already fired.
+        In that case, the faults injected for this rank and step have already fired.
         """
         redone = plan.redone and step == plan.resume_step
         return redone and plan.has_new_position(self._worker.machine.member)

@@ -1,4 +1,4 @@
-"""The training state of one TP rank under the current plan, and the state received for the next."""
+"""One TP rank's training state in the current parallel layout, and in the next while resharding."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class TrainState:
 
     @cached_property
     def leads(self) -> bool:
-        """Whether this rank is the first of the TP and CP ranks in its stage that share a batch."""
+        """Whether this is the first of the TP and CP ranks that share a batch in a PP stage."""
         first = self.plan.context_groups(self.ep_group)[self.group][0]
         return self.place.slot_ref == (first.replica, first.active[0])
 
@@ -97,16 +97,17 @@ class TrainState:
 
     @cached_property
     def data_train(self) -> TrainConfig:
-        """The training settings, with each training stage's first step given as a batch index.
+        """The training settings, with the start of each training stage counted in batches.
 
-        Steps and batch indices differ once batches have been skipped.
+        Batch numbers differ from step numbers once the job has skipped batches.
         """
         return in_data_steps(self.train, self.plan.left_out)
 
     def samples_in(self, share: LocalBatch, step: int) -> LocalBatch:
-        """Convert a replica's share of the global batch to the sample indices of `step`.
+        """Return the indices of the samples that a replica trains on in `step`.
 
-        The plan divides the job's largest batch, so the share is scaled to this step's batch size.
+        `share` is the replica's local batch at the job's largest global batch size. It is scaled to
+        the batch size of this step.
         """
         # With train.batch_tolerance, the plan has fewer positions than a full batch has samples.
         positions = 0 if self.train.batch_tolerance else self._batch_positions
@@ -117,10 +118,7 @@ class TrainState:
         return sum(self.plan.batch_split)
 
     def for_all_groups(self, share: LocalBatch) -> list[LocalBatch]:
-        """Return a list that assigns the same samples to every context-parallel group.
-
-        The list covers the groups within this rank's expert-parallel group.
-        """
+        """Repeat the local batch `share` for each context-parallel group in this EP group."""
         return [share.all_fresh] * len(self.plan.context_groups(self.ep_group))
 
     def clear_gradients(self) -> None:
@@ -132,10 +130,11 @@ class TrainState:
 
     @cached_property
     def counted_gradients(self) -> list[Tensor]:
-        """The gradients that this rank adds to the global norm, so that each element counts once.
+        """The gradients that this rank includes in the global gradient norm.
 
-        The owner of an optimizer shard counts that shard, the first TP slot of the first replica
-        counts the replicated tensors, and the first EP group counts the experts.
+        Each element must count once. The owner of an optimizer shard counts that shard, the first
+        TP rank of the first replica counts the replicated tensors, and the first EP group counts
+        the experts.
         """
         plan, place, part = self.plan, self.place, self.state.part
         first = plan.layout.replicas[0]
@@ -172,10 +171,10 @@ class TrainState:
 
 @dataclass(frozen=True, slots=True)
 class NextState:
-    """The state that a rank has received in resharding, but does not train with yet.
+    """The weights and optimizer state that a rank has received for a new layout, but not yet used.
 
-    It becomes the TrainState for `plan`. `states` are in the order of `TrainState.held`, and
-    `changes` builds the buffers that some of them still lack. The model `chunks` have no parameters
+    `states` has the state of the dense tensors, followed by the states of any experts. `changes`
+    builds the buffers that some of these states still lack. The model `chunks` have no parameters
     yet, unless the current chunks are reused.
     """
 

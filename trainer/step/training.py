@@ -133,7 +133,7 @@ class Training(LayoutSwitch):
             )
 
     def describe(self, step: int, vote: tuple[float, ...]) -> StepOutcome:
-        """Return the metrics and digests of `step`, which was just applied."""
+        """Return the metrics and weight checksums of `step`, right after its optimizer update."""
         fields = Vote.of(vote)
         every = self._config.train.weights_digest_every
         digests: list[tuple[int, int]] = []
@@ -226,7 +226,7 @@ class Training(LayoutSwitch):
         self._saver.finalize(plan.layout, finalize, scale, plan.trial or plan.update)
 
     def abandon(self) -> None:
-        """Drop the gradient sync of an abandoned step."""
+        """Cancel the data-parallel gradient reduction of a step that will not be completed."""
         if self._current is not None:
             self._current.sync.abandon()
 
@@ -250,7 +250,7 @@ class Training(LayoutSwitch):
             self.current.passes.sum_tied(tied)
 
     def _tied_gradient(self) -> Tensor | None:
-        """Return the gradient of a weight that another stage also holds, or None without one."""
+        """Return the embedding's gradient if it is tied across pipeline stages, or else None."""
         if self._is_tied_across_stages and any(
             e.name == EMBEDDING for e in self.current.state.specs
         ):

@@ -26,9 +26,10 @@ CHECK: Final = "everstep.trainer.inspection.stage_update"
 def begin_check(
     payload: Payload, member: Member, send: Callable[[UpdateChecked], None], order: CheckUpdate
 ) -> None:
-    """Start validating an `everstep update` in the background, and `send` the result.
+    """Validate an `everstep update` request in a background thread, and pass the result to `send`.
 
-    Nothing happens unless the controller's `order` is addressed to this worker, `member`.
+    `order` is the controller's request, and names the worker that must do the check. Nothing
+    happens unless that is this worker, `member`.
     """
     if order.member == member:
         Thread(target=lambda: send(checked(payload, order)), name="update", daemon=True).start()

@@ -54,9 +54,9 @@ class UserCode:
         return self._problem is not None
 
     def record(self, failure: UserError | None, remedy: str = "") -> None:
-        """Record a user code `failure`, if it is the first in this run of the step.
+        """Record an error in user code, unless this attempt at the step already has one.
 
-        The default remedy is to skip the failing batch.
+        `remedy` is the advice for the user, which by default is to skip the failing batch.
         """
         if failure is None or self._problem is not None:
             return
@@ -88,7 +88,10 @@ class UserCode:
         return (ranks - 1) * self._digest
 
     def compare(self, current: TrainState, has_bad_ids: bool = False) -> Attempt:
-        """Gather all ranks' user code errors in this run of the step. All ranks must call this."""
+        """Gather the errors that user code raised on any rank in this attempt at the step.
+
+        All ranks must call this.
+        """
         plan = current.plan
         coordinates = [coordinate for coordinate, _ in plan.placement]
         own = [self.has_failed or has_bad_ids, self._is_unreadable, self._digest]

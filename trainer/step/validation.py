@@ -33,11 +33,12 @@ class Validation:
     tokens: float = 0.0
 
     def run(self, suspect: BatchGroup | None = None) -> None:
-        """Evaluate this replica's slices of the validation samples, if validation is due.
+        """Compute the loss on this replica's validation samples, if validation is due.
 
-        Validation may take many times as long as a step, so it can be interrupted between two
-        slices. If `suspect` names a group of ranks whose user code failed, every replica evaluates
-        that group's samples, and checks them for token IDs outside the vocabulary.
+        Validation may take many times as long as a step, so it runs in slices and can be
+        interrupted between them. If `suspect` names a group of ranks whose user code failed, every
+        replica evaluates that group's samples, and checks them for token IDs outside the
+        vocabulary.
         """
         worker, valid, current = self.worker, self.data.valid, self.training.current
         self.totals, self.tokens = Totals(), 0.0

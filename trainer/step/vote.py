@@ -57,7 +57,7 @@ class Vote(NamedTuple):
 
     @classmethod
     def of(cls, numbers: Sequence[float]) -> Vote:
-        """Build a commit vote from its all-reduced numbers, ignoring the script's metrics."""
+        """Parse the output of the all-reduce that ends a step, ignoring the script's metrics."""
         return cls(*numbers[: len(cls._fields)])
 
     @property
@@ -72,7 +72,10 @@ class Vote(NamedTuple):
 
     @property
     def in_a_row(self) -> int:
-        """The number of consecutive spikes right before this step, as far as any rank knows."""
+        """The number of consecutive steps with a loss or gradient spike just before this step.
+
+        Only ranks that have seen enough steps to detect spikes contribute.
+        """
         return round(self.spikes / self.informed) if self.informed else 0
 
     @property

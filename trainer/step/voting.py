@@ -33,7 +33,7 @@ from everstep.trainer.step.vote import Vote
 
 @dataclass(slots=True)
 class Voting:
-    """One rank's side of the commit vote, the all-reduce that ends a step."""
+    """Runs the all-reduce that ends a step, in which the ranks agree to apply the update."""
 
     worker: Worker
     training: Training
@@ -52,10 +52,10 @@ class Voting:
     def hold(
         self, batch: ReplicaBatch, numbers: Tensor | None
     ) -> tuple[Vote, tuple[LocalBatchResult, ...]]:
-        """Run the all-reduce that ends a step, and return the global and the per-group results.
+        """Run the all-reduce that ends a step, and return its sums and each EP group's results.
 
-        The per-group results are each EP group's loss and gradient norm, summed from the ranks'
-        `numbers`. If `numbers` is None, only the losses are computed.
+        An EP group's results are its loss and gradient norm, to which `numbers` is this rank's
+        contribution. If `numbers` is None, only the losses are computed.
         """
         worker, check, counted = (
             self.worker,

@@ -41,7 +41,7 @@ class WeightsDigest:
 
 
 def _keys(state: ShardState) -> list[tuple[BufferPlacement, list[Table]]]:
-    """Compute the hash keys of all tensors whose local shards count toward the weights digest."""
+    """Compute the position-dependent hash keys with which this rank checksums its weights."""
     keys = []
     for placement in state.shards.placements:
         spec, values = placement.spec, state.master[placement.offset : placement.stop]

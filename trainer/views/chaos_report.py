@@ -24,7 +24,10 @@ def table(report: dict[str, Any]) -> Table:
 
 
 def notes(report: dict[str, Any], overrides: Sequence[str]) -> Iterator[str]:
-    """Yield the lines below the results table: skipped kinds, problems and injected faults."""
+    """Yield the notes that `everstep chaos` prints below its table of results.
+
+    They list the kinds of faults that were skipped, any problems, and the injected faults.
+    """
     yield from (f"{name}: {why}" for name, why in report["left_out"].items())
     yield from (f"A process was left running: {command}" for command in report["left_over"])
     if report["ended"]:

@@ -148,7 +148,10 @@ def _step_chart(
 
 
 def slot_chart(plans: Sequence[PlanEntry], ended_at: float) -> str:
-    """Return a timeline of the workers that filled each TP slot. Unchanged slots share one band."""
+    """Return an SVG timeline that shows which worker process served as each rank.
+
+    The ranks whose worker never changed share one row.
+    """
     if not plans:
         return ""
     rows: dict[str, list[tuple[float, str | None]]] = {}

@@ -101,9 +101,7 @@ def _details(folder: str) -> tuple[str, ...]:
 
 
 def missing_here(location: str, checkpoint: CheckpointId) -> str | None:
-    """Describe how many shards of an intact checkpoint are on other nodes, or return None if none
-    is.
-    """
+    """Return a note on how many of a checkpoint's shards are on other nodes, if any are."""
     with suppress(FileNotFoundError):  # Its job may remove it at any time.
         return _elsewhere(read_manifest(join(location, checkpoint.folder)))
     return None

@@ -59,9 +59,7 @@ def _ep_group(plan: Plan, ep_group: int, length: int) -> str:
 
 
 def _placed(shape: JobShape, devices: Sequence[DeviceId]) -> str:
-    """Describe how many nodes an EP group's all-to-all spans, and the effect of losing the first
-    node.
-    """
+    """Describe how many nodes an EP group spans, and the effect of losing the first node."""
     shape = with_best_mirror_ring(shape, devices)
     assert shape.ep_groups is not None
     homes, size = home_devices(shape, devices), shape.ep_groups.size

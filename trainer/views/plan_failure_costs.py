@@ -74,7 +74,10 @@ def random_losses(config: RunConfig, lost: int, seeds: int) -> Group:
 
 
 def what_would_help(config: RunConfig, failed: Sequence[Coordinate], own: Plans) -> list[Row]:
-    """Return the throughput that other settings would keep after the GPUs at `failed` are lost."""
+    """Return table rows with the throughput that alternative settings would give after a failure.
+
+    `failed` has the coordinates of the lost GPUs.
+    """
     shape, devices = job_shape(config), cluster_devices(config)
     if own.consolidated.throughput >= 1:
         return []

@@ -106,7 +106,7 @@ def _memory(shape: JobShape, outcome: Outcome) -> Iterator[Row]:
 
 
 def _state(config: RunConfig, shape: JobShape, waits: bool) -> Iterator[Row]:
-    """Yield table rows on how long the job waits for GPUs, and when its snapshots are lost."""
+    """Yield `everstep plan` rows on what happens if no GPU returns or the snapshots are lost."""
     saves = config.checkpoint.is_on
     if waits:
         seconds = duration(shape.return_seconds or config.health.spawn_timeout_seconds)

@@ -54,9 +54,10 @@ def stage_report(
 ) -> tuple[Group, bool]:
     """Return tables of each training stage's settings and GPU memory, and whether all stages fit.
 
-    Whether they fit is judged with all GPUs working. The tables also show the memory after the
-    failure in `ahead`, or after losing one GPU without a spare if `ahead` has no failure. If
-    `gpu_bytes` is None, exceeding the default limit `USUAL_GPU_BYTES` only causes a warning.
+    A stage fits if it needs at most `gpu_bytes` per GPU while all GPUs work. If `gpu_bytes` is
+    None, exceeding the default limit `USUAL_GPU_BYTES` only causes a warning. The tables also show
+    the memory after a failure. That is the failure in the forecast `ahead`, or else the loss of one
+    GPU without a spare.
     """
     after: Plan | None = ahead.after
     if not ahead.failed:

@@ -76,12 +76,12 @@ class _Sheet:
         return HEADER + card * (CARD + self.gap)
 
     def floor(self, card: int) -> float:
-        """Return the y coordinate of the bottom of the bars in one replica group's box (card)."""
+        """Return the y coordinate of the baseline of the shard size bars in box number `card`."""
         return self.top(card) + 56 + BARS
 
     @property
     def bottom(self) -> float:
-        """The y coordinate of the bottom of the last replica group's box (card)."""
+        """The y coordinate of the lower edge of the drawing's last box of replicas."""
         return self.top(self.cards - 1) + CARD
 
 
@@ -165,9 +165,10 @@ def _card(
 
 
 def _bars(sheet: _Sheet, slot: int, floor: float, shards: ShardMap) -> Iterator[str]:
-    """Yield the SVG bars of a TP slot, one per sharded dimension.
+    """Yield the SVG bars that show a TP rank's shard sizes, one bar per sharded dimension.
 
-    Each bar has the slot's original shard at the bottom, and above it the parts that it took over.
+    Each bar has the rank's original shard at the bottom, and above it the slices that the rank took
+    over from lost ranks.
     """
     owned = (f"{axis_name(axis.axis)} {owned_ranges(axis.owned[slot])}" for axis in shards.axes)
     yield f"<title>slot {slot}: {', '.join(owned)}</title>"

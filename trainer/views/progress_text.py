@@ -112,7 +112,7 @@ def size_reached(entry: ScaledEntry) -> str:
 
 
 def guest_of(guest: PlannedGuest) -> str:
-    """Describe a reduced-TP guest replica: its replica numbers, TP degree and local batch size."""
+    """Describe replicas that run at reduced TP: their numbers, TP degree and sample count."""
     replicas = guest.replicas
     names = f"replica{'s' * (len(replicas) > 1)} {_numbers(replicas)}"
     return f"{names} at TP{guest.degree}, with {guest.samples} of {guest.batch} samples"

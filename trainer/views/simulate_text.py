@@ -82,9 +82,9 @@ def _goodputs(found: Comparison, policies: Collection[Policy] = ()) -> Iterator[
 
 
 def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dict[str, str]:
-    """Return the simulation's assumptions by label.
+    """Return the assumptions of `everstep simulate` as text, by label.
 
-    `given` says where each duration came from that replaces a default.
+    `given` maps each cost that overrides a default, such as the restart time, to its source.
     """
     shape, source, share = scenario.shape, scenario.failures, scenario.single_gpu_share
     drawn = "independent"

@@ -63,6 +63,6 @@ def text(x: float, y: float, words: str, classes: str) -> str:
 
 
 def base_shard_color(slot: int) -> str:
-    """Return the color for a TP slot's original shard. Adjacent slots get very different hues."""
+    """Return the color for a TP rank's original shard. Adjacent ranks get very different hues."""
     red, green, blue = hls_to_rgb((0.58 + 0.381966 * slot) % 1.0, 0.55, 0.52)
     return f"#{round(255 * red):02x}{round(255 * green):02x}{round(255 * blue):02x}"

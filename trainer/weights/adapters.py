@@ -25,8 +25,10 @@ class Adapters:
 
     @classmethod
     def of(cls, folder: Path) -> Adapters | None:
-        """Return a checkpoint's adapters, or None for a full model. Raises ModelRefused or
-        OSError."""
+        """Return a checkpoint's LoRA or DoRA adapters, or None if it holds a full model.
+
+        Raises ModelRefused or OSError.
+        """
         config = read_run_config(folder / "run_config.yaml")
         return cls(folder, config) if isinstance(config.get("peft"), dict) else None
 

@@ -41,7 +41,7 @@ class Converter:
         self._vocabulary, self._names = model.vocab_size, {spec.name for spec in specs}
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> list[Cut]:
-        """Split one of everstep's tensors into megatron-core parameters, under Bridge's names."""
+        """Split an unsharded tensor into megatron-core parameters, named as in Megatron Bridge."""
         if spec.update is Update.EXPERT_SHARES:
             return []
         cut = as_megatron(spec, whole)
@@ -58,9 +58,7 @@ class Converter:
         return [Cut(self.mappings.known(names), view, tuple(view.shape)) for names, view in parts]
 
     def hf_cuts(self, spec: TensorSpec, whole: Tensor) -> list[Cut]:
-        """Convert one of everstep's tensors to Hugging Face tensors, which are copies and not
-        views.
-        """
+        """Convert an unsharded model tensor to Hugging Face tensors with their own memory."""
         found = self.mappings.to_hf((cut.name, cut.view) for cut in self.cuts(spec, whole))
         return [Cut(name, tensor.clone(), tuple(tensor.shape)) for name, tensor in found.items()]
 
@@ -90,11 +88,11 @@ class Bridged(WeightSource):
         self.shapes |= {k: shape for k, shape in self._files.shapes.items() if k not in empty.asked}
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """See `WeightSource.cuts`."""
+        """Split an unsharded model tensor into the parameters that Megatron Bridge converts."""
         return self._converter.cuts(spec, whole)
 
     def fill(self, cut: Cut) -> None:
-        """See `WeightSource.fill`."""
+        """Load one parameter from the Hugging Face files, converting it with Megatron Bridge."""
         stored = _Stored(self._files, "cpu")
         cut.view.copy_(self._converter.mappings.from_hf(cut.name, cut.view, stored))
 
@@ -123,7 +121,10 @@ class _Stored(Mapping[str, Tensor]):
 
 
 def bridged_config(config: RunConfig) -> dict[str, Any]:
-    """Return the config.json of a run whose model Bridge built. Raises ModelRefused."""
+    """Return the config.json for exporting a model that Megatron Bridge built.
+
+    Raises ModelRefused.
+    """
     model = config.model
     fields = {n: v for n, v in model.megatron.items() if not is_for_speed(n)}
     base = fields.pop("rotary_base", None)
@@ -157,8 +158,8 @@ def saved_by_bridge(folder: Path) -> bool:
 def write_bridges_checkpoint(folder: Path, base: str | None, out: Path) -> None:
     """Have Megatron Bridge export one of its own checkpoints to Hugging Face format.
 
-    `base` is the Hugging Face model whose form the export takes, by default the one that the run
-    names. Raises ValueError or OSError.
+    `base` is a Hugging Face model with the same architecture. It defaults to the model that the
+    checkpoint's run_config.yaml names. Raises ValueError or OSError.
     """
     # Opening the checkpoint reports a truncated file by name, which Bridge would not.
     Megatron(folder)

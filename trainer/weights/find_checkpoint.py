@@ -69,9 +69,10 @@ def find_checkpoint(where: str | Path, step: int | None = None) -> FoundCheckpoi
 
 
 def _of_step(location: str, ignored: tuple[str, ...], step: int | None) -> str:
-    """Return the directory of the latest checkpoint of `step`, or of any step for None.
+    """Return the directory of the latest checkpoint of `step`, or the latest of all if it is None.
 
-    An `ignored` checkpoint is chosen only if `step` is given and has no other checkpoint.
+    `ignored` has the checkpoint names from the setting `checkpoint.ignore`. Such a checkpoint is
+    chosen only if `step` is given and has no other checkpoint.
     """
     if own := checkpoint_id(location.rpartition("/")[2]):
         if step not in (None, own.step):

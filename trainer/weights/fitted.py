@@ -97,7 +97,7 @@ class Fitted(WeightSource):
         return values[:ours].view(spec.shape)
 
     def notes(self) -> Iterator[str]:
-        """Yield a note for each way in which the initial weights differ from the stored ones."""
+        """Yield notes on the checkpoint tensors that are resized, skipped or newly initialized."""
         ids, names = self._ids, " and ".join(rows.name for rows in self._rows.values())
         for trained in {rows.trained for rows in self._rows.values()} - {ids}:
             yield f"The vocabulary is resized from {trained:,} to {ids:,} token ids: " + (
@@ -135,9 +135,9 @@ class Fitted(WeightSource):
         )
 
     def _rows_of(self, spec: TensorSpec) -> _Rows | None:
-        """Describe the checkpoint's vocabulary rows for an embedding or output layer.
+        """Return the stored name, shape and vocabulary size of an embedding or output layer.
 
-        Returns None for any other tensor, or if the stored rows are not to be loaded.
+        Returns None for any other tensor, or if the layer must not be loaded from the checkpoint.
         """
         if spec.axis != VOCAB_ROW or spec.atom_dim or len(spec.shape) < 2:
             return None

@@ -84,7 +84,10 @@ class HfFiles:
             yield self._single or self._found(shard, model_file(self._name, shard))
 
     def needed_as(self, key: str) -> str | None:
-        """Return a stored tensor's name in the language model, or None if it is not needed."""
+        """Return a checkpoint tensor's name within the text model, or None if it is not needed.
+
+        A tensor of a vision encoder, for example, is not needed.
+        """
         name = text_tensor(self.config, key)
         layer, first = layer_of(name or ""), self._first_multi_token
         if name is None:

@@ -52,14 +52,17 @@ class Cut(NamedTuple):
     rows: tuple[int, slice] | None = None
 
     def within(self, stored: Tensor) -> Tensor:
-        """Extract the part of the checkpoint tensor `stored` that matches `view`, in its shape."""
+        """Return the slice of the checkpoint tensor `stored` that belongs to this model tensor.
+
+        The result has the shape of `view`.
+        """
         if self.rows is not None:
             heads, rows = self.rows
             stored = stored.unflatten(0, (heads, -1))[:, rows]
         return stored.view(self.view.shape)
 
     def put(self, tensors: dict[str, Tensor]) -> None:
-        """Export this part of a model tensor into `tensors`, under its checkpoint name."""
+        """Store this slice of a model tensor in the dict `tensors`, under its checkpoint name."""
         if self.rows is None:
             tensors[self.name] = self.view.contiguous().view(self.shape)
             return
@@ -96,7 +99,7 @@ def hf_cuts(
 
 
 def _plain(name: str, view: Tensor) -> Cut:
-    """Map a view to a Hugging Face vector or matrix, by flattening its extra dimensions."""
+    """Map a model tensor to the Hugging Face tensor `name`, flattened to a vector or a matrix."""
     if view.dim() == 1 or name.endswith("norm.weight") or not name.endswith("weight"):
         return Cut(name, view, (view.numel(),))
     if name.endswith(("o_proj.weight", "out_proj.weight", "down_proj.weight")):
@@ -119,8 +122,7 @@ def _attention(model: ModelConfig, name: str, whole: Tensor) -> Iterator[Cut]:
 def _halves(
     model: ModelConfig, names: Sequence[str], first: Tensor
 ) -> Iterable[tuple[str, Tensor]]:
-    """Return the gate and up projections in the `first` linear layer of an MLP, with their
-    names."""
+    """Split an MLP's `first` linear layer into its named gate and up projections."""
     return zip(names, first, strict=True) if model.gated_linear_unit else [(names[1], first)]
 
 

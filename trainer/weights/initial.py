@@ -75,7 +75,10 @@ def _check_settings(config: RunConfig, source: HuggingFace) -> None:
 
 
 def _check_rotary_base(config: RunConfig, folder: str) -> None:
-    """Reject a rotary base that differs from the one that the checkpoint's training stage set."""
+    """Raise ModelRefused if a checkpoint was trained with another rotary base than the model's.
+
+    This checks only a rotary base that was set by one of the earlier run's `train.stages`.
+    """
     stage = stage_of(read_manifest(folder), config)
     if stage.rotary_base is None:
         return
@@ -135,8 +138,10 @@ def check_tokenizer(config: RunConfig) -> None:
 
 
 def _one_extends_other(record: SetRecord, theirs: Tokenizer) -> bool:
-    """Return whether the smaller of the data's vocabulary and `theirs` is a prefix of the
-    larger."""
+    """Return whether two tokenizers are equal, except for extra tokens at the end of one.
+
+    `record` describes the data set's tokenizer, and `theirs` comes with the initial weights.
+    """
     if record.vocabulary <= theirs.vocabulary:
         return theirs.vocabulary_digest(record.vocabulary) == record.vocabulary_digest
     with suppress(DataError):

@@ -37,9 +37,9 @@ class WeightSource:
     """The vocabulary size without padding, if the weights are known to be padded."""
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """Map each checkpoint tensor that a model tensor needs to its slice of `whole`.
+        """Return the checkpoint tensors that make up a model tensor, each with the slice it fills.
 
-        `whole` is the unsharded model tensor that `spec` describes.
+        `whole` is the unsharded model tensor, and `spec` describes it.
         """
         return [Cut(spec.name, whole, spec.shape)]
 
@@ -70,7 +70,10 @@ class WeightSource:
         yield from ((name, "is not in the model") for name in self.left_over(specs))
 
     def validation_errors_of(self, spec: TensorSpec) -> Iterator[tuple[str, str]]:
-        """Yield the missing or misshapen stored tensors that one of the model's tensors needs."""
+        """Yield an error for each checkpoint tensor that is missing or has the wrong shape.
+
+        Only the checkpoint tensors that make up the model tensor `spec` are checked.
+        """
         for name, shape in self._wanted(spec).items():
             found = self.shapes.get(name)
             if found != shape and spec.update is not Update.EXPERT_SHARES:
@@ -114,7 +117,7 @@ class Saved(WeightSource):
         return values
 
     def fill(self, cut: Cut, kind: StateKind = StateKind.MASTER) -> None:
-        """See `WeightSource.fill`."""
+        """Read a tensor's master weights or Adam moment from all checkpoint shards that hold it."""
         for shard, chunk in self._chunks[kind.of(cut.name)]:
             bounds = zip(chunk.offsets, chunk.sizes, strict=True)
             place = tuple(slice(at, at + size) for at, size in bounds)
@@ -154,11 +157,11 @@ class HuggingFace(WeightSource):
                     self.shapes[own], self._places[own] = tuple(stored.get_shape()), (path, key)
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """See `WeightSource.cuts`."""
+        """Map each Hugging Face tensor that a model tensor is made of to its slice of `whole`."""
         return hf_cuts(self._family, self._model, spec.name, whole, self.shapes)
 
     def fill(self, cut: Cut) -> None:
-        """See `WeightSource.fill`."""
+        """Read one tensor from a safetensors file into its slice of the model's tensor."""
         from safetensors import safe_open
 
         path, key = self._places[cut.name]

@@ -124,7 +124,7 @@ class Megatron(WeightSource):
         return [Cut(cut.name, whole.view(cut.shape), shape)]
 
     def fill(self, cut: Cut) -> None:
-        """See `WeightSource.fill`."""
+        """Read one tensor of the torch_dist checkpoint into its slice of the model's tensor."""
         key, layer = self._keys[cut.name]
         for chunk in self._metadata.state_dict_metadata[key].chunks:
             bounds = [slice(at, at + n) for at, n in zip(chunk.offsets, chunk.sizes, strict=True)]

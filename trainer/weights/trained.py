@@ -92,7 +92,10 @@ def open_weights(place: FoundCheckpoint, *, as_hf: bool = False) -> Weights:
 
 
 def _job_of(place: FoundCheckpoint, manifest: Manifest) -> RunConfig | None:
-    """Return the run's configuration, or None if the checkpoint is of another job or model."""
+    """Return the configuration of the run directory that contains a checkpoint.
+
+    Returns None if there is no such directory, or if the checkpoint came from another job or model.
+    """
     if place.run is None:
         return None
     config = load(place.run / CONFIG)
@@ -108,7 +111,10 @@ def _job_of(place: FoundCheckpoint, manifest: Manifest) -> RunConfig | None:
 
 
 def _bare_job(manifest: Manifest) -> RunConfig:
-    """Return a job with the data and the precision that a checkpoint records, but with no model."""
+    """Build a minimal job configuration from a checkpoint's data, batch and dtype settings.
+
+    The configuration does not describe the model.
+    """
     settings = manifest.settings
     trained = of_checkpoint(settings).trained
     data = {name: trained.get(f"data.{name}") for name in ("kind", "path", "blend")}

@@ -182,7 +182,7 @@ def _candidates(
 def _found(
     candidates: Iterator[Callable[[], HfTokenizer | None]], record: SetRecord | None
 ) -> HfTokenizer | None:
-    """Return the first candidate tokenizer that is readable and matches the data."""
+    """Return the first readable tokenizer that has the tokens that the data set was built with."""
     problems = []
     for read in candidates:
         try:
