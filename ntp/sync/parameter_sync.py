@@ -94,7 +94,10 @@ class ParameterSync:
         return False
 
     def abandon(self) -> None:
-        """Abandon the step's all-gather, but order later GPU work after the pending transfers."""
+        """Abandon the step's parameter all-gather.
+
+        GPU work that is launched later still waits for the transfers that have already started.
+        """
         if self._stage.queues:
             with suppress(RuntimeError):
                 self._join()
@@ -164,9 +167,10 @@ class ParameterSync:
             self._confirm(at_the_latest=False)
 
     def _confirm(self, at_the_latest: bool) -> None:
-        """Start the all-reduce (ack) that tells all ranks whether this rank's all-gather succeeded.
+        """Start an all-reduce that tells all ranks whether this rank's all-gather succeeded.
 
-        Unless `at_the_latest` is true, nothing happens while the all-gather is still running.
+        While the parameter all-gather is still running, nothing happens unless `at_the_latest` is
+        true. In that case the all-gather is reported as failed.
         """
         if self._ack is not None or not self._stage.queues:
             return

@@ -54,7 +54,7 @@ def compared(findings: Sequence[Finding], before: Mapping[str, Sequence[float]])
 
 
 def speed_key(finding: Finding) -> str:
-    """Return the key under which the earlier speeds of a check and device are stored."""
+    """Return the key, "DEVICE CHECK", under which a burn-in check's past speeds are stored."""
     return f"{finding.device} {finding.check}"
 
 

@@ -73,7 +73,10 @@ def chunk_keys(
 
 
 def box_digest(name: str, box: Box, values: torch.Tensor) -> int:
-    """Return the contribution of a slice (box) of a saved tensor to the digest, modulo 2**64."""
+    """Hash a rectangular slice (`box`) of a checkpoint tensor.
+
+    The hashes of all slices add up, modulo 2**64, to the digest of the model's weights.
+    """
     words = values.itemsize // torch.int32.itemsize
     along = [
         _keys_along(name, len(box.shape), words, dim, (Range(at, at + size),))
@@ -83,9 +86,10 @@ def box_digest(name: str, box: Box, values: torch.Tensor) -> int:
 
 
 def _keys_along(name: str, dims: int, words: int, dim: int, ranges: tuple[Range, ...]) -> Numbers:
-    """Return the hash's multipliers for the indexes in `ranges` of a tensor's dimension `dim`.
+    """Return the pseudo-random multipliers that hash a tensor along its dimension `dim`.
 
-    In the last dimension, each index has one multiplier for each of an element's 32-bit `words`.
+    Each index in `ranges` has one multiplier. In the last dimension, an index has one for each of
+    the 32-bit `words` of an element.
     """
     per_index = words if dim == dims - 1 else 1
     indexes = [
@@ -111,7 +115,10 @@ def _table(along: Sequence[Numbers], device: torch.device) -> Table:
 
 
 def chunk_digest(values: torch.Tensor, tables: Sequence[Table]) -> torch.Tensor:
-    """Return the contribution of a chunk of master weights to the digest, as an int64 scalar."""
+    """Hash a chunk of master weights to an int64 scalar.
+
+    The hashes of all chunks add up to the digest of the model's weights.
+    """
     sizes = [len(rows) * len(columns) for rows, columns in tables]
     runs = values.reshape(-1).view(torch.int32).split(sizes)
     sums = [_digest(run, *table) for run, table in zip(runs, tables, strict=True)]

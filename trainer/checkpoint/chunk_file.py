@@ -64,10 +64,10 @@ def held_chunks(shards: LocalShards, persistent: Sequence[torch.Tensor]) -> list
 def of_each_kind(
     blocks: Sequence[StateBlock], shards: LocalShards, persistent: Sequence[torch.Tensor]
 ) -> list[StateChunk]:
-    """Return the checkpoint chunks of the master weights in `blocks`, then of their Adam moments.
+    """Return the given slices of master weights, followed by the same slices of the Adam moments.
 
-    Frozen weights have no moments. `persistent` are the flat tensors of a `ShardState`, and
-    `shards` says where each parameter lies in them.
+    Frozen weights have no moments. `persistent` has the rank's flat tensors of master weights and
+    of each moment, and `shards` says where each parameter lies in them.
     """
     chunks, starts = [], []
     for kind, of_kind, flat in zip(StateKind, shards.kinds, persistent, strict=True):
@@ -214,7 +214,10 @@ def read_index(checkpoint: Checkpoint, shard: str) -> ShardIndex:
 def _needed(
     checkpoint: Checkpoint, wanted: Mapping[str, Sequence[StateChunk]]
 ) -> Iterator[tuple[str, list[ChunkRecord]]]:
-    """Yield each checkpoint shard that overlaps `wanted`, with its overlapping chunks."""
+    """Yield each checkpoint shard that has data for the tensor slices in `wanted`.
+
+    Each shard comes with the index entries of the chunks that must be read from it.
+    """
     names = {chunk.spec.name for chunks in wanted.values() for chunk in chunks}
     manifest = checkpoint.manifest
     stages = {tensor.stage for tensor in manifest.tensors if tensor.name in names}

@@ -82,7 +82,7 @@ class SlotState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SavedJob:
-    """A job, as its checkpoints describe it.
+    """The job settings and data fingerprints that are recorded in a job's checkpoints.
 
     `corpus` is the fingerprint of the training data. `sources` has the fingerprints of the data of
     all training stages, by path.

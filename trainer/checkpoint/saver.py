@@ -95,7 +95,7 @@ class _Tasks:
         threading.Thread(target=self._work, name=name, daemon=True).start()
 
     def put(self, task: Callable[[], None]) -> None:
-        """Add a task."""
+        """Queue a task for the background thread."""
         self._waiting.append(task)
         self._added.put(None)
 
@@ -116,10 +116,10 @@ class _Tasks:
 
 
 class Saver:
-    """The asynchronous saver of the worker `member`'s shard of the checkpoints of `job`.
+    """Saves one worker's checkpoint shards asynchronously.
 
-    The saver sends its results to `report`. Only the training thread may call the methods, except
-    for `finalize`.
+    `member` identifies the worker, and the callback `report` receives the result of each save. Only
+    the training thread may call the methods, except for `finalize`.
     """
 
     def __init__(
@@ -157,7 +157,7 @@ class Saver:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the writer process has yet to finish or abandon the shard of an earlier save."""
+        """Whether the checkpoint writer process is still occupied with an earlier save."""
         return self._begun > self._ended
 
     def prepare(
@@ -197,7 +197,10 @@ class Saver:
             save.stall_seconds += time.perf_counter() - began
 
     def drop(self) -> None:
-        """Cancel any save in progress and undo `prepare`, so that the training state may change."""
+        """Cancel any checkpoint save in progress, so that the training state may change.
+
+        The staging buffer must be set up again with `prepare` before the next save.
+        """
         self._newest, self._is_prepared = None, False
         with self._copying:
             self._dropped = self._number
@@ -212,9 +215,10 @@ class Saver:
         loss_scale: tuple[int | float, ...] | None = None,
         update: Update | None = None,
     ) -> None:
-        """Start to write the manifest of a checkpoint saved at `layout`. Any thread may call this.
+        """Start to write the manifest file that completes a checkpoint. Any thread may call this.
 
-        The manifest gets the training stages of `update`, if there is one.
+        `layout` is the parallel layout at which the checkpoint was saved. If `everstep update` has
+        changed the job (`update`), the manifest records the changed training stages.
         """
         sources = {**self._job.sources, **sources_of(update)}
         job = replace(self._job, config=with_update(self._job.config, update), sources=sources)

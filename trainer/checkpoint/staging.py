@@ -34,19 +34,22 @@ Copies = tuple[list[torch.Tensor], list[torch.Tensor]]
 
 
 def new_memory() -> int:
-    """Create staging memory, and return a file descriptor that a forked process inherits."""
+    """Create the shared memory for staging checkpoints, and return its file descriptor.
+
+    A forked process inherits the descriptor.
+    """
     memory = memfd_create("checkpoint")
     os.ftruncate(memory, HEADER_BYTES)
     return memory
 
 
 def drop_up_to(memory: int, number: int) -> None:
-    """Tell the writer to drop all saves up to and including `number`."""
+    """Tell the checkpoint writer process to cancel all saves up to and including `number`."""
     os.pwrite(memory, number.to_bytes(8, "little"), 0)
 
 
 def is_dropped(memory: int, number: int) -> bool:
-    """Return whether the writer must drop the save with this number."""
+    """Return whether the checkpoint save with this number has been canceled."""
     return int.from_bytes(os.pread(memory, 8, 0), "little") >= number
 
 
@@ -60,7 +63,10 @@ class CheckpointShard:
 
     @property
     def saved(self) -> list[tuple[StateKind, TensorSpec, Box]]:
-        """All chunks: the master weights, then each Adam moment. Frozen chunks have no moments."""
+        """The tensor slices in this checkpoint shard: master weights, then each Adam moment.
+
+        Frozen parameters have no moments.
+        """
         return [
             (kind, spec, box)
             for kind in StateKind
@@ -70,16 +76,16 @@ class CheckpointShard:
 
     @property
     def elements(self) -> int:
-        """The total number of elements in all chunks."""
+        """The total number of tensor elements in this checkpoint shard."""
         return sum(box.size for _, _, box in self.saved)
 
     def mapped(self, memory: int) -> torch.Tensor:
-        """Map the part of `memory` after the header as one flat tensor."""
+        """Memory-map the checkpoint staging buffer, without its header, as one flat tensor."""
         size = HEADER_BYTES + max(1, self.elements) * self.dtype.itemsize
         return torch.frombuffer(mmap.mmap(memory, size), dtype=self.dtype, offset=HEADER_BYTES)
 
     def staged(self, mapped: torch.Tensor) -> Iterator[StateChunk]:
-        """Yield the chunks as views of `mapped`, in the order of `saved`."""
+        """Yield this checkpoint shard's tensor slices as views of the flat staging buffer."""
         end = 0
         for kind, spec, box in self.saved:
             begin, end = end, end + box.size
@@ -112,7 +118,10 @@ class Staging:
                 self._stream = torch.cuda.Stream(device)
 
     def copy(self, part: Copies, after: torch.cuda.Event | None) -> None:
-        """Run one of the batched copies. On a GPU, the copy first waits for the event `after`."""
+        """Copy one batch of tensors from the training state into the checkpoint staging buffer.
+
+        On a GPU, the copy first waits for the CUDA event `after`.
+        """
         targets, sources = part
         if self._stream is None:
             torch._foreach_copy_(targets, sources)
@@ -128,7 +137,7 @@ class Staging:
         self.parts = []
 
     def close(self) -> None:
-        """Unpin the memory, so that the next shard can use it."""
+        """Unpin the staging buffer's host memory, so that it can be allocated again."""
         if self._stream is not None:
             address = self._mapped.data_ptr()
             with torch.cuda.device(self._stream.device):

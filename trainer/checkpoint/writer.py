@@ -63,7 +63,10 @@ class WriteShard:
 
 @dataclass(frozen=True, slots=True)
 class WriteManifest:
-    """An order to finalize the checkpoint in `folder`. An injected `fault` fires first."""
+    """A request to complete the checkpoint in `folder` by writing its manifest file.
+
+    An injected `fault` fires first.
+    """
 
     folder: str
     manifest: Manifest
@@ -110,7 +113,7 @@ Order = WriteShard | CopyShard | WriteManifest
 
 
 class _Dropped(Exception):
-    """The worker has abandoned the save."""
+    """Raised in the checkpoint writer when the training process has canceled the save."""
 
 
 class _SourceFails(Exception):
@@ -118,10 +121,11 @@ class _SourceFails(Exception):
 
 
 class Writer:
-    """The worker's handle on its writer process, which reads checkpoint shards from `memory`.
+    """A training process's handle on the subprocess that writes its checkpoint files.
 
-    `pid` is None if the writer has ended and no replacement could be started yet. A replacement may
-    take `start_seconds` longer for its first order.
+    The writer reads checkpoint shards from the shared `memory`. `pid` is None if the writer has
+    ended and no replacement could be started yet. A replacement gets `start_seconds` of extra time
+    for its first request.
 
     Create this object before the process has threads. After that, one thread must call all methods
     and must live as long as the process, because the kernel kills a writer when the thread that
@@ -208,7 +212,7 @@ class Writer:
 
 
 def main(connection: int, memory: int, worker: int) -> NoReturn:
-    """Run the checkpoint writer process, which serves orders until the process `worker` ends."""
+    """Run the checkpoint writer process, which serves write requests until its worker exits."""
     status = 1
     try:
         if end_with(worker):
@@ -255,7 +259,7 @@ def _carry_out(order: Order, memory: int) -> Written | NotWritten:
 
 
 def not_written(folder: str, error: Exception) -> NotWritten:
-    """Describe an error that occurred while `folder` was being written."""
+    """Convert an error in writing the checkpoint directory `folder` to a failure reply."""
     if isinstance(error, OSError):
         return NotWritten(f"{error.filename or folder}: {error.strerror or error}")
     # The backends for URLs raise their own exception types.

@@ -170,7 +170,7 @@ def _run_here(launch: Launch) -> None:
 
 @contextmanager
 def _hinting_at_order(arguments: Sequence[str]) -> Iterator[None]:
-    """Add a hint to a refusal if one of everstep's options follows the script's name."""
+    """Extend a ValueError with a hint if an everstep option was put after the script's name."""
     try:
         yield
     except ValueError as error:

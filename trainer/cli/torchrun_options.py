@@ -93,7 +93,8 @@ def _has_other_options(args: Sequence[str], takes_value: Mapping[str, bool]) -> 
 class TorchrunOptions:
     """The torchrun options of a command line.
 
-    `given` uses the names of torchrun's parser. `unknown` has the options that no parser knows.
+    `given` maps each option's argparse name, such as nproc_per_node, to its value. `unknown` lists
+    the options that neither everstep nor torchrun has.
     """
 
     given: Mapping[str, str] = field(default_factory=dict)

@@ -226,7 +226,10 @@ def _by_data_steps(config: RunConfig, left_out: LeftOut) -> RunConfig:
 
 
 def _step_of(number: int, left_out: LeftOut) -> int:
-    """Return the step that trains on global batch `number`, or on the next one not skipped."""
+    """Return the step that trains on global batch `number`, given the skipped batches `left_out`.
+
+    If that batch is itself skipped, the result is the step of the next batch that is trained on.
+    """
     return number - sum(max(0, min(skipped.stop, number) - skipped.start) for skipped in left_out)
 
 
@@ -318,7 +321,11 @@ def _in_use(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def _explicit(train: TrainConfig, unit: float = 1) -> dict[int, dict[str, Any]]:
-    """Return the settings of each of `train.stages` by first step, with its full LR schedule."""
+    """Map the first step of each entry in `train.stages` to that training stage's settings.
+
+    A stage that changes the learning-rate schedule gets all schedule settings, with defaults filled
+    in.
+    """
     found = {}
     resolved = zip(train.stages, stages_of(train)[1:], stage_schedules(train)[1:], strict=True)
     for given, stage, schedule in resolved:
@@ -330,10 +337,11 @@ def _explicit(train: TrainConfig, unit: float = 1) -> dict[int, dict[str, Any]]:
 
 
 def _counting_tokens_of(trained: TrainConfig, wanted: RunConfig, step: int) -> RunConfig:
-    """Adjust the stages of `wanted` that begin at a token count to the run's actual token count.
+    """Correct the start of each training stage that begins at a token count (`from_tokens`).
 
-    The steps before `step` ran with the settings `trained`, so they may have consumed more or fewer
-    tokens than `wanted` would have.
+    `wanted` is the new configuration. The steps before `step` ran with the old settings `trained`,
+    so they may have consumed more or fewer tokens than `wanted` implies. The corrected stages begin
+    when the run has really consumed their `from_tokens`.
     """
 
     def with_stages(stages: list[StageConfig]) -> TrainConfig:

@@ -108,7 +108,10 @@ def is_of_own_loop(name: str) -> bool:
 
 
 def _instead(name: str) -> str:
-    """Return advice for a setting that Megatron's loop ignores, or "" if that loop uses it."""
+    """Return what to use instead of a setting that has no effect on Megatron's training loop.
+
+    Returns "" if the setting does have an effect there.
+    """
     if any(fnmatchcase(name, pattern) for pattern in _USED):
         return ""
     return next((_INSTEAD[pattern] for pattern in _INSTEAD if fnmatchcase(name, pattern)), "")

@@ -32,10 +32,10 @@ def deferred_samples(train: TrainConfig, plan: Plan, step: int) -> int:
 
 
 def thinned(share: LocalBatch, train: TrainConfig, step: int, places: int = 0) -> LocalBatch:
-    """Return a replica's local batch for `step`, whose global batch may be smaller than usual.
+    """Scale down a replica's local batch for a step with a smaller global batch, as in a ramp.
 
-    `share` is the replica's part of the job's largest global batch, and is scaled down in
-    proportion. That batch has `places` samples, or `train.global_batch_size` if `places` is 0.
+    `share` has the replica's sample ranges within the job's largest global batch. That largest
+    batch has `places` samples, or `train.global_batch_size` if `places` is 0.
     """
     size, full = batch_size(train, step), places or train.global_batch_size
     # With a tolerance a step may end anywhere, and a failure may change its loss anyway.

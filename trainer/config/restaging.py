@@ -115,10 +115,10 @@ def _wanted(trained: RunConfig, request: UpdateRequested, step: int) -> RunConfi
 
 
 def _is_pinned(schedules: list[dict[str, Any]]) -> bool:
-    """Return whether min_learning_rate was filled in by an earlier change, and not by the user.
+    """Return whether min_learning_rate is a default that everstep wrote into a training stage.
 
-    This is assumed if the job began without the setting, and its value equals the default, a tenth
-    of the peak learning rate.
+    The value counts as a default, and not as the user's choice, if the job began without the
+    setting and the value is a tenth of the peak learning rate.
     """
     peak, least = (schedules[-1][name] for name in ("learning_rate", "min_learning_rate"))
     is_default = schedules[0]["min_learning_rate"] is None

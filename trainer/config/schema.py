@@ -25,7 +25,7 @@ INDENT: Final = "    "
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """The description of one setting, for people to read."""
+    """The documentation of one job file setting: its name, default, allowed values and meaning."""
 
     name: str
     """The setting's canonical dotted name, not its alias."""
@@ -61,7 +61,7 @@ def all_settings() -> Iterator[Setting]:
 
 
 def with_entries() -> Iterator[Setting]:
-    """Yield every setting, each followed by its items' fields, such as train.stages[].path."""
+    """Yield every job file setting, including fields of list items such as train.stages[].path."""
     for setting in all_settings():
         yield from (setting, *setting.entries)
 
@@ -83,8 +83,7 @@ def describe(width: int | None) -> str:
 
 
 def schema_at(place: Sequence[str | int]) -> Schema | None:
-    """Return the schema of the setting at this path of keys, or None if there is no such
-    setting."""
+    """Return the JSON Schema of the setting at this path of keys, or None if it is unknown."""
     root = _declared()
     found: Schema = root
     for part in place:

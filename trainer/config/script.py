@@ -16,7 +16,7 @@ SCRIPT_MODEL: Final = "__main__:model"
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A training script with its command line. `ScriptConfig` describes the fields."""
+    """A training script's path and arguments, and the world size to validate the arguments for."""
 
     path: str
     arguments: tuple[str, ...]

@@ -92,7 +92,7 @@ def train_under(train: TrainConfig, plan: Plan) -> TrainConfig:
 
 
 def changed_settings(before: RunConfig, after: RunConfig) -> dict[str, Any]:
-    """Return the settings that `after` changes from `before`, as `with_settings` takes them."""
+    """Return the dotted name and new value of each updatable setting that differs in `after`."""
     names = ("script.arguments", *BY_USER, *BY_FLAGS)
     values = {name: value_of(after, name) for name in names}
     return {name: value for name, value in values.items() if value != value_of(before, name)}

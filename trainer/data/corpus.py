@@ -159,7 +159,7 @@ def _sources(package: Path) -> list[Path]:
 
 
 def _user_files(path: str) -> list[Path]:
-    """Return the sorted files that a path or glob names. Directories are searched recursively."""
+    """Return a sorted list of the files that match a path or glob, or lie under a directory."""
     place = Path(path).expanduser()
     found: Iterable[Path]
     if place.is_dir():

@@ -190,7 +190,10 @@ class Documents:
 
 
 def _without(table: Table, is_taken: npt.NDArray[np.bool_], length: int) -> Table:
-    """Return the document index of an epoch's tokens without the samples marked in `is_taken`."""
+    """Return an epoch's document index with the tokens of already consumed samples removed.
+
+    The boolean mask `is_taken` marks the consumed samples, each of which has `length` tokens.
+    """
     documents, starts, *offsets = table
     # The tokens after the last sample remain too.
     is_taken = np.append(is_taken, False)

@@ -67,7 +67,7 @@ class ByteSamples:
         self.fingerprint = corpus.fingerprint
 
     def read(self, step: int, indices: Sequence[int]) -> dict[int, Tokens]:
-        """See `Samples.read`."""
+        """Return the corpus windows that are the samples at `indices` of a step's global batch."""
         corpus, length = self._corpus, self._seq_length
         offsets = sample_offsets(self._seed, step, self._batch, len(corpus), length)
         return {index: corpus.window(int(offsets[index]), length + 1) for index in indices}
@@ -99,7 +99,7 @@ class TokenSamples:
         self.fingerprint = f"{tokens} tokens, {found.hexdigest()}"
 
     def read(self, step: int, indices: Sequence[int]) -> dict[int, Sample]:
-        """See `Samples.read`."""
+        """Read the samples at `indices` of a step's global batch from the blended data sets."""
         first = self._first(step)
         return {index: self._sample(first + index) for index in indices}
 
@@ -130,7 +130,7 @@ class StagedSamples:
         self.fingerprint = by_first_step[0].fingerprint
 
     def read(self, step: int, indices: Sequence[int]) -> Mapping[int, Sample]:
-        """See `Samples.read`."""
+        """Read the samples at `indices` of a step's global batch from its training stage's data."""
         first = max(start for start in self.by_first_step if start <= step)
         return self.by_first_step[first].read(step, indices)
 
@@ -181,10 +181,10 @@ def stage_weights(data: DataConfig, stage: TrainingStage) -> dict[str, float]:
 
 
 def copies_of(samples: Samples, valid: Samples | None) -> dict[str, str]:
-    """Return a dict with a digest of each token file, and one of the validation data.
+    """Return a digest of each token file by its path, plus a digest of the validation data.
 
-    Workers compare these digests to find differences between their copies of the data that the
-    training data's fingerprint would miss.
+    Workers compare these digests to verify that their hosts have identical files. The fingerprint
+    of the training data alone would miss some differences.
     """
     found = {} if valid is None else {"data.valid": valid.fingerprint}
     stages = samples.by_first_step.values() if isinstance(samples, StagedSamples) else [samples]
@@ -293,7 +293,10 @@ def _token_stages(config: RunConfig) -> Iterator[Samples]:
 
 
 def _refuse_other_path(new: SampleSource, earlier: Iterable[SampleSource]) -> None:
-    """Reject a data set that an earlier stage used under another path, as it would start over."""
+    """Raise DataError if an earlier training stage used the same data set under another path.
+
+    Under the new path, the data set would be read from its beginning again and repeat samples.
+    """
     for source in earlier:
         if source.fingerprint == new.fingerprint:
             raise DataError(

@@ -34,11 +34,11 @@ class StepSamples:
 
     @property
     def fingerprint(self) -> str:
-        """The fingerprint of the underlying data."""
+        """The size and digest of the training data."""
         return self.data.fingerprint
 
     def read(self, step: int, indices: Sequence[int]) -> dict[int, Sample]:
-        """See `Samples.read`."""
+        """Read the samples at `indices` of a training step's global batch."""
         found: dict[int, Sample] = {}
         for number, part in self._parts(step, indices).items():
             read = self.data.read(number, tuple(part.values()))
@@ -46,9 +46,7 @@ class StepSamples:
         return found
 
     def requests(self, step: int, indices: Sequence[int]) -> list[Request]:
-        """Return the reads that `read` will issue for these samples, so that they can be
-        prefetched.
-        """
+        """Return the (global batch number, indices) pairs to prefetch for a step's samples."""
         return [(n, tuple(part.values())) for n, part in self._parts(step, indices).items()]
 
     def factors(self, step: int, indices: Collection[int]) -> dict[int, float]:

@@ -1,5 +1,4 @@
-"""Reads and writes Megatron's indexed data sets: the tokens in PREFIX.bin, and their index
-PREFIX.idx.
+"""Reads and writes Megatron's indexed data sets: tokens in PREFIX.bin, and an index in PREFIX.idx.
 
 The index has a header of 34 bytes, then the length of each document in tokens (int32), then its
 byte offset in PREFIX.bin (int64). It ends with a grouping of the documents, which pretraining does
@@ -93,8 +92,7 @@ class TokenFile:
         return np.frombuffer(data, self.dtype)
 
     def largest_token(self, most_bytes: int) -> int:
-        """Return the largest token id, scanning at most `most_bytes` spread evenly over the
-        file."""
+        """Return the largest token id in up to `most_bytes` sampled evenly from the file."""
         size = self.dtype.itemsize
         total = self.tokens * size
         parts = 1 if total <= most_bytes else SAMPLES
@@ -184,7 +182,7 @@ def _open(prefix: str, suffix: str) -> int:
 def write_index(
     file: BinaryIO, dtype: np.dtype[Any], parts: Iterable[npt.NDArray[np.int32]]
 ) -> None:
-    """Write the index of consecutive documents whose lengths are given in `parts`."""
+    """Write a Megatron .idx file. `parts` has all document lengths, as a series of arrays."""
     lengths: Sequence[npt.NDArray[np.int32]] = list(parts)
     documents = sum(map(len, lengths))
     code = next(code for code, name in TYPES.items() if np.dtype(name) == dtype)

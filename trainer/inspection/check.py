@@ -52,7 +52,10 @@ WAIT_SECONDS: Final = 120.0
 
 
 class _Step(NamedTuple):
-    """The results of one step. `outputs` has each mixer's and MLP's output for the first sample."""
+    """The loss, gradients and layer outputs of one training step of the test model.
+
+    `outputs` has the first sample's output of each MLP and of each token mixer, such as attention.
+    """
 
     loss: float
     gradients: dict[str, Tensor]
@@ -79,7 +82,10 @@ def check(request: Request) -> Checked:
 
 
 class _Trial:
-    """One TP rank of the scaled-down test model. Noise keeps its weights from being 0 or 1."""
+    """One TP rank of the scaled-down model on which uneven sharding is tested.
+
+    Random noise is added to the initial weights, so that none is exactly 0 or 1.
+    """
 
     def __init__(
         self,
@@ -171,7 +177,10 @@ def _train_sharded(
     directory: str,
     wanted: list[_Step],
 ) -> list[tuple[float, float]]:
-    """Train one rank of the sharded model, and return its loss and gradient errors in each step."""
+    """Train one TP rank of the sharded test model, and compare it with the unsharded model.
+
+    Returns the relative errors of the loss and of the gradients in each step.
+    """
     small, group = definition_of(request).small(), StableGroup(GroupAxis.TENSOR)
     store = dist.FileStore(f"{directory}/store", -1)
     store.set_timeout(timedelta(seconds=WAIT_SECONDS))

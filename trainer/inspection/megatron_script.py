@@ -1,4 +1,7 @@
-"""Derives job settings from a Megatron script, in a subprocess of `launch.megatron_job`."""
+"""Derives everstep's job settings from a Megatron script's flags. Runs in a subprocess.
+
+`launch.megatron_job` starts that subprocess.
+"""
 
 from __future__ import annotations
 

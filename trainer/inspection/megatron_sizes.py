@@ -1,4 +1,7 @@
-"""Derives the setting megatron.guests.model from Megatron's validated flags."""
+"""Derives the model's sizes from Megatron's validated flags, for planning reduced-TP replicas.
+
+The sizes are stored in the setting megatron.guests.model.
+"""
 
 from __future__ import annotations
 

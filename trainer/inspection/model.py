@@ -1,4 +1,7 @@
-"""The subprocess side of `trainer.model.in_subprocess`, and functions that inspect a model."""
+"""Inspects a model's tensors and tests its sharding, in a subprocess of the launcher.
+
+`trainer.model.in_subprocess` starts that subprocess.
+"""
 
 from __future__ import annotations
 
@@ -23,16 +26,20 @@ from everstep.trainer.script import snapshot
 
 
 def main(function: str) -> None:
-    """Call `function` with standard input, and print the reply as the last line of the output."""
+    """Call the named function on the bytes of standard input, and print its result as JSON.
+
+    The JSON is the last line of the output.
+    """
     print(f"\n{reply(function, sys.stdin.buffer.read()).decode()}", flush=True)
     # A normal interpreter shutdown takes seconds once torch is imported.
     os._exit(0)
 
 
 def reply(function: str, question: bytes, _doing: str = "") -> bytes:
-    """Call `function` in a child process. Return the JSON pair [null, result].
+    """Call the named function in a child process, and return the JSON pair [null, result].
 
-    If the function fails, the pair is [message, whether the failure is Inconclusive].
+    If the function fails, the pair is the error message and a boolean, which is true if the
+    exception was `Inconclusive`.
     """
     snapshot.install()
     import_megatron()
@@ -50,7 +57,10 @@ def measured(question: bytes) -> Answer:
 
 
 def checked(question: bytes) -> Answer:
-    """Return the metadata of a JSON-encoded Request's model, and test it with uneven TP shards."""
+    """Test a model with uneven TP shards, and return the outcome with the model's metadata.
+
+    `question` is a JSON-encoded `Request`, which describes the model.
+    """
     request, found = msgspec.json.decode(question, type=Request), Answer()
     if request.script:
         # Import this once, instead of in every child process.

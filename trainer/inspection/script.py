@@ -1,4 +1,8 @@
-"""Runs a script for everstep's loop, in a subprocess of `trainer.launch.script_job`."""
+"""Reads the settings of a user's training script, and tests its data and loss function.
+
+This module serves jobs on everstep's own training loop. It runs in a subprocess that
+`trainer.launch.script_job` starts.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ from everstep.trainer.script.samples import open_script_data
 
 
 def read(question: bytes) -> Read:
-    """Return the job settings of a JSON-encoded Script, without opening its data."""
+    """Return the job settings that a training script defines, without opening its data.
+
+    `question` is a JSON-encoded `Script`, which has the script's path and arguments.
+    """
     script = msgspec.json.decode(question, type=Script)
     recipe, notes = recipe_of(script)
     settings: dict[str, Any] = {"script": {"calls_pretrain": False}, "model": {}, "train": {}}

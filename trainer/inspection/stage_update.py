@@ -24,7 +24,7 @@ from everstep.trainer.script import snapshot
 
 
 def main() -> None:
-    """Validate the `everstep update` request on standard input, and print the result last."""
+    """Validate the `everstep update` request on standard input, and print the result as JSON."""
     snapshot.install()
     payload, order = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[str, CheckUpdate])
     checked = check_stages(Payload.model_validate_json(payload), order)

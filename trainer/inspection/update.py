@@ -86,7 +86,8 @@ def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
 def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
     """Apply the script arguments and settings of an `everstep update` request to the job's config.
 
-    The settings that are derived from them stay unchanged. Raises ValueError.
+    Settings that everstep derives from the script's arguments are not recomputed here. Raises
+    ValueError.
     """
     for override in request.overrides:
         if (name := name_in(override)) not in BY_USER:

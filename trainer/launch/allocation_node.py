@@ -108,9 +108,10 @@ def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
 def _participate(
     allocation: Allocation, read_job: ReadJob, run_dir: Path, stdout: int
 ) -> tuple[End, bool]:
-    """Join the job, and return how it ended and whether this node must print that outcome.
+    """Run this node in the job, and return the job's outcome and whether this node must print it.
 
-    `stdout` is the job's output, even if this node's own output goes to its log.
+    `stdout` is the file descriptor of the job's main output, even if this node's own output is
+    redirected to a log file.
     """
     is_first = not allocation.node
     _say(

@@ -71,7 +71,10 @@ def join_allocation(run_dir: Path) -> None:
 
 
 def join_stored_job(config: RunConfig, run_dir: Path) -> None:
-    """Use the code snapshot in `run_dir`, if the store shows that the running job uses it."""
+    """Use the copy of the user's code in `run_dir`, if it matches the running job's code.
+
+    The running job's file digests come from the key-value store.
+    """
 
     async def ask() -> Mapping[str, str] | None:
         async with asyncio.timeout(STORE_SECONDS), open_store(config.store, Path(os.devnull)) as at:
@@ -91,7 +94,10 @@ def _has(entry: str) -> bool:
 
 
 def _has_complete_snapshot() -> bool:
-    """Return whether this process has the full snapshot of the user's code, as from its parent."""
+    """Return whether this process already has a frozen copy of all of the user's source files.
+
+    The copy may have been inherited from the parent process.
+    """
     kept = snapshot.current()
     return kept is not None and kept.is_complete
 

@@ -77,5 +77,5 @@ class History:
         ]
 
     def has_snapshot(self, snapshot: SnapshotId) -> bool:
-        """Return whether a training state snapshot is neither corrupt nor rolled back."""
+        """Return whether a training state snapshot is still usable: not corrupt or rolled back."""
         return not (is_void(*snapshot, self._discarded_steps) or self._corrupt.include(*snapshot))

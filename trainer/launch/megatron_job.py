@@ -83,7 +83,7 @@ def job_settings(script: Script, flags: Flags, health: dict[str, Any]) -> dict[s
 
 
 def config_of_flags(script: Script, flags: Flags) -> RunConfig:
-    """Return the job that follows from the script's flags alone."""
+    """Return the job configuration that a Megatron script's flags imply, without any overrides."""
     settings = job_settings(script, flags, {})
     # Any cluster with enough devices will do.
     settings["cluster"] = {"nodes": settings["script"]["world_size"], "devices_per_node": 1}
@@ -91,17 +91,16 @@ def config_of_flags(script: Script, flags: Flags) -> RunConfig:
 
 
 def check_against_flags(config: RunConfig, script: Script, flags: Flags) -> None:
-    """Raise ModelRefused if settings contradict the flags, since Megatron follows only the
-    flags."""
+    """Raise ModelRefused if job settings contradict the script's flags, which Megatron follows."""
     if problems := list(disagreements(config, config_of_flags(script, flags))):
         raise ModelRefused("\n".join(problems))
 
 
 def job_code(config: RunConfig) -> Code | None:
-    """Return the snapshot of the user's code that the job runs. Raises ModelRefused.
+    """Return the frozen copy of the user's source files that the job runs. Raises ModelRefused.
 
-    The script is not run to find its imports if the snapshot is complete, because this process or
-    another process of the job has then done so already.
+    Finding the imported files requires running the script. That run is skipped if this process or
+    another process of the job has already collected all files.
     """
     script = config.script.called
     assert script is not None
@@ -114,7 +113,11 @@ def job_code(config: RunConfig) -> Code | None:
 
 
 def _deadlines(given: dict[str, Any]) -> dict[str, float]:
-    """Return the default timeouts of Megatron's loop, made consistent with the user's own."""
+    """Return the default timeouts for Megatron's loop, adjusted to the timeouts that the user set.
+
+    Some timeouts must be at least a certain multiple of others, so a default is raised or lowered
+    to keep that ratio.
+    """
     seconds = dict(HEALTH)
     numbers = {name: value for name, value in given.items() if isinstance(value, int | float)}
     for longer, ratio, shorter in PAIRS:

@@ -45,9 +45,11 @@ _CHOOSES_SCHEDULE: Final = re.compile(r"--(override|use-checkpoint)-opt.param-sc
 
 @dataclass(frozen=True, slots=True)
 class MegatronStart(Resumable):
-    """The starting point of a job on Megatron's loop.
+    """The iteration and the checkpoint from which a job on Megatron's loop starts.
 
-    `checkpoint` and `snapshot_on_disk` have the same meaning as in `MegatronRules`.
+    `checkpoint` is the checkpoint in --save to resume from. `snapshot_on_disk` is an in-memory
+    snapshot of the training state that was written to --save. Both are passed on in
+    `MegatronRules`.
     """
 
     save: str = ""
@@ -77,7 +79,10 @@ class MegatronStart(Resumable):
         return CheckpointId(self.saved - 1, 0) if self.saved else None
 
     def shaped(self, shape: JobShape) -> JobShape:
-        """Return `shape` with the job's first step, checkpoint and last `everstep update` added."""
+        """Add the job's starting point to `shape`, the description of the job for the controller.
+
+        The starting point is the first step, the checkpoint and the last `everstep update`.
+        """
         assert shape.megatron is not None
         rules = replace(
             shape.megatron,
@@ -185,9 +190,9 @@ def _with_update(
 ) -> MegatronStart:
     """Carry the run's most recent `everstep update` over to a restart of the job.
 
-    The update `last` is added to the starting point `found`. `before` has the settings of the run's
-    previous start. Settings that the user has changed since then take precedence over the update.
-    Raises NotResumable.
+    Returns the job's starting point (`found`) with that update (`last`) added. `before` has the
+    settings of the run's previous start. Settings that the user has changed since then take
+    precedence over the update. Raises NotResumable.
     """
 
     def is_as_before(name: str) -> bool:
@@ -215,7 +220,11 @@ def _with_update(
 
 
 def _resumed(found: MegatronStart, saved: int, history: History, load: LoadConfig) -> MegatronStart:
-    """Return where a run resumes if its tracker file names iteration `saved`. Raises OSError."""
+    """Return the iteration and the checkpoint from which a run resumes. Raises OSError.
+
+    `saved` is the iteration in Megatron's tracker file. That checkpoint is skipped if its weights
+    may be corrupt.
+    """
     found, sound = replace(found, is_own_save=True), [saved]
     if history.is_corrupt(saved):
         note = (

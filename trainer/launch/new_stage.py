@@ -55,7 +55,9 @@ from everstep.trainer.model.stage_record import StageRecord, of_checkpoint, of_r
 class Staged:
     """The configuration that the workers start with, and the history of its training stages.
 
-    `asked`, `since` and `update` have the same meaning as in `StageRecord`.
+    `asked` has the stage settings that the user's command requested. `since` is the first step of
+    the latest change of stages that the user confirmed. `update` is an `everstep update` that is in
+    effect but not included in `config`.
     """
 
     config: RunConfig
@@ -102,10 +104,11 @@ def staged(config: RunConfig, found: Resumable, run_dir: Path, *, is_whole: bool
 
 
 def as_asked(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
-    """Return `config` with its training stages reset to those that the user asked for.
+    """Return `config` with the training stages that the user's command requested.
 
-    `config` has the stages after they were merged with the run's history, and `settings` stores the
-    user's own. A child process gets the result and repeats the merge, which gives it `config`.
+    On a resume, the launcher merges the requested stages with those that the run has already
+    trained, and `config` is the result. `settings` still records the requested stages. A child
+    process receives those, and repeats the merge to arrive at the same `config`.
     """
     if STAGES not in settings:
         return config
@@ -180,7 +183,7 @@ def _relocated(
 
 
 class _Change:
-    """The change from a run's recorded training stages to those of the `wanted` job."""
+    """A comparison of a resumed run's recorded training stages with the newly requested ones."""
 
     def __init__(
         self, wanted: RunConfig, record: StageRecord, found: Resumable, run_dir: Path
@@ -197,10 +200,10 @@ class _Change:
             self._since = stage_at(self._trained.train, self._steps - 1).first_step
 
     def decide(self, is_confirmed: bool) -> Staged:
-        """Return the job to start, with any problems that prevent the start.
+        """Return the configuration to resume the run with, and any problems that prevent the start.
 
-        If there are problems, the job is the one that would start after confirmation with
-        --new-stage.
+        If there are problems, the configuration is the one that would apply once the user confirms
+        it with --new-stage.
         """
         wanted, trained, since, start = self._wanted, self._trained, self._since, self._start
         if self._asked == staged_settings(self._asked_before):
@@ -234,7 +237,7 @@ class _Change:
         )
 
     def validation_errors(self, config: RunConfig) -> Iterator[str]:
-        """Yield why the run cannot take these training stages, even with --new-stage."""
+        """Yield the errors in a resumed run's training stages that --new-stage cannot override."""
         yield from self._changed_data(config)
         if not self._found.checkpoints:
             return
@@ -255,7 +258,10 @@ class _Change:
                 yield "\n  ".join([head, *lines])
 
     def _changed_data(self, config: RunConfig) -> Iterator[str]:
-        """Yield an error for each changed dataset. Raises ValueError if an earlier one is gone."""
+        """Yield an error for each dataset whose files have changed since the run trained on it.
+
+        Raises ValueError if a dataset that the run has trained on is missing.
+        """
         named, first = paths_of(self._wanted), paths_of(config, 1)
         for path in paths_of(config, self._start):
             if path in first and path in named:
@@ -353,7 +359,10 @@ class _Change:
         return "\n".join([*text, KEEP_WEIGHTS] if start else text)
 
     def _schedule_hint(self) -> Iterator[str]:
-        """Yield advice if only the LR schedule's length differs, as it follows train.steps."""
+        """Yield advice to set train.decay_steps if only the LR schedule's length has changed.
+
+        That length defaults to train.steps, so changing the number of steps changes the schedule.
+        """
         length = self._trained.train.schedule_steps
         as_before = with_staged(self._wanted, {"train.decay_steps": length})
         if self._differs(as_before, range(self._steps)) is None:

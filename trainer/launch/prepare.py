@@ -76,7 +76,7 @@ class RunRefused(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """The nodes and the controller that one process of a job is responsible for."""
+    """What one process of a job is to run on this machine: which nodes, and any controller."""
 
     nodes: range = range(0)
     """The nodes whose workers run on this machine."""
@@ -96,8 +96,7 @@ class Role:
 
     @classmethod
     def launcher(cls, config: RunConfig, existing: Existing) -> Role:
-        """Return the role of `everstep run`, which has all nodes and controllers on this
-        machine."""
+        """Return the role of `everstep run`, which runs all nodes and controllers locally."""
         nodes = range(nodes_for(config.cluster, config.parallel))
         return cls(nodes, LOOPBACK, has_controller=True, existing=existing)
 
@@ -236,7 +235,10 @@ def _check_initial(config: RunConfig, run: RunSpec, found: Resumable) -> None:
 
 
 def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
-    """Return the `RunSpec` with the restart's journal entry and the run's input files."""
+    """Add the input files and, on a resume, a restart event for the journal to a job's `RunSpec`.
+
+    The input files, such as config.yaml, are later written to the run directory.
+    """
     if found.ignored:
         ignore = config.checkpoint.model_copy(update={"ignore": found.ignored})
         config = config.model_copy(update={"checkpoint": ignore})
@@ -279,9 +281,10 @@ def all_settings(config: RunConfig) -> dict[str, Any]:
 
 
 def _inputs(settings: Mapping[str, Any], faults: tuple[Fault, ...]) -> dict[str, bytes]:
-    """Return the settings and the faults as files for the run directory.
+    """Return the contents of config.yaml and, if faults are to be injected, of faults.yaml.
 
-    The run's processes read these copies, so later changes to the user's files have no effect.
+    These files go into the run directory. The run's processes read them there, so later changes to
+    the user's own files have no effect.
     """
     inputs = {"config.yaml": yaml.safe_dump(dict(settings), sort_keys=False).encode()}
     if faults:

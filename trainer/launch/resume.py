@@ -124,7 +124,11 @@ class Resumable:
 
     @property
     def settings(self) -> list[Mapping[str, Any]]:
-        """The settings that affect training results, from the newest checkpoint and the run."""
+        """The recorded settings that determine the training result.
+
+        The list has one entry from the newest checkpoint and one from the earlier run, if they
+        exist.
+        """
         of_run = [self.earlier.settings] if self.earlier and self.earlier.job else []
         return [*(checkpoint.manifest.settings for checkpoint in self.checkpoints[:1]), *of_run]
 
@@ -145,8 +149,7 @@ class Resumable:
         )
 
     def is_done(self, config: RunConfig) -> bool:
-        """Return whether the run has completed all requested steps, and is not being rolled
-        back."""
+        """Return whether the run has completed all requested steps, with no rollback requested."""
         earlier = None if self.is_chosen else self.earlier
         return bool(earlier and earlier.completed and earlier.committed_steps >= config.train.steps)
 
@@ -172,8 +175,7 @@ class Resumable:
         return changed_files(before, code.digests) if before and code else []
 
     def describe(self, run_dir: Path) -> str | None:
-        """Return a message that says where the job resumes, or None if there is nothing to
-        resume."""
+        """Return a message that says where the job resumes, or None if it does not resume."""
         if self.earlier is not None:
             steps = counted(self.earlier.committed_steps, "committed step")
             there = f"{run_dir} has a run with {steps}"
@@ -273,9 +275,9 @@ def padded_as_before(config: RunConfig, found: Resumable) -> RunConfig:
 def resume_errors(
     found: Resumable, config: RunConfig, settings: Mapping[str, Any], run_dir: Path
 ) -> Iterator[str]:
-    """Yield the reasons why the job cannot resume from the run and the checkpoints in `found`.
+    """Yield the reasons why the job cannot resume from the earlier run and checkpoints in `found`.
 
-    `settings` are those of the job's settings that determine the training result.
+    `settings` has the job's settings that determine the training result.
     """
     earlier = found.earlier
     if config.train.revision > 1 and not config.model.is_plain:
@@ -334,9 +336,9 @@ def _chosen(there: Resumable, from_step: int, location: str) -> Resumable:
 
 
 def _newest(there: Resumable, config: RunConfig) -> Resumable:
-    """Drop the checkpoints that checkpoint.ignore lists from the candidates to resume from.
+    """Exclude the checkpoints listed in the setting checkpoint.ignore from those to resume from.
 
-    The list from the run's previous start applies too.
+    Checkpoints that were listed there at the run's previous start are excluded too.
     """
     earlier = there.earlier
     before = earlier.config.get("checkpoint", {}).get("ignore", ()) if earlier else ()

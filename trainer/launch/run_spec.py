@@ -97,8 +97,8 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Run
 def checked_data(config: RunConfig) -> tuple[str, dict[str, str]]:
     """Open the data of all training stages, and return its fingerprint and its per-file digests.
 
-    They become `corpus` and `copies` of the `Payload`. The job must not have a script. Raises
-    ValueError or OSError if the data cannot be used.
+    Workers receive both in `Payload`, as `corpus` and `copies`. Call this only for a job without a
+    training script. Raises ValueError or OSError if the data cannot be used.
     """
     samples = open_samples(config)
     copies = copies_of(samples, open_validation(config))
@@ -109,7 +109,10 @@ def checked_data(config: RunConfig) -> tuple[str, dict[str, str]]:
 
 
 def _on_megatron_loop(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> RunSpec:
-    """Return the RunSpec for Megatron's loop, whose ranks open the data and build the model."""
+    """Build the `RunSpec` of a job on Megatron's training loop, without checking data or model.
+
+    On that loop, the ranks open the data and build the model themselves.
+    """
     from everstep.trainer.megatron_loop import entry
 
     code = job_code(config)
@@ -124,7 +127,10 @@ def _on_megatron_loop(config: RunConfig, faults: tuple[Fault, ...], run_dir: Pat
 
 
 def _for_workers(config: RunConfig, run_dir: Path) -> RunConfig:
-    """Return the settings for workers, without unused sections that may differ between hosts."""
+    """Return the job's settings for workers, with the sections that workers do not use reset.
+
+    Those sections (store, metrics and kubernetes) may differ between hosts.
+    """
     return config.model_copy(
         update={
             "store": StoreConfig(),

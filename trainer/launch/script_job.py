@@ -69,7 +69,11 @@ def read_script(script: Script) -> Read:
 
 
 def job_of(script: Script, nodes: int, found: Read) -> Read:
-    """Return the complete job file of a script on everstep's loop, given its settings `found`."""
+    """Complete the settings that were read from a training script (`found`) into a job file.
+
+    This adds the job's name, the script's command line and the cluster size, for a job on
+    everstep's own training loop.
+    """
     settings: dict[str, Any] = {"job": job_name(script.path), "script": {}} | found.settings
     settings["script"] = msgspec.to_builtins(script) | settings["script"]
     settings.setdefault("data", {})["kind"] = "script"

@@ -40,7 +40,10 @@ _ONLY_FOR_MEGATRON: Final[dict[str, dict[str, Any]]] = {
 
 
 class Use(NamedTuple):
-    """A command's intended use of a job file, which may rule out Megatron's training loop."""
+    """What a command will do with a job file, such as training it on this machine.
+
+    This decides whether the job can use Megatron's training loop or needs everstep's.
+    """
 
     trains: bool = False
     """Whether the command trains the job on this machine, in `run_dir` if that is given."""

@@ -33,7 +33,10 @@ class Keys(dict[str, Any]):
     """The keys of a Hugging Face config.json that have not been translated into settings yet."""
 
     def take(self, *names: str, default: Any = ...) -> Any:
-        """Remove all given spellings of a config.json key, and return the first non-null value."""
+        """Pop a config.json key that may have any of these `names`, and return its value.
+
+        If several names are present, all are removed, and the first non-null value is returned.
+        """
         given = [value for name in names if (value := self.pop(name, None)) is not None]
         if not given and default is ...:
             raise ModelRefused(f"config.json lacks {names[0]}. Add it.")
@@ -121,7 +124,8 @@ class Family:
 def windows(keys: Keys, ours: Ours, slides: Callable[[int], bool]) -> Ours:
     """Translate the sliding-window keys of a config.json into model settings.
 
-    `layer_types` or `slides` selects the layers that have a window.
+    The key `layer_types` says which layers use the window. For a layer `n` that it does not list,
+    `slides(n)` decides.
     """
     size = keys.take("sliding_window", "sliding_window_size", default=None)
     kinds = keys.take("layer_types", default=())
@@ -167,8 +171,10 @@ def window_keys(ours: Ours) -> Theirs:
 
 
 def expert_keys(ours: Ours, count: str, width: str = "moe_intermediate_size") -> Theirs:
-    """Return the config.json keys for experts, given the family's names of their count and
-    width."""
+    """Return the config.json keys for experts.
+
+    The arguments give this model family's key names for the number and the width of the experts.
+    """
     balance = ours.get("moe_aux_loss_coeff") or 0.0
     return {
         count: ours["num_moe_experts"],

@@ -68,8 +68,10 @@ def read_template(tokenizer: str, file: str | None) -> Template:
 
 
 class Chat:
-    """An encoder that applies a chat template. Raises DataError if transformers is not
-    installed."""
+    """A conversation tokenizer that applies a chat template.
+
+    Raises DataError if transformers is not installed.
+    """
 
     def __init__(self, template: Template, tokenizer: HuggingFace) -> None:
         try:
@@ -84,8 +86,7 @@ class Chat:
         self._control_tokens = tuple(token for token in added if not token.isspace())
 
     def encode(self, conversation: Conversation) -> tuple[list[int], Marks] | Broken:
-        """Return the token ids and the loss mask of a conversation, or `Broken` if it is
-        invalid."""
+        """Return a conversation's token ids and loss mask, or `Broken` if it is invalid."""
         from jinja2 import TemplateSyntaxError
 
         if problem := _problem_of(conversation.messages):
@@ -132,7 +133,7 @@ class Chat:
     def _answers(
         self, messages: list[dict[str, Any]], options: dict[str, Any]
     ) -> tuple[str, list[tuple[int, int]]]:
-        """Return the rendered conversation, and the character range of each answer in it."""
+        """Render a conversation, and return the text and each assistant turn's character range."""
 
         def rendered(count: int, prompts: bool = False) -> str:
             text: str = self._tokenizer.apply_chat_template(
@@ -160,7 +161,7 @@ class Chat:
 
 
 class _Unmarked(Exception):
-    """The chat template does not show which tokens belong to the answers."""
+    """Raised when a chat template does not reveal which tokens belong to the assistant's turns."""
 
 
 def _problem_of(messages: list[Any]) -> str | None:

@@ -176,15 +176,15 @@ class Bytes:
     named: Mapping[str, int] = {}
 
     def encode(self, texts: Sequence[str]) -> Sequence[Sequence[int]]:
-        """See `Tokenizer.encode`."""
+        """Return the UTF-8 bytes of each text as its token ids."""
         return [text.encode() for text in texts]
 
     def decode(self, ids: Sequence[int]) -> str:
-        """See `Tokenizer.decode`."""
+        """Decode token ids as UTF-8 bytes, ignoring ids above 255."""
         return bytes(byte for byte in ids if byte < 256).decode(errors="replace")
 
     def vocabulary_digest(self, below: int | None = None) -> str:
-        """See `Tokenizer.vocabulary_digest`."""
+        """Return a hash of the 256 byte tokens, or only of those with an id `below` a limit."""
         return _digest({bytes([byte]): byte for byte in range(256)}, below)
 
 
@@ -217,15 +217,15 @@ class Ranks:
         )
 
     def encode(self, texts: Sequence[str]) -> Sequence[Sequence[int]]:
-        """See `Tokenizer.encode`."""
+        """Return the token ids of each text, without BOS or EOS tokens."""
         return [self._encoding.encode_ordinary(text) for text in texts]
 
     def decode(self, ids: Sequence[int]) -> str:
-        """See `Tokenizer.decode`."""
+        """Return the text of a sequence of token ids."""
         return self._encoding.decode(list(ids))
 
     def vocabulary_digest(self, below: int | None = None) -> str:
-        """See `Tokenizer.vocabulary_digest`."""
+        """Return a hash of all tokens and their ids, or only of the ids `below` a limit."""
         return _digest(self.ranks, below)
 
 
@@ -251,14 +251,14 @@ class HuggingFace:
         self.end_of_document: int | None = next((ids[end] for end in ends if end in ids), None)
 
     def encode(self, texts: Sequence[str]) -> Sequence[Sequence[int]]:
-        """See `Tokenizer.encode`."""
+        """Return the token ids of each text, without BOS or EOS tokens."""
         found = self.backend.encode_batch(list(texts), add_special_tokens=False)
         return [encoding.ids for encoding in found]
 
     def decode(self, ids: Sequence[int]) -> str:
-        """See `Tokenizer.decode`."""
+        """Return the text of a sequence of token ids, including special tokens."""
         return str(self.backend.decode(list(ids), skip_special_tokens=False))
 
     def vocabulary_digest(self, below: int | None = None) -> str:
-        """See `Tokenizer.vocabulary_digest`."""
+        """Return a hash of all tokens and their ids, or only of the ids `below` a limit."""
         return _digest(self.named, below)

@@ -41,10 +41,10 @@ _LOCAL_CHECKPOINTS: Final[dict[str, Any]] = {
 
 
 def install(notes: list[str] | None = None) -> None:
-    """Switch the flags off whenever Megatron parses its command line, and say so in `notes`.
+    """Make Megatron's argument parser switch off the flags that conflict with everstep's recovery.
 
-    Doing this at validation would be too late, because scripts parse their flags once before that,
-    to set up --inprocess-restart.
+    A message about those flags is appended to `notes`. Doing this at validation would be too late,
+    because scripts parse their flags once before that, to set up --inprocess-restart.
     """
     from megatron.training import arguments
 
@@ -63,7 +63,10 @@ def _flag(name: str) -> str:
 
 
 def switch_off(args: Namespace, spell: Callable[[str], str] = _flag) -> list[str]:
-    """Switch off the flags in `args`, and return a note for each group of flags that was on."""
+    """Switch off the Megatron flags that conflict with everstep's recovery.
+
+    Returns messages for the user that name the changed flags and give the reasons.
+    """
     groups = dict(_SWITCHED_OFF)
     if getattr(args, "non_persistent_ckpt_type", None) in ("local", "in_memory"):
         groups["everstep keeps a snapshot of every step in host memory"] = _LOCAL_CHECKPOINTS

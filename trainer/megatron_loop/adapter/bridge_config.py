@@ -122,7 +122,10 @@ def flags_of(config: Any) -> Namespace:
 
 
 def _start(config: Any) -> dict[str, Any]:
-    """Return the flags with which Megatron-LM would start at the same iteration as Bridge."""
+    """Translate Bridge's checkpoint loading settings into --finetune, --load and --ckpt-step.
+
+    With these flags, Megatron-LM would start at the same iteration as Bridge.
+    """
     checkpoint = config.checkpoint
     # PEFT always resumes from `load`, because its initial weights are the pretrained checkpoint.
     flags = {"finetune": checkpoint.finetune and config.peft is None}

@@ -178,9 +178,10 @@ class DealtSampler:
                 yield from (local[first : first + size] for local in local_batches)
 
     def _batches(self, **changed: int) -> Batches:
-        """Return the batches of a modified copy of the sampler, over all epochs.
+        """Copy Bridge's sampler with the attributes in `changed`, and iterate over its batches.
 
-        The epochs are chained because a step may span two of them.
+        Unless the dataloader_type is "single", the iterator continues across epochs, because a step
+        may span two of them.
         """
         sampler = copy(self._sampler)
         vars(sampler).update(changed)

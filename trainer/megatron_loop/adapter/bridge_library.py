@@ -106,7 +106,7 @@ def bridge() -> Bridge:
 
 
 def edit_config(edit: Callable[[Any], object]) -> None:
-    """Make `edit` change the script's ConfigContainer before Bridge validates it."""
+    """Register a callback that edits the script's ConfigContainer before Bridge validates it."""
     from megatron.bridge.training import pretrain
 
     def validate(call: Call) -> None:

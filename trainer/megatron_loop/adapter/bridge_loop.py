@@ -114,10 +114,10 @@ class BridgeLoop(TrainingLoop):
         around(setup, "_should_load_checkpoint", should_load)
 
     def load_as_at_job_start(self, iteration: int) -> None:
-        """Make Bridge load the checkpoint that the job first started from, at `iteration`.
+        """Make Bridge load the checkpoint of `iteration`, from which the job first started.
 
-        This is needed if checkpoint.load is checkpoint.save, where the job may have saved since
-        then.
+        If checkpoint.load and checkpoint.save are the same directory, Bridge would otherwise load a
+        newer checkpoint that the job has saved since.
         """
 
         def edit(config: Any) -> None:

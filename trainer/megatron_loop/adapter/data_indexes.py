@@ -88,7 +88,10 @@ def _cache_of(dataset: Any) -> Path | None:
 
 @cache
 def _files_in(folder: Path | None) -> dict[str, list[Path]]:
-    """Return a directory's index files by digest. A blend may have thousands, so this is cached."""
+    """Return the data index files in a directory, grouped by the MD5 hash in their names.
+
+    The result is cached, because a blend may have thousands of index files.
+    """
     files: defaultdict[str, list[Path]] = defaultdict(list)
     with suppress(OSError):
         for path in folder.iterdir() if folder is not None else ():

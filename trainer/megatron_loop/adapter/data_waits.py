@@ -1,4 +1,4 @@
-"""Detects a rank's waits for its data loader, in the class that Megatron wraps every loader in."""
+"""Detects when a rank waits for its data loader, by wrapping Megatron's `RerunDataIterator`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ PRIVATE = ("megatron.core.rerun_state_machine:RerunDataIterator.__next__",)
 
 
 def install(reading: Callable[[], AbstractContextManager[None]]) -> None:
-    """Enter the context `reading` for each read of a microbatch, in training and in evaluation."""
+    """Make Megatron read every microbatch inside `with reading():`, in training and evaluation."""
     from megatron.core.rerun_state_machine import RerunDataIterator
 
     read = RerunDataIterator.__next__

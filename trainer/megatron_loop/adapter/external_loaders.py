@@ -159,9 +159,10 @@ class _Tracked:
 
 
 def _methods_of(iterable: Any) -> _Methods | None:
-    """Return the methods that save and restore an iterator's state, or None.
+    """Return the methods that save and restore a data iterator's state, or None if it lacks them.
 
-    Megatron defines only `save_state`. Its scripts restore the inner loader in `_dataloader`.
+    The iterators in Megatron's scripts have only `save_state`. Their state is restored through the
+    loader in their attribute `_dataloader`.
     """
     for save, restore in _METHODS:
         if hasattr(iterable, save) and hasattr(iterable, restore):

@@ -27,9 +27,10 @@ PRIVATE = (
 
 
 class FaultInjector(Protocol):
-    """The interface that fires injected faults.
+    """The interface through which Megatron's loop triggers injected faults.
 
-    `run` counts how often this process has run the step, from 1.
+    The methods' argument `run` is 1 for this process's first attempt at a step, 2 for its first
+    rerun, and so on.
     """
 
     @property
@@ -45,7 +46,7 @@ class FaultInjector(Protocol):
         """Fire the injected fault that is scheduled for this phase of the step, if there is one."""
 
     def slowed(self, step: int, work: Callable[[], Any]) -> Any:
-        """Run `work`, with the slowdown that is injected into this GPU."""
+        """Call `work`, and make it take longer if an injected fault slows this GPU."""
 
     def output_factor(self, step: int) -> float:
         """Return the factor by which an injected fault scales the next forward pass's output."""
@@ -73,7 +74,7 @@ class FaultPoints:
         loop.around("checkpoint_and_decide_exit", self._end_step)
 
     def in_schedule(self, schedule: Callable[..., Any], step: int) -> Callable[..., Any]:
-        """Return `schedule`, wrapped to fire the faults of `step`'s forward and backward passes."""
+        """Wrap Megatron's forward-backward function to trigger the faults injected into `step`."""
         self._step, self._run = step, 0
         return schedule if self._injector.is_idle else partial(self._passes, schedule)
 

@@ -67,7 +67,11 @@ def install(
 
 @dataclass(frozen=True)
 class _World:
-    """The job's original world size and the actual one. `install` describes the other fields."""
+    """The job's original world size (`full`) and this process's actual one (`real`).
+
+    `guests` says how many microbatches the reduced-TP replicas run. `degree` is this replica's TP
+    degree as a fraction of the original TP degree.
+    """
 
     full: int
     real: int

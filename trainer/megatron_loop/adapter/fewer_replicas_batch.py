@@ -41,10 +41,10 @@ class Guests:
 
 @dataclass(frozen=True, slots=True)
 class Replicas:
-    """The division of a step's microbatches among the replicas in this torch.distributed world.
+    """The division of a step's microbatches among the current data-parallel replicas.
 
-    In all methods, `full_count` is the number of microbatches per replica at the job's original
-    size.
+    Only the replicas in this rank's torch.distributed world are covered. In all methods,
+    `full_count` is the number of microbatches per replica at the job's original size.
     """
 
     full: int

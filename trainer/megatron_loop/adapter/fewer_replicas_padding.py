@@ -59,16 +59,17 @@ class _Step:
 
     @property
     def logged_ratio(self) -> float:
-        """The factor that makes a logged loss a mean over the microbatches that actually ran.
+        """The factor that corrects a logged loss for the changed number of data-parallel replicas.
 
-        Microbatches that ran on reduced-TP replicas are not part of that mean.
+        The corrected loss is a mean over the real microbatches, without those that ran on
+        reduced-TP replicas.
         """
         share = max(1, len(self.replicas.share(self.full_count)))
         return self.replicas.remaining * self.full_count / share
 
     @property
     def padded_ratio(self) -> float:
-        """The correction factor for means over all microbatches, in which dummy ones count as 0."""
+        """The factor that removes dummy microbatches from a mean that counted them with loss 0."""
         return self.logged_ratio * self.replicas.padded_count(self.full_count) / self.full_count
 
 
@@ -80,7 +81,11 @@ class Padding:
         self._step: _Step | None = None
 
     def install(self, *loops: object) -> None:
-        """Wrap the schedule in the modules `loops`, or by default in Megatron-LM's `training`."""
+        """Patch Megatron's forward-backward pass and loss logging to support dummy microbatches.
+
+        `loops` are the Python modules that call `get_forward_backward_func`. The default is
+        Megatron-LM's `training`.
+        """
         from megatron.core.pipeline_parallel import schedules
         from megatron.core.transformer import multi_token_prediction as mtp
         from megatron.core.transformer.moe import moe_logging, moe_utils, router

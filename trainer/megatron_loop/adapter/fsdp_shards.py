@@ -41,7 +41,10 @@ def is_sharded_otherwise(chunk: Any) -> bool:
 
 
 def fsdp_shards(chunk: Any) -> Iterator[FsdpShard]:
-    """Yield this rank's shard of each parameter. The modules hold the shards only between steps."""
+    """Yield this rank's Megatron-FSDP shard of each parameter of a model chunk.
+
+    The shards come from FSDP's buffers, because the modules hold them only between steps.
+    """
     buffers = chunk.param_and_grad_buffer
     for name, weight in buffers.optimizer_named_parameters:
         whole = weight.orig_param

@@ -27,9 +27,10 @@ PRIVATE = (
 
 
 class _Rows(NamedTuple):
-    """A range of rows of a local parameter, with its location in the unsharded tensor.
+    """A range of rows in this rank's shard of a parameter.
 
-    The range starts at the local row `first`, and `block` is the location.
+    `first` is the range's first row within the shard, and `block` is the range's location in the
+    unsharded tensor.
     """
 
     first: int

@@ -97,7 +97,11 @@ def _is_layer_wise(flags: dict[str, Any]) -> bool:
 
 
 def degrees_of(args: Namespace) -> tuple[list[int], str]:
-    """Return the TP degrees at which a replica can run after losing GPUs, and why at no others."""
+    """Return the TP degrees at which a replica can run after losing GPUs.
+
+    The second result is the reason why the highest unusable degree is ruled out, or "" if all
+    degrees work.
+    """
     sizes = sizes_of(args)
     obstacles = {
         degree: next(_obstacles(vars(args), sizes, degree), "")

@@ -76,9 +76,10 @@ class Listener(Protocol):
 
 
 class GuestLoop:
-    """The wrappers of Megatron's functions in a rank of a reduced-TP guest replica.
+    """Patches Megatron's `pretrain` for a reduced-TP replica, which only computes gradients.
 
-    Create it before the script runs. `wrap` is applied to Megatron's schedule.
+    Create this object before the script runs. `wrap` is a decorator for Megatron's forward-backward
+    function.
     """
 
     def __init__(self, listener: Listener, wrap: Callable[[Any], Any]) -> None:

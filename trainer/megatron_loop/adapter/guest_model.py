@@ -224,7 +224,7 @@ class PaddedModel:
 
 
 def _with_last_document(packed: Any, tokens: int) -> Any:
-    """Return the parameters of packed sequences with the padding added as a separate document."""
+    """Return a copy of `PackedSeqParams` with the padding appended as one more document."""
     changed: dict[str, Any] = {}
     for name, value in vars(packed).items():
         if value is not None and name.startswith("cu_seqlens"):

@@ -17,13 +17,19 @@ PRIVATE = ("megatron.training.training:train_step",)
 
 
 class Listener(Protocol):
-    """The receiver of the events in a step's forward and backward passes. A rerun repeats them."""
+    """Callbacks during a training step's forward and backward passes.
+
+    They are called again if Megatron reruns the step.
+    """
 
     def last_microbatch_begins(self) -> None:
         """Handle the start of this rank's last forward pass."""
 
     def before_counts_summed(self, tokens: Tensor | None) -> None:
-        """Run before Megatron finalizes the gradients. `tokens` is set with a per-token loss."""
+        """Run before Megatron finalizes the gradients.
+
+        With --calculate-per-token-loss, `tokens` is this rank's token count. Otherwise it is None.
+        """
 
     def gradients_reduced(self, reports: Reports, full_count: int, factor: Tensor | None) -> None:
         """Run after the gradient reduction, before reduced-TP replicas' gradients are added.
@@ -34,7 +40,7 @@ class Listener(Protocol):
 
 
 def install(listener: Listener, replicas: Callable[[], Replicas]) -> None:
-    """Wrap Megatron's step, before the script runs."""
+    """Patch Megatron's `train_step` to call the `listener`. Call this before the script runs."""
     from megatron.training import training
 
     def train_step(call: Call) -> Any:
@@ -58,7 +64,7 @@ def tell_vocabulary(tell: Callable[[int], None]) -> None:
 
 
 class _Passes:
-    """Megatron's `schedule` for one step of the model with this `config`."""
+    """A wrapper of Megatron's forward-backward function that calls a `Listener` during one step."""
 
     def __init__(
         self, listener: Listener, replicas: Replicas, schedule: Callable[..., Reports], config: Any

@@ -58,10 +58,11 @@ def install(*, is_updated: bool) -> None:
 
 
 def _match_groups_without(ignored: tuple[str, ...]) -> None:
-    """Make Megatron ignore these keys when it matches stored parameter groups to its own.
+    """Make Megatron ignore some keys when it matches a checkpoint's parameter groups to its own.
 
-    Groups that differ only in these keys may be confused, which is harmless because their values
-    are replaced. The other keys keep their positions, on which Megatron relies.
+    Groups that differ only in the `ignored` keys may be mixed up. That is harmless, because the
+    command line's values then replace the loaded ones. The ignored keys are renamed and not
+    removed, because Megatron relies on the positions of the other keys.
     """
     from megatron.core.optimizer import distrib_optimizer, optimizer
 

@@ -18,9 +18,10 @@ BLACKWELL = 10
 
 
 def missing_here(args: Namespace) -> str:
-    """Return a clause that says what this machine lacks for Megatron's validated `args`, or "".
+    """Describe a package or setting that Megatron's flags need and this machine lacks.
 
-    The check assumes Megatron's standard layers. A script may use others, so no job is rejected.
+    Returns "" if nothing is missing. The check assumes Megatron's standard layers. A script may use
+    other layers, so the result is never a reason to reject a job.
     """
     return next(_missing(args), "")
 

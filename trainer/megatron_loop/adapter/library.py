@@ -34,10 +34,10 @@ class Library:
         around(import_module(module), name, wrapper)
 
     def iteration(self, call: Call) -> int:
-        """Return the number of iterations that are complete at `call`.
+        """Return the number of completed iterations at the time of an intercepted Megatron call.
 
         `call` is a call of `train_step`, of `checkpoint_and_decide_exit`, or of a function that
-        saves.
+        saves a checkpoint.
         """
         return int(call.arguments["iteration"])
 
@@ -49,7 +49,7 @@ class Library:
         return args
 
     def counters(self) -> Any:
-        """Return the object on which the loop counts iterations and samples."""
+        """Return Megatron's `args` or `TrainState`, whichever counts iterations and samples."""
         from megatron.training import global_vars
 
         state = getattr(global_vars, "get_train_state", global_vars.get_args)()

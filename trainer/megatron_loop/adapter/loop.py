@@ -76,10 +76,13 @@ class Listener(Protocol):
         """Run before the first forward pass of a step."""
 
     def update_begins(self) -> None:
-        """Run after the forward and backward passes are launched. A rerun repeats this event."""
+        """Run after the forward and backward passes are launched, before the optimizer step.
+
+        This method is called again if Megatron reruns the step.
+        """
 
     def step_logged(self, step: int, logged: Logged) -> None:
-        """Run after a step, before its evaluation and save, if it has any."""
+        """Run after a training step, before any evaluation or checkpoint save that follows it."""
 
     def evaluating(self) -> AbstractContextManager[None]:
         """Return a context that is entered for an evaluation."""
@@ -261,9 +264,10 @@ class MegatronLoop(TrainingLoop):
         self._edit_own_loads(edit, load)
 
     def load_as_at_job_start(self, iteration: int) -> None:
-        """Make Megatron load the checkpoint that the job first started from, at `iteration`.
+        """Make Megatron load the checkpoint of `iteration`, from which the job first started.
 
-        This is needed if --load is --save, where the job may have saved since then.
+        If --load and --save are the same directory, Megatron would otherwise load a newer
+        checkpoint that the job has saved since.
         """
 
         def edit(args: Namespace) -> None:
@@ -348,7 +352,7 @@ class MegatronLoop(TrainingLoop):
         return super()._train_step(call)
 
     def _count_flops(self, call: Call) -> Any:
-        """Keep the FLOPs of a step, which Megatron counts before it logs the step."""
+        """Record the FLOP count that Megatron computes for a step before it logs the step."""
         self._step_flops = float(flops := call())
         return flops
 

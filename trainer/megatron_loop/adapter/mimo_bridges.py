@@ -35,7 +35,7 @@ Deliveries = Sequence[Sequence[Piece]]
 
 
 def batches_of(deliveries: Deliveries) -> list[int]:
-    """Return the sorted numbers of the batches whose embeddings `deliveries` asks for."""
+    """Return the sorted numbers of the batches that an encoder must run for these embeddings."""
     return sorted({piece.batch for pieces in deliveries for piece in pieces})
 
 
@@ -65,8 +65,9 @@ def encoder_step(
 def _join(outputs: Mapping[int, Tensor], deliveries: Deliveries, parts: int, bridge: Any) -> Tensor:
     """Concatenate the embeddings that this encoder replica must send to the language model.
 
-    `deliveries` selects them from `outputs`, which has the encoder's output for each batch. At the
-    job's original size, each output is split among `parts` replicas of the language model.
+    `outputs` has the encoder's output for each batch. `deliveries` lists the slices of those
+    outputs that each receiving replica of the language model needs. At the job's original size,
+    each output is split among `parts` replicas of the language model.
     """
     axis = bridge._batch_dim
 
@@ -84,10 +85,10 @@ def _join(outputs: Mapping[int, Tensor], deliveries: Deliveries, parts: int, bri
 
 
 def _row(sizes: Sequence[int], fraction: Fraction) -> int:
-    """Convert a `fraction` of a batch's samples to a row offset in the encoder's output.
+    """Return the row of an encoder's output at which the first `fraction` of the samples ends.
 
-    The output consists of parts with equal numbers of samples, and `sizes` has each part's number
-    of rows.
+    The batch's samples form equally large groups, and `sizes` has the number of output rows of each
+    group.
     """
     part, within = divmod(fraction * len(sizes), 1)
     return sum(sizes[:part]) + (floor(sizes[part] * within) if within else 0)

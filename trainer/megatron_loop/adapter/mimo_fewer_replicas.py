@@ -149,11 +149,11 @@ class _Rank:
         return self._full_rounds, self._batches(self._full_rounds)
 
     def _replicas_to_read(self) -> list[int]:
-        """Return the replicas of the original job whose data this rank may have to read.
+        """Return the original data-parallel ranks whose data loaders this rank may have to read.
 
-        The assignment of batches to ranks is periodic, so it is enough to try steps of up to
-        `period` microbatches. Shorter steps are tried too, because their dummy microbatches may
-        need other batches.
+        The assignment of batches to ranks repeats after a fixed number of microbatches, so it is
+        enough to examine steps up to that length. Shorter steps are examined too, because their
+        dummy microbatches may need other batches.
         """
         sizes = self._sizes
         period = sizes.languages // gcd(sizes.languages, sizes.full_languages)

@@ -52,7 +52,7 @@ class SmallerGrids:
 
     @contextmanager
     def full_shapes(self) -> Iterator[None]:
-        """Give the `HyperCommGrid`s their original sizes and rank offsets inside the block."""
+        """Restore the `HyperCommGrid`s' original sizes and rank offsets during a `with` block."""
         with ExitStack() as stack:
             for grid, twin in self._twins.items():
                 stack.enter_context(patch.dict(vars(grid), vars(twin), _pgs=grid._pgs))

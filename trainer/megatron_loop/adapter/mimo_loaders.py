@@ -72,9 +72,9 @@ class ReplicaLoaders:
     """Saves and restores the read positions of a rank's data loaders in a MIMO job.
 
     Such a job uses this class instead of `ExternalLoaders`. `replica` is the rank's data-parallel
-    replica. `position` identifies the corresponding ranks of the other replicas, as a prefix of
-    their model-parallel coordinates. Their snapshots have the read positions of those replicas'
-    loaders.
+    index. To take over another replica's data loaders, a rank gets their read positions from the
+    snapshot of its counterpart in that replica. The counterparts are the ranks whose model-parallel
+    coordinates begin with `position`.
     """
 
     def __init__(self, position: str, replica: int) -> None:

@@ -64,7 +64,7 @@ class Grids:
 
     @property
     def ranks_together(self) -> int:
-        """The number of which the world size must be a multiple, if MIMO modules share GPUs."""
+        """The number by which the world size must be divisible, if MIMO modules share GPUs."""
         return lcm(*(_ranks_together(grid) for grid in self.all))
 
     def why_not_fewer(self, args: Namespace) -> str:
@@ -100,9 +100,11 @@ class Grids:
                 yield f"{ends} skips the exchange of shapes"
 
     def _unnamed(self) -> dict[str, Any]:
-        """Assign module names to `HyperCommGrid`s on consecutive ranks, the language model last.
+        """Guess which MIMO module each `HyperCommGrid` belongs to, from the order of their ranks.
 
-        This is needed if the script was stopped before it built the communicator that names them.
+        The last grid is taken to be the language model, and the others to be encoders. The result
+        is empty unless the grids cover consecutive ranks. The guess is needed if the script was
+        stopped before it built the communicator that names the modules.
         """
         grids = sorted(self.all, key=lambda grid: grid.rank_offset)
         ends = [0, *(grid.rank_offset + grid.size for grid in grids)]
@@ -142,8 +144,8 @@ def _module(name: str, grid: Any) -> ModuleGrid:
 def _ranks_together(grid: Any) -> int:
     """Return the smallest number of ranks by which a pipeline stage of `grid` can shrink.
 
-    That number is a multiple of a replica's ranks in the stage, in every view (alternative shape)
-    of the `HyperCommGrid`.
+    A `HyperCommGrid` may have several views (alternative shapes), and the stage must lose whole
+    data-parallel replicas in each of them.
     """
     views = grid._views.values()
     return lcm(*(prod(view.shape[: replica_axis(view.dim_names)]) for view in views))

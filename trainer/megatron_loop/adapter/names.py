@@ -24,7 +24,7 @@ BRIDGE, BRIDGE_TESTED = "megatron.bridge.", "0.8"
 
 
 def check() -> None:
-    """Raise ModelRefused if Megatron is too old or lacks names that the adapter uses."""
+    """Raise ModelRefused if Megatron is too old or lacks a function or attribute everstep uses."""
     from megatron.core import package_info
 
     version = f"megatron-core {package_info.__version__} in {Path(package_info.__file__).parent}"
@@ -46,7 +46,10 @@ def check() -> None:
 
 
 def check_bridge() -> None:
-    """Raise ModelRefused if Megatron Bridge lacks names. Only jobs that use Bridge import it."""
+    """Raise ModelRefused if Megatron Bridge lacks a function or attribute that everstep uses.
+
+    This check is separate from `check`, so that only jobs that use Bridge import it.
+    """
     from megatron.bridge import __version__
 
     needed = (entry for entry in private_names() if entry.startswith(BRIDGE))

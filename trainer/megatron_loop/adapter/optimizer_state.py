@@ -53,9 +53,11 @@ class Source(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Owners:
-    """A group of `size` ranks that have the same parameters, in which this process is `rank`.
+    """A data-parallel group, whose `size` ranks have the same parameters.
 
-    `name` distinguishes the group from groups that have other parameters under the same names.
+    `rank` is this process's index in the group. `name`, such as "pp 0 tp 1", identifies the
+    model-parallel shard that the group holds, because different shards use the same parameter
+    names.
     """
 
     name: str
@@ -110,7 +112,7 @@ class _Shard:
             self.state[self.updated][kind] = tensor
 
     def regions(self, elements: range) -> Iterator[Region]:
-        """Yield the flat tensor ranges (regions) that a snapshot saves for these `elements`.
+        """Yield the flat slices of weights and optimizer state to save for a range of `elements`.
 
         Optimizer state that is not stored per element is yielded whole.
         """
@@ -159,13 +161,16 @@ class OptimizerState:
         self._trained = [shard for shard in self._shards if shard.optimizer is not None]
 
     def addresses(self) -> list[int]:
-        """Return the tensors' memory addresses. `regions` stays valid until an address changes."""
+        """Return the memory addresses of the weights and optimizer state tensors.
+
+        The result of `regions` can be reused until one of these addresses changes.
+        """
         return [_local(t).data_ptr() for shard in self._shards for t in shard.tensors().values()]
 
     def regions(self) -> list[Region]:
-        """Return the flat tensor ranges that this rank saves in a snapshot.
+        """Return the flat slices of weights and optimizer state that this rank saves in a snapshot.
 
-        Ranks with equal copies divide them up.
+        If several ranks hold the same elements, each saves a different part of them.
         """
         alike: defaultdict[tuple[int, int], list[_Shard]] = defaultdict(list)
         for shard in self._shards:
@@ -183,7 +188,7 @@ class OptimizerState:
         return ((shard.name, _local(shard.weight).detach()) for shard in self._trained)
 
     def expected_bytes(self) -> int:
-        """Estimate the bytes that this rank saves, assuming Adam's two moments in float32."""
+        """Estimate the size of this rank's snapshot, assuming Adam's two moments in float32."""
         moments = sum(2 * 4 * shard.size // shard.copies for shard in self._trained)
         clipped = sum(s.clipped.nbytes // s.copies for s in self._shards if s.clipped is not None)
         return moments + clipped + sum(_local(s.weight).nbytes // s.copies for s in self._shards)
@@ -288,7 +293,10 @@ def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:
 
 
 def _offloaded_states(optimizer: Any) -> dict[Tensor, Any]:
-    """Map each weight to the state of its inner optimizer, with --optimizer-cpu-offload."""
+    """Map each weight to the state of the CPU or GPU sub-optimizer that updates it.
+
+    Only --optimizer-cpu-offload has such sub-optimizers. Without that flag, the result is empty.
+    """
     return {
         optimizer.inner_param_to_orig_param[updated]: inner.state
         for inner in getattr(optimizer, "sub_optimizers", ())

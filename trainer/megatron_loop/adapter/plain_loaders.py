@@ -50,9 +50,10 @@ class _InOrder:
         return (self._first_digest, self._given) if self._given else None
 
     def restore_state(self, state: tuple[str, int]) -> bool:
-        """Skip the batches that were consumed before, without reading them.
+        """Advance a new DataLoader iterator past the batches that the job has already consumed.
 
-        Returns False and skips nothing unless the loader's first batch is known to be unchanged.
+        Only the first batch is read. If its hash does not confirm that the loader starts at the
+        same batch as before, nothing is skipped and the result is False.
         """
         first = next(self._iterator)
         if state[0] == _OPAQUE or _digest(first) != state[0]:

@@ -89,7 +89,7 @@ def flags_of(script: Script, notes: list[str]) -> Namespace:
 
 
 def ranks_together(args: Namespace) -> int:
-    """Return the number of which each pipeline stage's rank count must be a multiple.
+    """Return the number by which each pipeline stage's rank count must be divisible.
 
     With any other count, Megatron cannot form its process groups for tensor, context and expert
     parallelism, weight sharding and distributed optimizer instances.

@@ -1,7 +1,7 @@
-"""Reports the results of Megatron's rerun state machine and weight hash check to a `Judge`.
+"""Passes the results of Megatron's rerun state machine and weight hash check on to everstep.
 
-Megatron validates results and reruns a step in place as usual. The judge takes over only where
-Megatron would exit.
+Megatron validates results and reruns a step in place as usual. Only where Megatron would exit does
+everstep's handler, a `Judge`, take over.
 """
 
 from __future__ import annotations

@@ -214,7 +214,7 @@ class TrainingState:
     def _inner_groups(self) -> list[list[dict[str, Any]]]:
         """The parameter groups that --optimizer-cpu-offload leaves on the GPU.
 
-        These groups count the steps.
+        These groups hold the optimizer's step count.
         """
         inner = (getattr(leaf.optimizer, "gpu_optimizer", None) for leaf in self._leaves)
         return [optimizer.param_groups if optimizer else [] for optimizer in inner]
@@ -226,9 +226,10 @@ class TrainingState:
         return [scaler for scaler in scalers if hasattr(scaler, TRACKERS[0])]
 
     def _find_tensors(self) -> Iterator[tuple[str, _Place]]:
-        """Yield each small tensor's name, container and key.
+        """Yield the name of each small state tensor, such as a buffer or an FP8 scale.
 
-        The tensors are looked up again in every step, because Megatron replaces some of them.
+        Each name comes with the dict and the key under which Megatron stores the tensor. The
+        tensors are looked up again in every step, because Megatron replaces some of them.
         """
         for name, module in self._modules.items():
             for key, buffer in module._buffers.items():
@@ -291,8 +292,9 @@ class TrainingState:
 def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
     """Return this rank's model-parallel coordinates, and its dense and expert DP groups.
 
-    If weights are sharded in other ways, each rank saves all of its state, and only a job of the
-    same size can load the snapshot.
+    With generalized tensor parallelism, or an FSDP other than version 1 of Megatron-FSDP, each rank
+    forms a group of its own. It then saves all of its state, and only a job of the same size can
+    load the snapshot.
     """
     from megatron.core import parallel_state as grid
 
