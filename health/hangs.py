@@ -119,8 +119,7 @@ class Cause(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Hang:
-    """A diagnosed hang, with the workers `named` as its cause and the `others` that wait for
-    them."""
+    """A diagnosed hang. The workers in `named` caused it, and the `others` wait for them."""
 
     cause: Cause
     named: tuple[StackSnapshot, ...]
@@ -188,10 +187,10 @@ def diagnose(workers: Sequence[StackSnapshot]) -> Hang | None:
 
 
 def _among_ranks(ranks: Sequence[StackSnapshot]) -> Hang:
-    """Diagnose a hang on Megatron's loop.
+    """Diagnose a hang in a job that runs Megatron's own training loop, from its ranks' stacks.
 
-    The ranks that the diagnosis blames are killed, so it blames none unless the cause is clear.
-    `others` then shows where to look.
+    The diagnosis blames no rank unless the cause is clear, because blamed ranks are killed. If no
+    rank is blamed, the result lists all ranks in `others`, with the most suspicious first.
     """
     ahead, lagging = _compare_groups(ranks)
     ranks = [replace(rank, recorded=lagging.get(rank.device, "")) for rank in ranks]

@@ -156,12 +156,19 @@ class HardwareHealth:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a timeout is pending, because an error is not yet classified or has not ended."""
+        """Whether any hardware error still awaits classification, or any device has a problem.
+
+        In both cases the passing of time alone may change a device's health.
+        """
         troubles = (device.trouble for device in self._devices.values())
         return bool(self._waiting) or any(trouble is not None for trouble in troubles)
 
     def observe(self, signals: Iterable[HardwareSignal], now: float) -> list[Outcome]:
-        """Evaluate hardware `signals` read at one moment, and held-back ones that are due `now`."""
+        """Update the devices' health from hardware `signals`, and return the events to report.
+
+        The signals were all read at one moment. Earlier errors whose classification was delayed
+        until `now` are evaluated with them.
+        """
         outcomes: list[Outcome] = []
         signs: list[_Sign] = []
         for device in self._devices:
@@ -186,7 +193,7 @@ class HardwareHealth:
         return (trouble.id,) if trouble is not None and is_that else ()
 
     def readmit(self, device: DeviceId) -> None:
-        """Declare the device healthy again, even if its error's rule demands a reset or wait."""
+        """Mark a device as healthy, even if its error normally requires a reset or a wait."""
         self._devices[device].trouble = None
 
     # Applying the rules to signals.
@@ -228,7 +235,7 @@ class HardwareHealth:
             yield self._sign_of(message, rule, now)
 
     def _settle(self, message: Message) -> None:
-        """Drop a device's not yet reported errors if the new error `message` accounts for them."""
+        """Discard a GPU's not yet reported errors if its new error `message` explains them."""
         self._waiting = [
             waiting
             for waiting in self._waiting
@@ -449,8 +456,7 @@ class HardwareHealth:
             yield Cleared(id)
 
     def _end_old(self, id: DeviceId, now: float) -> Iterator[Cleared]:
-        """Forget a device's expired signals, and end its problem if it has been quiet long
-        enough."""
+        """Forget a device's expired errors, and end its problem after enough error-free time."""
         device = self._devices[id]
         for times in device.times.values():
             while times and times[0] <= now - DAY_SECONDS:

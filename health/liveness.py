@@ -106,10 +106,11 @@ class _Worker:
         taken_seconds: float,
         seconds: Callable[[Span], float],
     ) -> Deadline | None:
-        """Return the deadline of the `current` activity if `taken_seconds` exceeds it, else None.
+        """Return the time limit that the worker's `current` activity has exceeded, or None.
 
-        The deadline is learned from the same activity in earlier steps, whose durations `seconds`
-        gives.
+        The activity has taken `taken_seconds` so far. The limit is learned from the same activity
+        in earlier steps, and the function `seconds` returns the duration of each earlier
+        occurrence.
         """
         if taken_seconds <= settings.progress_floor_seconds:
             # No deadline is below the floor, and computing one has to scan all spans.
@@ -167,10 +168,11 @@ class Liveness:
             worker.spans.pop(heartbeat.current.activity, None)
 
     def excuse(self, device: DeviceId, incarnation: int, pause: float, now: float) -> None:
-        """Suspend a worker's hang detection for `pause` times `progress_initial_seconds`.
+        """Suspend hang detection for a worker that has announced a pause in its heartbeats.
 
-        A `pause` of 0 resumes the detection after one more heartbeat timeout. That delay is needed
-        because a heartbeat sent at the end of the pause still reports a long time without progress.
+        The suspension lasts `pause` times the setting `progress_initial_seconds`. A `pause` of 0
+        resumes the detection after one more heartbeat timeout. That delay is needed because a
+        heartbeat sent at the end of the pause still reports a long time without progress.
         """
         self._attend(now)
         if (worker := self._watched(device, incarnation)) is not None:
@@ -179,9 +181,9 @@ class Liveness:
             worker.excused_until = self._attention + seconds
 
     def hang_of(self, signal: Signal) -> Hang | None:
-        """Return the hang report for a signal's worker, or None if that worker never ran.
+        """Return a diagnosis for the hung worker that `signal` names, or None if it never ran.
 
-        The report includes the other workers of the node that are waiting.
+        The diagnosis also lists the other workers of the node that are waiting.
         """
         if isinstance(signal, NotReady):
             return None
@@ -218,8 +220,7 @@ class Liveness:
         return found
 
     def stalled(self) -> Stalled | None:
-        """Return a report if heartbeats show that no worker of this node can continue, else
-        None."""
+        """Return a report if heartbeats show that no worker of this node can continue, or None."""
         workers = self._workers.values()
         verdicts = [
             self._stall(worker, worker.newest)
@@ -250,7 +251,7 @@ class Liveness:
             worker.stopped_since = self._attention
 
     def _silence(self, device: DeviceId, worker: _Worker) -> Signal | None:
-        """Return the signal for a process whose heartbeats are missing, if any."""
+        """Return a hang signal if a worker has been stopped or without heartbeats for too long."""
         settings, incarnation = self._settings, worker.incarnation
         silent = self._attention - worker.heard_at
         if worker.stopped_since is not None:
@@ -267,7 +268,7 @@ class Liveness:
         return HeartbeatLost(device, incarnation, silent, limit, last.activity, last.step)
 
     def _standstill(self, worker: _Worker) -> Signal | None:
-        """Return the signal for a process whose heartbeats show no progress, if any."""
+        """Return NoProgress if a worker's heartbeats show it stuck in its own work, else None."""
         newest = worker.newest
         if newest is None or newest.waiting_seconds is not None:
             return None

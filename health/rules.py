@@ -19,7 +19,7 @@ DAY_SECONDS = 86_400.0
 
 
 class Section(StrEnum):
-    """The sections of the rules file, in which signals are looked up."""
+    """The sections of health/rules.yaml, one for each kind of hardware signal, such as XIDs."""
 
     XID = "xid"
     SXID = "sxid"
@@ -53,7 +53,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class ReadingRule(Rule, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The rule for a value that is read periodically."""
+    """The limits on a periodic hardware reading, such as a temperature or an error counter."""
 
     above: float | None = None
     below: float | None = None

@@ -16,7 +16,10 @@ from everstep.health.rules import Section
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A hardware event or condition, whose rule is found by `section` and `code`."""
+    """A hardware event or condition that a probe reports, such as an XID error.
+
+    `section` and `code` select the rule in health/rules.yaml that says how to respond.
+    """
 
     section: Section
     code: int | str

@@ -102,7 +102,11 @@ class _Shard:
 
 @dataclass(eq=False, slots=True)
 class _Client:
-    """A client's connection, its recovery generation, and the connection to its backup node."""
+    """The snapshot server's record of one connected client.
+
+    `generation` is the number of the job restart that the client belongs to. `buddy` is the
+    connection to the node that backs up the client's snapshots.
+    """
 
     channel: Channel
     buddy: Channel | None = None
@@ -145,9 +149,9 @@ class SnapshotServer:
         return address
 
     def fence(self, generation: int) -> tuple[HeldSnapshot, ...]:
-        """Reject writes by ranks older than `generation`, and list the snapshots that they wrote.
+        """Reject further snapshots from ranks that were started before restart `generation`.
 
-        See `HeldShards.fence`.
+        Returns the snapshots of those ranks that this node holds. See `HeldShards.fence`.
         """
         with self._lock:
             held = self._shards.fence(generation)
@@ -155,15 +159,19 @@ class SnapshotServer:
         return held
 
     def keep(self, generation: int, *kept: SnapshotId | None) -> None:
-        """Drop the snapshots from before `generation`, except `kept`. See `HeldShards.keep`."""
+        """Drop the snapshots taken before restart number `generation`, except those in `kept`.
+
+        See `HeldShards.keep`.
+        """
         with self._lock:
             self._shards.keep(generation, *kept)
             self._clean_up()
 
     def write(self, order: WriteSnapshot) -> None:
-        """Start writing the shards that `order` assigns to this node to disk.
+        """Start writing this node's shards of an in-memory snapshot to disk.
 
-        `notify` is called with SnapshotWritten when the writes have finished.
+        `order` says which node writes each rank's shard. `notify` is called with SnapshotWritten
+        when the writes have finished.
         """
         _start_thread(partial(self._write_all, order))
 
@@ -388,7 +396,10 @@ class SnapshotServer:
         return memory
 
     def _buddy(self, client: _Client, address: str) -> Channel:
-        """Return the connection to the client's backup (buddy) node, which is fixed per plan."""
+        """Return the connection to the node that backs up a rank's snapshots, opened on first use.
+
+        A rank's backup (buddy) node stays the same until the job is reconfigured.
+        """
         if client.buddy is None:
             client.buddy = Channel.connect(address, self._token, SILENCE_SECONDS)
             with self._lock:

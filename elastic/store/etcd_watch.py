@@ -66,7 +66,10 @@ class EtcdWatch:
                 raise
 
     async def _stream(self) -> AsyncGenerator[Change, None]:
-        """Yield the changes after the current position until the stream must be replaced."""
+        """Yield key changes from one etcd watch stream, until it ends, breaks or is compacted.
+
+        The stream starts after the last revision that the watch has yielded.
+        """
         stream = self._calls.stream(self._prefix.encode(), self._end, self._position + 1)
         async with aclosing(stream) as responses:
             try:
@@ -92,7 +95,11 @@ class EtcdWatch:
         return Change(key, event.kv.value, event.kv.mod_revision)
 
     async def _difference(self) -> AsyncIterator[Change]:
-        """Yield the changes that turn the keys at the watch's position into the current keys."""
+        """Catch up after etcd discarded history, by reading the current values of all keys.
+
+        Yields a change for each key that was written or deleted since the last revision that the
+        watch had yielded.
+        """
         before = self._position
         answer, _ = await self._calls.ask(lambda: self._calls.kv.get(self._prefix, self._end))
         for pair in sorted(answer.kvs, key=lambda pair: pair.mod_revision):

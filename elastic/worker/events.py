@@ -25,7 +25,7 @@ from everstep.ntp.layout.groups import Coordinate, GroupKey
 
 
 class Progress(Enum):
-    """The events without data, which mark the progress of the training thread."""
+    """The events that tell a worker's state machine how far a step or a recovery has come."""
 
     GROUPS_BUILT = auto()
     """The communicators of the plan exist on this rank, and all ranks hold the same plan."""
@@ -89,7 +89,7 @@ class StepApplied:
 
 @dataclass(frozen=True, slots=True)
 class Interrupted:
-    """A step or the switch to a new plan was aborted, or ended with a connection error."""
+    """The event that an abort or a connection error has ended a training step or a recovery."""
 
     detail: str
 
@@ -161,9 +161,9 @@ class Abort:
 
 @dataclass(frozen=True, slots=True)
 class BuildGroups:
-    """Build the communicators that `plan` gives to `rank`, reusing those in `kept`.
+    """The action that creates the process groups of `rank` for the parallel layout in `plan`.
 
-    Leads to GROUPS_BUILT.
+    The existing groups in `kept` are reused. The next event is GROUPS_BUILT.
     """
 
     plan: Plan
@@ -175,8 +175,9 @@ class BuildGroups:
 class Exchange:
     """The action that sends and receives this worker's shards for the new layout in `plan`.
 
-    `place` is the worker's position. If `donates` is true, the worker will not train in the new
-    layout, and only sends. The next event is SHARDS_EXCHANGED or CheckpointUnusable.
+    `place` is the worker's replica, pipeline stage and TP rank. If `donates` is true, the worker
+    will not train in the new layout, and only sends. The next event is SHARDS_EXCHANGED or
+    CheckpointUnusable.
     """
 
     plan: Plan
@@ -186,7 +187,11 @@ class Exchange:
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """Update the parameters from the gradients and commit vote of `step`. Leads to StepApplied."""
+    """The action that runs the optimizer update of `step`. The next event is StepApplied.
+
+    `vote` is the result of the step's final all-reduce, which includes the gradient norm and the
+    token count.
+    """
 
     step: int
     vote: tuple[float, ...]

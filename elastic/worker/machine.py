@@ -157,7 +157,7 @@ class WorkerMachine:
 
     @property
     def stop_requested(self) -> bool:
-        """Whether the controller has ordered a stop without finishing the current step."""
+        """Whether the controller has told the worker to stop at once, abandoning its step."""
         announcement = self.announcement
         return (
             announcement is not None
@@ -178,7 +178,7 @@ class WorkerMachine:
         return min(limit, LEAST_SECONDS_TO_STOP + 2 * self.compute_seconds)
 
     def wants_save(self, tier: Tier) -> bool:
-        """Return whether the controller's request for a checkpoint in this storage tier is open."""
+        """Return whether a checkpoint that the controller requested in `tier` is still unsaved."""
         request = self.save_requests.get(tier)
         return (
             request is not None
@@ -287,7 +287,7 @@ class WorkerMachine:
         return self._settle(plan)
 
     def may_adopt(self, plan: Plan) -> bool:
-        """Return whether `plan` is current: the worker has not stopped for a later recovery."""
+        """Return whether `plan` is still valid, which it is unless a later recovery has begun."""
         return plan.generation >= self._answered
 
     def _ignore(self, event: Event, now: float) -> list[Effect]:
@@ -296,7 +296,7 @@ class WorkerMachine:
     # The adoption of a plan.
 
     def _settle(self, plan: Plan) -> list[Effect]:
-        """Finish or discard the interrupted step and resharding, as the new `plan` says."""
+        """Finish or discard the step and the resharding that a failure interrupted, per `plan`."""
         effects: list[Effect] = [Order.DROP_SAVE]
         if plan.source_generation and plan.source_generation == self.pending_generation:
             effects.append(Order.PROMOTE)
@@ -347,7 +347,7 @@ class WorkerMachine:
         return [self._phase_done(RecoveryPhase.RESHARD, now), Order.PASS_BARRIER]
 
     def _refuse(self, event: events.CheckpointUnusable, now: float) -> list[Effect]:
-        """Report an unusable checkpoint. The other ranks wait until the controller stops them."""
+        """Report that a checkpoint cannot be loaded, and wait for the controller's next plan."""
         assert self.plan is not None and self.plan.checkpoint is not None
         refused = CheckpointRefused(
             self.generation, self.member, self.plan.checkpoint, event.reason, self.plan.tier
@@ -412,10 +412,10 @@ class WorkerMachine:
         return []
 
     def _give_up(self, event: events.StepGivenUp, now: float) -> list[Effect]:
-        """Stop after a numerical fault, as all ranks do.
+        """Stop training after a numerical fault, such as a NaN, and wait for the controller.
 
-        A rank whose state must be repaired drops that state, and later receives it from other
-        ranks.
+        All ranks do this together. A rank whose state must be repaired drops that state, and later
+        receives it from other ranks.
         """
         report: list[Effect] = [events.Send(event.anomaly)] if self.reports_at_once else []
         if event.anomaly.remedy is Remedy.REPAIR and self.member in event.anomaly.suspects:
@@ -480,7 +480,7 @@ class WorkerMachine:
         ]
 
     def _save_last(self, request: SaveRequested, now: float) -> list[Effect]:
-        """Save the final checkpoint without a vote, as all ranks stopped after the same step."""
+        """Save the job's final checkpoint on request. All ranks have stopped at the same step."""
         is_current = request.generation == self._answered == self.layout_generation
         saved = self._saved.get(request.tier, -1)
         if not request.last or not is_current or saved > request.after:
@@ -514,9 +514,9 @@ class WorkerMachine:
         return self.activity not in (Activity.COMPUTING, Activity.VOTE) and not in_barrier
 
     def _replica_groups(self, lost: tuple[Member, ...] = ()) -> frozenset[GroupKey]:
-        """Return the process groups of forward and backward, or none if a peer is among `lost`.
+        """Return this worker's TP, pipeline and expert-parallel (EP) process groups.
 
-        The peers are the workers of this worker's replica, or of its expert-parallel group.
+        The result is empty if the `lost` workers include one of this worker's replica or EP group.
         """
         # Both threads call this method, so the plan is read once.
         plan = self.plan

@@ -99,9 +99,9 @@ class Worker:
         self._shown = Activity.AWAITING_PLAN
 
     def attach(self, trainable: Trainable, at: Callable[[FaultPhase], None]) -> None:
-        """Attach the `trainable` to train, and the hook `at` in which injected faults fire.
+        """Set the trainer that this worker drives, and the fault injection hook `at`.
 
-        The hook is called in each phase of switching to a new plan, while other ranks wait for this
+        The hook is called in each phase of a reconfiguration, while other ranks wait for this
         worker.
         """
         self._trainable = trainable
@@ -116,9 +116,9 @@ class Worker:
         self._link.send(Ready(self.member, accelerator, defect))
 
     def adopt_next(self) -> bool:
-        """Handle messages until this worker has switched to a plan in which it has steps to run.
+        """Handle the agent's messages until this worker is reconfigured and has steps to run.
 
-        Returns False if the job is over. Raises RuntimeError if the switch is interrupted.
+        Returns False if the job is over. Raises RuntimeError if the reconfiguration is interrupted.
         """
         while self.machine.awaits_plan:
             message = self._link.receive()
@@ -198,8 +198,9 @@ class Worker:
             raise StepAborted(effect.reason)
 
     def run_ahead(self, of: StableGroup) -> bool:
-        """Note that the host continues without waiting for the NCCL collectives of the group `of`.
+        """Record a CUDA event after the NCCL collectives that are queued in process group `of`.
 
+        The host does not wait for them, so hang diagnosis uses the event to tell where the GPU is.
         Returns False, and does nothing, if the group's operations are not queued on the GPU.
         """
         if of.queues:
@@ -248,14 +249,14 @@ class Worker:
         save: frozenset[Tier] = frozenset(),
         writing: int = 0,
     ) -> None:
-        """Apply the current step's optimizer update after the commit vote, and report the step.
+        """Run the step's optimizer update once all ranks have agreed to, and report the step.
 
-        See `VoteHeld` for the arguments.
+        `vote` is the result of the step's final all-reduce. See `VoteHeld` for the other arguments.
         """
         self.handle(events.VoteHeld(vote, pause, save, writing))
 
     def interrupted(self, error: Exception) -> None:
-        """Handle an `error` that ended a step or a recovery, and unblock the ranks that wait."""
+        """Handle an `error` that ended a step or a recovery, and unblock this rank's peers."""
         self.groups.collective_log.clock.end()
         # The replica's groups count as intact only once backward has left them.
         self.groups.tensor.catch_up()
@@ -274,11 +275,14 @@ class Worker:
 
     # This is a method so that gradient sync can poll it as a callback.
     def stop_requested(self) -> bool:
-        """Return whether the controller has ordered a stop without finishing the current step."""
+        """Return whether the controller has told the worker to abandon its step at once."""
         return self.machine.stop_requested
 
     def _receive(self, message: Received) -> None:
-        """Handle the parts of a message that cannot wait for the training thread."""
+        """Act on urgent messages from the agent at once, in the thread that reads them.
+
+        Such a message aborts process groups, finalizes a checkpoint, or injects or heals a fault.
+        """
         if isinstance(message, HealRequested):
             self.heal_fault(message.fault)
             return
@@ -304,7 +308,8 @@ class Worker:
     def _abort_all_if_late(self) -> None:
         """Start a timer that aborts all process groups if this worker does not stop in time.
 
-        That includes the groups inside its replica (`elastic.worker.machine`).
+        The timer also aborts the TP and pipeline groups, which a healthy replica otherwise keeps
+        (`elastic.worker.machine`).
         """
         machine, generation = self.machine, self.machine.generation
 

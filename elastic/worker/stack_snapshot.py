@@ -30,7 +30,7 @@ a checkpoint."""
 def stack_snapshot(
     device: DeviceId, groups: ProcessGroups, recorder: FlightRecorder
 ) -> StackSnapshot:
-    """Return the stack snapshot of this process, which is the worker on `device`."""
+    """Return this worker's Python stack and the collective that it waits in, to diagnose a hang."""
     frames = training_frames()
     wait = None
     operation, begun = (
@@ -63,7 +63,10 @@ def stack_snapshot(
 
 
 def training_frames() -> list[str]:
-    """Return the training's Python frames, innermost first, each as ``file:line function``."""
+    """Return the Python stacks of the main thread and of torch's backward threads.
+
+    The frames are listed innermost first, each as ``file:line function``.
+    """
     # On a GPU, the backward pass runs in a torch thread that Python did not start.
     started = {known.ident for known in threading.enumerate() if "Dummy" not in known.name}
     tops, main = sys._current_frames(), threading.main_thread().ident
@@ -104,8 +107,9 @@ class FlightRecorder:
     def says(self, wait: Wait | None) -> str:
         """Describe the first unfinished NCCL collective in the flight recorder's latest dump.
 
-        The dump is read in the background, so the result comes from an earlier call. Returns ""
-        without NCCL, and until several consecutive calls have passed the same `wait`.
+        `wait` is the operation that the worker is waiting in. Returns "" without NCCL, and until
+        the worker has been in the same operation for several consecutive calls. The dump is read in
+        the background, so the result comes from an earlier call.
         """
         self._waits.append(wait)
         if wait is None or self._waits.count(wait) != self._waits.maxlen:

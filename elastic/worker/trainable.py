@@ -33,21 +33,27 @@ class Trainable(Protocol):
     """The operations on the training state that the runtime needs from the trainer."""
 
     def apply(self, step: int, vote: tuple[float, ...]) -> None:
-        """Update the parameters from the reduced gradients and the commit vote of `step`."""
+        """Run the optimizer update of `step` on the reduced gradients.
+
+        `vote` is the result of the step's final all-reduce, which includes the gradient norm and
+        the token count.
+        """
 
     def describe(self, step: int, vote: tuple[float, ...]) -> StepOutcome:
-        """Return the metrics and digests of `step`, which was just applied."""
+        """Return the metrics and the state checksums of `step`, after its optimizer update."""
 
     def reshard(self, plan: Plan, place: Coordinate) -> None:
-        """Receive the shards of `plan` in addition to the current shards, which stay valid.
+        """Receive this rank's weights and optimizer state for the new parallel layout in `plan`.
 
-        Raises CheckpointUnusable if the shards come from a checkpoint that cannot be used.
+        The rank's current shards stay valid. Raises CheckpointUnusable if the new shards come from
+        a checkpoint that cannot be used.
         """
 
     def donate(self, plan: Plan, place: Coordinate) -> None:
-        """Send other ranks the shards that they need from this rank, which `plan` removes.
+        """Send this rank's shards to the ranks that need them, before this rank stops training.
 
-        `place` is this rank's position in the old layout.
+        `plan` has the new parallel layout, which omits this rank. `place` is this rank's replica,
+        pipeline stage and TP rank in the old layout.
         """
 
     def promote(self) -> None:
@@ -70,7 +76,8 @@ class Trainable(Protocol):
         """Abandon any running checkpoint save. The shards may change once this call returns."""
 
     def finalize(self, plan: Plan, finalize: Finalize) -> None:
-        """Write the manifest that completes a checkpoint that was saved under `plan`.
+        """Write a checkpoint's manifest, the file that marks the checkpoint as complete.
 
-        Another thread may call this method at any time, and it returns at once.
+        `plan` has the parallel layout in which the checkpoint was saved. Another thread may call
+        this method at any time, and it returns at once.
         """

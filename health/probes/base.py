@@ -16,7 +16,7 @@ from everstep.health.signals import HardwareSignal
 
 
 class Probe(Protocol):
-    """A reader of one source of signals."""
+    """A check of the worker processes, such as for hangs, that a node's agent polls."""
 
     def poll(self, now: float) -> Sequence[Signal]:
         """Return the signals that are new at the monotonic time `now`, each only once.
@@ -31,7 +31,7 @@ class ProbeAbsent(Exception):
 
 
 class HardwareProbe(Protocol):
-    """A reader of one source of hardware signals."""
+    """A reader of hardware errors and measurements from one source, such as NVML or /dev/kmsg."""
 
     @property
     def name(self) -> str:

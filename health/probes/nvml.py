@@ -227,7 +227,7 @@ class NvmlReadings:
                 yield Message(Section.CONDITION, "device_missing", device, SOURCE, str(error))
 
     def _say_action(self, device: DeviceId, action: int) -> Iterator[HardwareSignal]:
-        """Yield the recovery action that the driver requests, if it has changed."""
+        """Report a change in the recovery action, such as a reset, that NVML requests for a GPU."""
         if action != self._actions.get(device, 0):
             self._actions[device] = action
             yield Message(Section.RECOVERY_ACTION, action, device, SOURCE)

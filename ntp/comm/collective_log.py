@@ -86,7 +86,11 @@ class CollectiveLog:
         self.clock.begin()
 
     def reach_boundary(self) -> None:
-        """Log the end of backward, which reveals a rank that skipped its last collective."""
+        """Log the end of the backward pass after the collectives that this step has started.
+
+        With this entry, a rank that skipped its last collective has a different log than in the
+        previous step.
+        """
         self.clock.end()
         if self._path is not None:
             self._path.append(("", "boundary", 0))

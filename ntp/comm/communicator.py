@@ -85,7 +85,7 @@ class Communicator(ABC):
         self._handles: WeakSet[WorkHandle] = WeakSet()
 
     def track(self, work: Any) -> WorkHandle:
-        """Wrap a Work of this group in a handle that `close` clears."""
+        """Wrap a torch Work object in a handle, so that closing the group can release the Work."""
         handle = WorkHandle(work)
         self._handles.add(handle)
         return handle

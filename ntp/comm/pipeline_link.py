@@ -39,13 +39,13 @@ Pair = tuple[Tensor | None, Tensor | None]
 
 
 class Neighbours:
-    """The connection to the previous and the next pipeline stage in the ring of `group`.
+    """A connection to the previous and the next stage of the pipeline `group`, treated as a ring.
 
     - `dtype` is the type of the incoming tensors.
     - `arrivals` lists the number of samples in each incoming forward tensor, and in each incoming
       backward tensor. Asking the sender would block the host until its GPU has caught up.
     - `sent` collects the exchanges that are in progress.
-    - `sums`, if given, records the exchanged tensors.
+    - `sums`, if given, records checksums of the exchanged tensors.
     - `order` identifies the order of the microbatches. Stages receive each other's messages only if
       their `order` is equal.
     """

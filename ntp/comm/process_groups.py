@@ -124,11 +124,11 @@ class ProcessGroups:
         store: dist.Store,
         kept: frozenset[GroupKey],
     ) -> None:
-        """Switch to the groups in `specs`, keeping the communicators in `kept` and creating others.
+        """Set up this rank's process groups for a new parallel layout, reusing those in `kept`.
 
-        `members` names the worker of each rank. `specs` has the same order on all ranks, and the
-        groups are created in that order. Raises RuntimeError if a peer does not appear within the
-        build timeout, and GroupAborted if a communicator in `kept` has broken in the meantime.
+        `specs` lists the groups in their order of creation, which is the same on all ranks.
+        `members` names the worker of each rank. Raises RuntimeError if a peer does not appear
+        within the build timeout, and GroupAborted if a group in `kept` has broken in the meantime.
         """
         self.collective_log.forget()
         mine = [spec for spec in specs if rank in spec.ranks]
@@ -214,12 +214,12 @@ class ProcessGroups:
 
 
 def connection_error(error: BaseException | None) -> BaseException | None:
-    """Return the error in the chain of `error` caused by a lost peer or communicator, or None.
+    """Return the lost-connection error among `error` and its chained exceptions, or None.
 
-    torch raises plain RuntimeErrors for gloo, so only their text identifies them. torch's wrapper
-    around collectives itself fails when it describes an error of a group that torch did not create,
-    so the error that was being handled counts too. NCCL running out of memory does not count,
-    because new groups would fail in the same way.
+    Gloo's errors are plain RuntimeErrors, so only their text identifies them. The search also
+    follows `__context__`, because torch raises a second error when it tries to describe a failed
+    collective of a group that it did not create. NCCL running out of memory is not a connection
+    error, because new groups would fail in the same way.
     """
     if nccl.failed_allocation(error):
         return None

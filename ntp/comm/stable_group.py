@@ -49,20 +49,20 @@ class WaitObserver(Protocol):
     """
 
     def wait(self, now: float, /) -> None:
-        """Record the start of a wait."""
+        """Record that this process starts waiting for other ranks."""
 
     def resume(self, now: float, /) -> None:
-        """Record the end of the wait."""
+        """Record that this process has stopped waiting for other ranks."""
 
 
 class NoObserver:
     """An observer that ignores all waits."""
 
     def wait(self, now: float) -> None:
-        """Ignore the start of a wait."""
+        """Do nothing when this process starts waiting for other ranks."""
 
     def resume(self, now: float) -> None:
-        """Ignore the end of a wait."""
+        """Do nothing when this process stops waiting for other ranks."""
 
 
 class _Done:
@@ -139,7 +139,7 @@ class StableGroup(dist.ProcessGroup):
 
     @property
     def inner(self) -> Any:
-        """The process group that currently serves this proxy."""
+        """The torch process group to which this proxy currently forwards its operations."""
         return self._serving.group
 
     @property
@@ -166,7 +166,10 @@ class StableGroup(dist.ProcessGroup):
 
     @property
     def queues(self) -> bool:
-        """Whether the group's operations are queued on the GPU (see `ntp.comm.communicator`)."""
+        """Whether operations are queued on the GPU, as with NCCL, instead of blocking the host.
+
+        `ntp.comm.communicator` explains the consequences.
+        """
         return self.communicator is not None and self.communicator.queues
 
     @property
@@ -193,10 +196,11 @@ class StableGroup(dist.ProcessGroup):
         return values
 
     def read_together(self, tensor: Tensor) -> Tensor:
-        """Read a collective's result that a decision depends on. All ranks must call this.
+        """Return a collective's result on the host, after checking that all ranks have it too.
 
-        Like `read`, this raises GroupAborted after an abort. It also does so if another rank
-        aborted the group before that rank had the result.
+        Use this for any result that a decision depends on. All ranks must call it. Raises
+        GroupAborted if this rank aborted the group, or if another rank did so before it had the
+        result.
         """
         values = self.read(tensor)
         self.confirm(tensor.device)
@@ -228,7 +232,11 @@ class StableGroup(dist.ProcessGroup):
             self.read(torch.zeros(1, device=device))
 
     def catch_up(self) -> None:
-        """Wait for the oldest CUDA event that was recorded after a queued collective, if any."""
+        """Block the host until the GPU reaches the oldest CUDA event in the log of collectives.
+
+        These events mark the end of the backward pass and of the gradient sync. Without any, this
+        returns at once.
+        """
         if self.collective_log.ahead:
             self._waiting(self.collective_log.ahead[0].event.synchronize)
 

@@ -104,9 +104,10 @@ class TensorSpec:
         return (*self.shape[: self.atom_dim], atoms, *self.shape[self.atom_dim + 1 :])
 
     def in_pieces(self, axis: Axis, pieces: int) -> TensorSpec:
-        """Return a spec of this tensor in which each KV group or expert has `pieces` equal parts.
+        """Return a spec of this tensor with each KV group or expert split into `pieces` parts.
 
-        The parts become the sharding units, and `axis` becomes the tensor's sharding axis.
+        The parts are equal, and different TP ranks may own them. They form the sharding axis
+        `axis`.
         """
         cut, shape = replace(self, axis=axis, pieces=pieces), list(self.shape)
         shape[self.atom_dim] *= pieces
@@ -122,7 +123,7 @@ class TensorSpec:
 
     @property
     def saved(self) -> TensorSpec:
-        """The spec that checkpoints and digests use, in which KV groups and experts are unsplit."""
+        """This tensor's spec for checkpoints and checksums, with whole KV groups and experts."""
         if self.pieces == 1 or self.axis is None:
             return self
         shape = list(self.shape)
@@ -131,9 +132,10 @@ class TensorSpec:
         return replace(self, axis=WHOLE[self.axis], shape=tuple(shape), pieces=1)
 
     def boxes(self, owned: Sequence[Range]) -> Iterator[tuple[int, Box]]:
-        """Yield the slices of the checkpoint's tensor that hold the sharding units `owned`.
+        """Yield the slices of the unsharded checkpoint tensor that make up a TP rank's shard.
 
-        Each slice comes as (number of units, slice), in the order of the rank's local tensor.
+        `owned` has the rank's ranges of sharding units, such as KV groups. Each slice comes as
+        (number of units, slice), in the order of the rank's local tensor.
         """
         whole: list[tuple[Range, ...]] = [(Range(0, size),) for size in self.shape]
         if self.pieces == 1:
@@ -150,7 +152,7 @@ class TensorSpec:
 
     @property
     def parameter(self) -> str:
-        """The name of the parameter that this tensor is, or is a block of."""
+        """The name of the model parameter, without the ``#N`` suffix of a fused weight's parts."""
         return self.name.partition("#")[0]
 
     @property

@@ -84,7 +84,11 @@ def _size_at_full_degree(spec: TensorSpec, tp_base: int) -> int:
 
 
 def owned_atoms(spec: TensorSpec, shards: ShardMap, slot: int) -> tuple[Range, ...]:
-    """Return a TP rank's sharding units of a tensor in storage order, or () if replicated."""
+    """Return the index ranges that TP rank `slot` owns along a tensor's sharded dimension.
+
+    The ranges count sharding units, such as KV groups, and are in storage order. The result is ()
+    for a replicated tensor.
+    """
     return () if spec.axis is None else shards.owned(spec.axis, slot)
 
 
@@ -162,9 +166,10 @@ def part_boxes(
 
 
 def atom_boxes(specs: Iterable[TensorSpec], atoms: Mapping[Axis | None, Sequence[Range]]) -> Boxes:
-    """Return, by name, the slices of the global tensors that hold the sharding units `atoms`.
+    """Convert ranges of sharding units, such as KV groups, to slices of the unsharded tensors.
 
-    If `atoms` has the key None, the replicated tensors are included whole.
+    `atoms` has the ranges for each sharding axis, and the result is keyed by tensor name. If
+    `atoms` has the key None, the replicated tensors are included whole.
     """
     runs: Mapping[Axis | None, Sequence[Range]] = {**atoms, None: [Range(0, 1)]}
     return {e.name: [atom_box(e, run) for run in runs[e.axis]] for e in specs if e.axis in atoms}

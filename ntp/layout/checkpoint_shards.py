@@ -22,11 +22,11 @@ from everstep.ntp.layout.ranges import merged
 def checkpoint_shard(
     specs: Sequence[TensorSpec], layout: ParallelLayout, writer: SlotRef
 ) -> dict[str, list[Box]]:
-    """Return, by tensor name, the slices that limit what the rank `writer` saves in a checkpoint.
+    """Return, by tensor name, the checkpoint slices that are assigned to the rank `writer`.
 
-    The rank saves those elements of the slices that it holds. `specs` are the tensors of one
-    pipeline stage, and must be the same for all TP ranks. Raises ValueError if the writer's replica
-    is not in the layout.
+    A slice of a tensor-parallel tensor is assigned to a whole replica, and each TP rank saves only
+    the elements that it holds. `specs` are the tensors of one pipeline stage, and must be the same
+    for all TP ranks. Raises ValueError if the writer's replica is not in the layout.
     """
     position = layout.replicas.index(layout.replica(writer.replica))
     within = atoms_of_part(specs, layout.homes, OptimizerShard(position, len(layout.replicas)))

@@ -193,12 +193,13 @@ def ntp_splits(
 def layout_from_config(
     config: NonuniformTPConfig, counts: AtomCounts, replicas: int
 ) -> ParallelLayout:
-    """Return the layout of `replicas` replicas in which the config's inactive TP slots are vacant.
+    """Convert Megatron's NonuniformTPConfig to a parallel layout of `replicas` replicas.
 
-    A replica vacates the union of the slots in its entries, so that its stages agree. If its stages
-    list different slots, its degree is below `tp_base - tp_spares`. Raises ValueError if the config
-    reduces a replica that does not exist, a replica has no slot left, or an axis has fewer sharding
-    units (atoms) than slots.
+    A TP rank that is inactive in one pipeline stage is removed from all stages of its replica. If
+    the stages list different ranks, the replica's TP degree is therefore below `tp_base -
+    tp_spares`. Raises ValueError if the config reduces a replica that does not exist, a replica has
+    no TP rank left, or the model has fewer sharding units of some kind, such as KV groups, than TP
+    ranks.
     """
     vacant = _by_replica(_entries(config))
     for number, slots in vacant.items():
@@ -213,12 +214,13 @@ def layout_from_config(
 def layout_from_faults(
     faulty_gpu_map: SlotsByRank, counts: AtomCounts, tp_base: int, replicas: int
 ) -> ParallelLayout:
-    """Return the layout in which only the faulty TP slots are vacant, with a TP degree per replica.
+    """Return a parallel layout in which each replica runs on all of its healthy TP ranks.
 
-    The map is the one that `compute_uniform_tp_spares_with_parity` takes, but no padding is
-    applied. A slot that is faulty in one stage is vacated in all stages of its replica. A replica
-    without a healthy slot is dropped. Raises ValueError if a fault's slot or replica does not
-    exist, no replica remains, or an axis has fewer sharding units (atoms) than slots.
+    `faulty_gpu_map` is the map that `compute_uniform_tp_spares_with_parity` takes, but here no
+    healthy rank is idled to equalize the TP degrees. A TP rank that is faulty in one pipeline stage
+    is removed from all stages of its replica. A replica without a healthy rank is dropped. Raises
+    ValueError if a fault's rank or replica does not exist, no replica remains, or the model has
+    fewer sharding units of some kind, such as KV groups, than TP ranks.
     """
     return _layout(_by_replica(_checked(faulty_gpu_map, tp_base)), counts, tp_base, replicas)
 
@@ -293,7 +295,10 @@ def _checked(slots_by_rank: SlotsByRank, tp_base: int) -> dict[RankKey, tuple[in
 
 
 def _entries(config: NonuniformTPConfig) -> dict[RankKey, tuple[int, ...]]:
-    """Return the config's map of inactive TP ranks, or the implied map if it has none."""
+    """Return the inactive TP ranks of each replica that a NonuniformTPConfig reduces.
+
+    If the config lists none, they are the last `tp_spares` ranks of each reduced replica.
+    """
     if config.non_active_ranks_per_dp:
         return _checked(config.non_active_ranks_per_dp, config.tp_base)
     if config.tp_spares == 0:

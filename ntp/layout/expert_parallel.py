@@ -97,9 +97,9 @@ def together(replicas: Sequence[ReplicaLayout], size: int) -> dict[int, tuple[Re
 class ExpertMap:
     """The assignment of experts to the ranks of a pipeline stage.
 
-    `dense` is the layout of the other parameters. `layout` says which EP rank of which EP group
-    owns which experts. `held` maps each TP rank to the EP ranks whose experts it stores: its own EP
-    rank first, and then any that it backs up.
+    `dense` is the layout of the non-expert parameters. `layout` says which experts each rank of
+    each expert-parallel (EP) group owns. `held` lists, for each GPU, the EP ranks whose experts it
+    stores: first its own EP rank, and then any for which it keeps a backup.
     """
 
     def __init__(self, ep_groups: EpGroups, dense: ParallelLayout) -> None:
@@ -133,5 +133,8 @@ class ExpertMap:
         return self._shards[ep_rank.replica].owned[ep_rank.slot]
 
     def is_first(self, ref: SlotRef) -> bool:
-        """Return whether a TP rank is in the first EP group, for work that only one group does."""
+        """Return whether the rank `ref` belongs to the first expert-parallel group.
+
+        All groups hold the same experts, so work that is needed only once is left to the first.
+        """
         return self.held[ref][0].replica == self.layout.replicas[0].replica

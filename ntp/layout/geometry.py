@@ -85,9 +85,10 @@ class AxisShards:
         return self.home[-1].stop
 
     def holders(self, within: Range) -> tuple[tuple[int, Range], ...]:
-        """Split the sharding units `within` by owner, into ascending (TP slot, range) pairs.
+        """Return which TP ranks own the range `within` of sharding units, such as KV groups.
 
-        Each range lies inside one of the ranges that its slot owns.
+        The result has (TP rank, subrange) pairs, sorted by subrange. Each subrange lies inside a
+        single range of that rank's shard.
         """
         found = [
             (slot, Range(max(piece.start, within.start), min(piece.stop, within.stop)))

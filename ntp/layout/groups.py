@@ -37,7 +37,11 @@ from everstep.ntp.layout.roles import Holders, Roles
 
 
 class GroupAxis(StrEnum):
-    """The kind of a process group. RESHARD is for resharding, and HOME is data-parallel."""
+    """The kind of a process group, such as tensor-parallel or pipeline-parallel.
+
+    RESHARD is the group that transfers shards when the layout changes. HOME is the data-parallel
+    group of the ranks that hold the same optimizer shard.
+    """
 
     WORLD = "world"
     RESHARD = "meeting"
@@ -82,7 +86,7 @@ class Coordinate(NamedTuple):
 
     @property
     def slot_ref(self) -> SlotRef:
-        """The replica and TP slot without the pipeline stage, as layouts refer to a rank."""
+        """This rank's data-parallel replica and TP rank, without its pipeline stage."""
         return SlotRef(self.replica, self.slot)
 
     def __str__(self) -> str:

@@ -66,7 +66,8 @@ class Block(NamedTuple):
 class Piece(NamedTuple):
     """A tensor slice, `box`, that one rank sends to another.
 
-    `given` and `taken` are the indexes of the sender's and the receiver's `Block` that contain it.
+    Each rank has a list of the slices (`Block`s) that it sends or receives. `box` lies within entry
+    `given` of the sender's list, and within entry `taken` of the receiver's list.
     """
 
     given: int

@@ -1,13 +1,14 @@
-"""Equal shards of a model's state, which replicas divide among themselves.
+"""Equal shards of a model's state, which data-parallel replicas divide among themselves.
 
 An `OptimizerShard` identifies a shard of the distributed optimizer (`ntp.layout.buckets`). It also
 identifies the part of a checkpoint that one replica writes when every replica holds the whole state
 (`ntp.layout.checkpoint_shards`).
 
-`atoms_of_part` computes these checkpoint shards. It takes the tensors of one shape, such as the
-same weight in all layers, and concatenates the slices that one rank owns of them at the full TP
-degree. Each such concatenation is split evenly among the replicas. A checkpoint shard therefore
-consists mostly of whole layers and has few separate slices, whatever the number of shards.
+`atoms_of_part` computes these checkpoint shards. It groups the tensors by shape, which puts the
+same weight of all layers in one group. For each TP rank at the full TP degree, it concatenates the
+rank's shards of a group's tensors, and splits the result evenly among the replicas. A checkpoint
+shard therefore consists mostly of whole layers and has few separate slices, whatever the number of
+shards.
 """
 
 from __future__ import annotations
@@ -32,10 +33,11 @@ class OptimizerShard:
 def atoms_of_part(
     specs: Iterable[TensorSpec], homes: Iterable[AxisHomes], part: OptimizerShard
 ) -> Mapping[str, tuple[Range, ...]]:
-    """Return which sharding units of each tensor-parallel tensor are in checkpoint shard `part`.
+    """Return, by name, the ranges of each tensor-parallel tensor that one replica checkpoints.
 
-    The ranges are ascending. All TP ranks must pass the tensors of their pipeline stage as `specs`,
-    in the same order.
+    `part` says which of the equal checkpoint shards the replica writes. The ranges count sharding
+    units, such as KV groups, and are ascending. All TP ranks must pass the tensors of their
+    pipeline stage as `specs`, in the same order.
     """
     lines: defaultdict[tuple[Axis, tuple[int, ...]], list[str]] = defaultdict(list)
     for spec in specs:

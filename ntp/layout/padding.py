@@ -97,10 +97,10 @@ def key_copies(whole: Sizes, degree: int) -> int:
 
 
 def _aligned(size: int, parts_before: int, parts: int) -> int:
-    """Round `size` up so that it divides into `parts` shards.
+    """Round the model dimension `size` up so that it divides into `parts` equal shards.
 
-    The shards stay as aligned as they were with `parts_before` shards, if that needs little
-    padding.
+    `parts_before` is the number of shards before a failure. The new shard size keeps the
+    power-of-two alignment of the old one, as far as that needs little padding.
     """
     if size % parts == 0 and parts_before % parts == 0:
         return size

@@ -88,8 +88,7 @@ def merged(ranges: Iterable[Range]) -> tuple[Range, ...]:
 def runs_of(ranges: Iterable[Range], size: int) -> Iterator[tuple[int, Range]]:
     """Split index ranges at every multiple of `size`.
 
-    Each part is yielded as the number of its block of `size` indexes, and its range within that
-    block.
+    Yields (block number, range within the block) pairs, where each block has `size` indexes.
     """
     for atoms in ranges:
         for whole in range(atoms.start // size, (atoms.stop - 1) // size + 1):
@@ -149,7 +148,7 @@ class EvenParts:
         return [self.bound(part + 1) - self.bound(part) for part in range(self.parts)]
 
     def part_of(self, atom: int) -> int:
-        """Return the number of the part that contains `atom`."""
+        """Return which of the nearly equal parts of a split range contains the index `atom`."""
         return ((atom + 1) * self.parts - self._phase - 1) // self.length
 
     @property

@@ -33,10 +33,11 @@ Holders = tuple[tuple[int, ...], ...]
 
 @dataclass(frozen=True, slots=True)
 class Roles:
-    """The replicas of each optimizer instance, in shard order, and the guest replicas.
+    """The division of the data-parallel replicas into distributed optimizer instances.
 
-    An instance holds one copy of the optimizer state. A guest is in no instance, and sends its
-    gradients to one.
+    Each of the `instances` holds one copy of the optimizer state, and lists its replicas in the
+    order of their shards. `guests` are the remaining replicas, usually those with a reduced TP
+    degree, which send their gradients to an instance.
     """
 
     instances: tuple[tuple[int, ...], ...]
@@ -44,7 +45,11 @@ class Roles:
 
     @classmethod
     def of(cls, layout: ParallelLayout, holders: Holders = ()) -> Roles:
-        """Divide the replicas of `layout` into optimizer instances, and the rest (`guests`)."""
+        """Divide the data-parallel replicas of `layout` into distributed optimizer instances.
+
+        Replicas that belong to no instance, usually those with a reduced TP degree, become
+        `guests`.
+        """
         by_shard = holders or (alike_replicas(layout),)
         members = {replica for shard_holders in by_shard for replica in shard_holders}
         guests = (other.replica for other in layout.replicas if other.replica not in members)
@@ -63,16 +68,19 @@ class Roles:
         return tuple(instance[own.index(replica)] for instance in self.instances if own)
 
     def host_of(self, guest: int, turn: int) -> tuple[int, ...]:
-        """Return the optimizer instance to which replica `guest` sends gradient bucket `turn`.
+        """Return the replicas that receive gradient bucket number `turn` from replica `guest`.
 
-        `guest` takes no part in the data-parallel collectives. Its buckets go to the instances
-        round-robin.
+        `guest` takes no part in the data-parallel collectives, usually because it has a reduced TP
+        degree. It sends its buckets to the distributed optimizer instances round-robin.
         """
         return self.instances[(self.guests.index(guest) + turn) % len(self.instances)]
 
 
 def alike_replicas(layout: ParallelLayout) -> tuple[int, ...]:
-    """Return the largest set of replicas with the same layout. Ties go to the higher degree."""
+    """Return the largest set of data-parallel replicas whose TP ranks have identical shards.
+
+    A tie goes to the set with the higher TP degree.
+    """
     classes: defaultdict[ShardMap | None, list[int]] = defaultdict(list)
     for replica in layout.replicas:
         # Hashing a map is slow, and all full replicas have the same map.

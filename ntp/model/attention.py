@@ -172,8 +172,8 @@ class CausalAttention(nn.Module):
     ) -> Tensor:
         """Compute attention for a block of queries at a time, to limit memory use.
 
-        If `is_plain`, the fused kernel is used, and the blocks only keep the sliding-window mask
-        small.
+        `is_plain` means that there is no dropout, soft capping or attention sink. Each block then
+        uses the fused kernel, and the split serves only to keep the sliding-window mask small.
         """
         blocks, ahead = [], key.shape[2] - query.shape[2]
         for start in range(ahead, key.shape[2], QUERIES):

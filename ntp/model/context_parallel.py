@@ -48,9 +48,10 @@ class CpRank(NamedTuple):
 class ContextParallel:
     """One rank's communication with its context-parallel (CP) group.
 
-    `cp_ranks` maps ranks of `ep_group` to the members of the CP group. This rank computes `length`
-    of a sequence's `whole_length` positions, namely the ranges `runs`. `padded` is `length` rounded
-    up to a multiple of `multiple`.
+    The CP group communicates through the expert-parallel group `ep_group`, and `cp_ranks` lists its
+    members by their rank in that group. Of a sequence's `whole_length` positions, this rank
+    computes the ranges in `runs`, which have `length` positions in total. `padded` is `length`
+    rounded up to a multiple of `multiple`.
     """
 
     def __init__(

@@ -184,7 +184,7 @@ class Definition:
         )
 
     def small(self) -> Definition:
-        """Return a scaled-down copy with the same tensor names, which runs quickly on a CPU."""
+        """Return a scaled-down model with the same tensor names, which runs quickly on a CPU."""
         config = self.config
         atoms = {axis: min(self.atoms(axis), SMALL_ATOMS) for axis in self.axes}
         if EXPERT in atoms:

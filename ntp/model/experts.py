@@ -110,7 +110,10 @@ class ExpertShard(nn.Module):
     def _ep_group_experts(
         self, tokens: Tensor, gates: Tensor, experts: Tensor
     ) -> Callable[[], Tensor]:
-        """Return a function that computes the EP group's output for this TP rank's tokens."""
+        """Dispatch this TP rank's part of the tokens to the ranks that own their experts.
+
+        Returns a function that waits for the experts' outputs, and sums them weighted by `gates`.
+        """
         dispatch, parts = self._slot.dispatch, EvenParts(len(tokens), self._group.size())
         assert dispatch is not None
         start, stop = (parts.bound(self._group.rank() + n) * experts.shape[-1] for n in (0, 1))
@@ -126,10 +129,11 @@ class ExpertShard(nn.Module):
         runs: list[int],
         start: Callable[[Tensor], Callable[[], Tensor]],
     ) -> Callable[[], Tensor]:
-        """Start the experts, and return a function that sums their outputs, weighted by `gates`.
+        """Send tokens to their experts, and return a function that combines the experts' outputs.
 
-        `pairs` selects the routed tokens, as indexes into the flattened `gates`. `start` runs the
-        experts on these tokens.
+        The outputs are summed, weighted by the router probabilities `gates`. `pairs` selects the
+        (token, expert) pairs to compute, as indexes into the flattened `gates`. The callback
+        `start` runs the experts on these tokens.
         """
         rows, gates = pairs // gates.shape[-1], gates.flatten()[pairs].unsqueeze(-1)
         values = take_rows(tokens, rows, runs)
@@ -143,7 +147,11 @@ class ExpertShard(nn.Module):
         return added
 
     def _compute(self, values: Tensor, counts: list[int], sizes: Tensor | None = None) -> Tensor:
-        """Apply each local expert to its `counts` token rows. `sizes` is `counts` on the GPU."""
+        """Run this rank's experts on the tokens `values`, which are sorted by expert.
+
+        `counts` has the number of tokens of each expert, and `sizes` has the same numbers on the
+        GPU.
+        """
         if self._slot.blocks == 1:
             return self._by_atoms(values, counts, sizes)
         rows = values.split(counts)
@@ -168,7 +176,10 @@ class ExpertShard(nn.Module):
         return self._linear(2, values, counts, sizes)
 
     def _by_blocks(self, rows: Sequence[Tensor]) -> Tensor:
-        """Apply this TP rank's column blocks of each expert to that expert's token `rows`."""
+        """Compute this rank's partial outputs of experts whose FFN columns span several ranks.
+
+        `rows` has the input tokens of each local expert.
+        """
         lengths = [len(run) for _, run in self._runs]
         parts = {name: tensor.split(lengths) for name, tensor in self.experts.items()}
         outputs = [torch.zeros_like(tensor) for tensor in rows]
@@ -185,9 +196,10 @@ class ExpertShard(nn.Module):
         return torch.cat(outputs)
 
     def _linear(self, number: int, values: Tensor, counts: list[int], sizes: Tensor) -> Tensor:
-        """Apply linear layer `number` of each expert to its `counts` rows of `values`.
+        """Apply each local expert's fc1 or fc2, as `number` selects, to that expert's tokens.
 
-        `sizes` is `counts` as a tensor on the GPU.
+        `values` has the tokens sorted by expert. `counts` has the number of tokens of each expert,
+        and `sizes` has the same numbers on the GPU.
         """
         weights = self.experts[f"weight{number}"].flatten(1, -2)
         # The kernel needs at least one row, and row sizes that are multiples of 16 bytes.

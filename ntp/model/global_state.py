@@ -99,8 +99,9 @@ class _GroupRanks(Mapping[int, int]):
     """The global-rank-to-group-rank mapping that torch.distributed needs, for a resizable group.
 
     The default group has size one (`ntp.model.megatron_cpu`), so every process has global rank 0.
-    The other members get made-up global ranks that count on from this process, and are valid only
-    in this process. Iteration is in the order of group ranks.
+    The members that follow this process in the group, wrapping around, get the made-up global ranks
+    1, 2 and so on. These numbers are valid only in this process. Iteration is in the order of group
+    ranks.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:

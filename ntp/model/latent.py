@@ -33,7 +33,10 @@ class WholeLinear(nn.Module):
 
 
 def whole_linear() -> type:
-    """Make megatron-core accept WholeLinear as a down projection, and return that class."""
+    """Patch megatron-core's MLA to accept a replicated linear layer as a down projection.
+
+    Returns the class of that layer, WholeLinear.
+    """
     from megatron.core.transformer.multi_latent_attention import MLASelfAttention
 
     names = vars(sys.modules[MLASelfAttention.__module__])

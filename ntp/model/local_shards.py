@@ -70,9 +70,10 @@ BlockPlace = tuple[TensorSpec, Box, list[int], int]
 
 
 def block_places(placement: BufferPlacement, owned: Sequence[Range]) -> Iterator[BlockPlace]:
-    """Yield each slice of a tensor that a rank holds, with its strides and offset in a flat buffer.
+    """Yield where each of a rank's slices of a tensor lies in a flat buffer: strides and offset.
 
-    `owned` has the rank's sharding units of the tensor.
+    `placement` locates the rank's whole shard in the buffer. `owned` has the ranges that the rank
+    owns along the tensor's sharded dimension.
     """
     shape = placement.shape
     strides = [prod(shape[dim + 1 :]) for dim in range(len(shape))]
@@ -82,7 +83,7 @@ def block_places(placement: BufferPlacement, owned: Sequence[Range]) -> Iterator
 
 
 def blocks_at(flat: torch.Tensor, places: Iterable[BlockPlace]) -> list[StateBlock]:
-    """Return a view into the buffer `flat` for each tensor slice that `block_places` located."""
+    """Return tensor views into the buffer `flat`, at the offsets and strides listed in `places`."""
     origin = int(flat.storage_offset())
     return [
         StateBlock(spec, box, flat.as_strided(box.shape, strides, origin + first))
@@ -91,11 +92,12 @@ def blocks_at(flat: torch.Tensor, places: Iterable[BlockPlace]) -> list[StateBlo
 
 
 def common_views(kinds: Sequence[Sequence[StateBlock]], theirs: Boxes) -> list[torch.Tensor]:
-    """Return views of the local tensor elements that are also in another rank's slices, `theirs`.
+    """Return views of the tensor elements that this rank and another rank both hold.
 
-    Both ranks get the views in the same order. `kinds` has a list of local slices for each buffer,
-    such as the weights and the Adam moments, and the views are returned buffer by buffer. Each list
-    must cover the same slices as the first, except that it may omit all frozen tensors.
+    `theirs` has the other rank's slices, and both ranks get the views in the same order. `kinds`
+    has this rank's slices of each buffer, such as the weights and the Adam moments, and the views
+    are returned buffer by buffer. Every buffer must have the same slices as the first, except that
+    it may omit all frozen tensors.
     """
     by_count = {len(blocks): blocks for blocks in kinds}
     places = {count: _common_places(blocks, theirs) for count, blocks in by_count.items()}
@@ -178,11 +180,15 @@ class LocalShards:
         return make(self.total, dtype=dtype, device=device)
 
     def atoms(self, spec: TensorSpec) -> tuple[Range, ...]:
-        """Return the rank's sharding units of a tensor in storage order, or () if replicated."""
+        """Return the index ranges that this TP rank owns along a tensor's sharded dimension.
+
+        The ranges count sharding units, such as KV groups, and are in storage order. The result is
+        () for a replicated tensor.
+        """
         return owned_atoms(spec, self._shards, self.slot)
 
     def blocks(self, flat: torch.Tensor) -> list[StateBlock]:
-        """Return views that cover `flat` once, each with its slice (box) of the global tensor."""
+        """Split the buffer `flat` into views, each labeled with its slice of a global tensor."""
         return blocks_at(flat, self._places)
 
     @cached_property
@@ -192,7 +198,10 @@ class LocalShards:
         ]
 
     def tensor(self, flat: torch.Tensor, placement: BufferPlacement) -> torch.Tensor:
-        """Return a view of one local tensor in `flat`, with a dimension for its sharding units."""
+        """Return a view of this rank's shard of one tensor in the buffer `flat`.
+
+        The view has a separate dimension for the units of sharding, such as KV groups.
+        """
         return flat[placement.offset : placement.stop].view(placement.shape)
 
     def is_like(self, other: LocalShards) -> bool:

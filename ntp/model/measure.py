@@ -75,7 +75,10 @@ class _Built(NamedTuple):
 
 
 def whole_slot(model: Definition, ranks: int = 1) -> Slot:
-    """Return a TP rank that owns the whole model, in a fake TP group of size `ranks`."""
+    """Return the description of a TP rank that owns every shard, to build the unsharded model.
+
+    The rank is in a fake TP group of size `ranks`.
+    """
     return Slot({axis: (Range(0, model.atoms(axis)),) for axis in model.axes}, FakeGroup(ranks))
 
 
@@ -280,8 +283,8 @@ def _cut(model: Definition, name: str, axis: Axis, base: _Built, grown: _Built) 
 def _check_division(model: Definition, base: Mapping[str, _Built], cuts: Mapping[str, Any]) -> None:
     """Raise ModelRefused if a module does not divide its sizes by the TP degree as expected.
 
-    With sizes doubled for TP degree 2, a rank must build the same shapes as the whole model has at
-    TP degree 1.
+    The check doubles the model's sharded sizes and builds one rank at TP degree 2. That rank's
+    tensors must have the same shapes as those of the original model at TP degree 1.
     """
     for name, tensor in tensors_of(_on_meta(model, whole_slot(model, 2))).items():
         shape, wanted = tuple(tensor.shape), base[name].shape

@@ -170,7 +170,10 @@ def _without_query_norm(config: Any) -> Any:
 
 
 def _with_delta_nets(config: Any) -> Any:
-    """Return a block spec with delta nets. megatron-core's own needs Transformer Engine."""
+    """Return a transformer block spec in which some layers use gated delta nets as attention.
+
+    megatron-core's own spec for such models needs Transformer Engine.
+    """
     plain = copy(config)
     plain.experimental_attention_variant = None
     block = _usual_block(plain)

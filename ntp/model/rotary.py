@@ -42,7 +42,10 @@ def rotate_own_positions(model: nn.Module, slot: Slot) -> None:
 
 
 def rotate_windows(chunk: Any) -> None:
-    """Give the sliding-window layers of a chunk unscaled RoPE, if it has a `window_rotary_base`."""
+    """Give a model chunk's sliding-window attention layers their own, unscaled RoPE.
+
+    This does nothing unless the configuration sets `window_rotary_base`.
+    """
     from megatron.core.models.common.embeddings import RotaryEmbedding
 
     config = chunk.config
@@ -134,14 +137,17 @@ def set_rotary_base(chunk: Any, base: int | None) -> None:
 
 
 def scale_band(chunk: Any) -> None:
-    """Apply Llama 3's scaling with the model's `rope_scaling_band`, if it has one."""
+    """Apply Llama 3's RoPE frequency scaling, if the configuration sets `rope_scaling_band`."""
     if band := chunk.config.rope_scaling_band:
         rotary, factor = chunk.rotary_pos_emb, chunk.config.rope_scaling_factor
         rotary.inv_freq = rotary._apply_scaling(rotary.inv_freq, factor, *band)
 
 
 def _set_base(rotary: Any, base: int, channels: int, config: Any, is_on_cpu: bool) -> None:
-    """Recompute the frequencies as the constructor does, on the same device for equal rounding."""
+    """Recompute the frequencies of the RoPE module `rotary` for a new rotary `base`.
+
+    The formula and the device are those of the module's constructor, so the rounding is the same.
+    """
     device = "cpu" if is_on_cpu else torch.cuda.current_device()
 
     def periods(count: int) -> Tensor:

@@ -136,7 +136,8 @@ class Router(nn.Module):
     def _token_fractions(self, taken: Tensor, learned: Tensor | None) -> tuple[Tensor, Tensor]:
         """Return the fraction of tokens routed to each expert, per sequence and per microbatch.
 
-        `taken` has these fractions for each single token, and is averaged over the tokens.
+        Both are averages of `taken`, which is 1 / top_k for each token's chosen experts and 0 for
+        the others.
         """
         context = self._slot.context
         if learned is None:

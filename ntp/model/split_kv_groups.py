@@ -65,7 +65,10 @@ class SplitKvGroups:
 
     @property
     def together(self) -> int:
-        """The number of query-head sharding units that the attention kernel gets per KV head."""
+        """The size of the equal query groups that this rank passes to the attention kernel.
+
+        The size is counted in sharding units, each of which has `heads` query heads.
+        """
         return gcd(*(len(run) for _, run in self.runs))
 
     @property
@@ -80,8 +83,9 @@ class SplitKvGroups:
     def projection(self, spec: Any, inputs: int, outputs: int, **options: Any) -> nn.Module:
         """Build this rank's shard of `linear_qkv`, for KV groups that may span several TP ranks.
 
-        The layer holds only this rank's rows, but its output has the width that the attention
-        module asked for with `outputs`.
+        The layer holds only this rank's rows of the weight. A forward hook fetches missing queries,
+        keys and values from other ranks, so the output has the width that the attention module
+        expects.
         """
         from megatron.core.transformer.spec_utils import ModuleSpec, build_module
 
@@ -115,10 +119,11 @@ class SplitKvGroups:
         return torch.cat(found, dim=-1)
 
     def places(self, computed: Tensor, pool: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield matching views of this rank's QKV output, `computed`, and of the buffer `pool`.
+        """Yield the pairs of views for copying this rank's QKV output to and from `pool`.
 
-        There is one pair for each local part of a KV group that spans several TP ranks. `pool`
-        holds all such groups for an all-reduce, as ``[sequence, batch, groups, pieces, rows]``.
+        `pool` is the all-reduce buffer for the KV groups that span several TP ranks, with the shape
+        ``[sequence, batch, groups, pieces, rows]``. Each pair has this rank's part of one such
+        group, first in the QKV output `computed` and then in `pool`.
         """
         parts = computed.unflatten(-1, (self.atoms, -1)).split([len(r) for _, r in self.runs], 2)
         for (group, run), part in zip(self.runs, parts, strict=True):

@@ -71,7 +71,7 @@ class Piece(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Segment(Generic[T]):
-    """Bytes start..stop-1 of a `Piece`, which is a part of one tensor to transfer."""
+    """Bytes start..stop-1 of a tensor slice that is transferred during resharding."""
 
     item: T
     start: int
@@ -153,10 +153,10 @@ class Wait:
 
 
 def windows(chunks: Iterable[T], in_flight: int) -> Iterator[Post[T] | Wait]:
-    """Yield the instructions that start and finish a rank's messages, in batches (windows).
+    """Group a rank's resharding messages into batches, and yield when to start and await each.
 
-    Each message is in exactly one window. If `in_flight` allows, there are two windows, so that one
-    is in transit while the other is packed or unpacked.
+    At most `in_flight` messages are unfinished at a time. If that limit allows, two batches
+    (windows) overlap, so that one is in transit while the other is packed or unpacked.
     """
     width = max(1, in_flight // 2)
     unfinished = 0

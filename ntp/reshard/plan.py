@@ -133,7 +133,10 @@ class ReshardPlanner:
     def _own_part(
         self, replica: ReplicaLayout, alive: frozenset[int]
     ) -> tuple[list[Send], list[Need]]:
-        """Return the transfers within a replica, and the shards that it needs from others."""
+        """Plan the shard transfers between the TP ranks of one data-parallel replica.
+
+        Returns these transfers, and the missing shards that other replicas must send.
+        """
         before = self._replicas.get(replica.replica)
         needs = list(_needs(self._source, before, replica, alive))
         return (
@@ -174,7 +177,7 @@ def _needs(
 ) -> Iterator[Need]:
     """Yield the shard ranges that a replica's TP ranks must receive for their new layout.
 
-    A range is split where it crosses a boundary between the shards of the full TP degree.
+    The ranges are split so that each would belong to a single rank at the full TP degree.
     """
     shards_before = (before or source.replicas[0]).shards.axes
     for slot in after.active:

@@ -47,10 +47,11 @@ such as weights or Adam moments."""
 
 
 class BoxMove(NamedTuple):
-    """A transfer of tensor slices (`boxes`) from `source` to `target`.
+    """A transfer of tensor slices (`boxes`) from one rank to another during resharding.
 
-    A rank may hold several states, so `source` and `target` are (rank, index of the state) pairs.
-    On both ranks, each slice must lie within a single `StateBlock`.
+    A rank may hold several sets of weights and optimizer state, such as its dense layers and its
+    experts. `source` and `target` are therefore (rank, index of the set) pairs. On both ranks, each
+    slice must lie within a single `StateBlock`.
     """
 
     source: tuple[int, int]
@@ -121,10 +122,10 @@ def _blocks(view: torch.Tensor, start: int, stop: int) -> Iterator[torch.Tensor]
 
 @dataclass(frozen=True, slots=True)
 class _ChunkTransfer:
-    """This rank's end of one resharding message (chunk).
+    """One resharding message (chunk) that this rank sends or receives.
 
-    `carrier` is the tensor that is sent or received. It is a part of `staging`, or the state itself
-    if `staging` is None.
+    `carrier` is the tensor that is passed to the send or the receive. It is a part of the buffer
+    `staging`. If `staging` is None, it is a direct view of the weights or optimizer state.
     """
 
     chunk: StateChunk[torch.Tensor]

@@ -45,7 +45,10 @@ def atom_name(axis: Axis) -> str:
 
 
 def atoms_name(axis: Axis | None, atoms: Range | None) -> str:
-    """Return a name for a range of sharding units. None stands for the replicated tensors."""
+    """Return a name for a range of sharding units in error messages, such as "KV groups 2-3".
+
+    If `axis` or `atoms` is None, the name is "the replicated tensors".
+    """
     if axis is None or atoms is None:
         return "the replicated tensors"
     last = atoms.stop - 1
@@ -66,10 +69,11 @@ class NoHolder(ValueError):
 
 
 class Need(NamedTuple):
-    """A range of sharding units, `atoms`, that the TP rank `target` must receive in a reshard.
+    """A range of sharding units, such as KV groups, that a TP rank must receive in a reshard.
 
-    At the full TP degree, the whole range belongs to the rank `home`. In the new layout, it lies
-    within one of the ranges that `target` owns.
+    `atoms` is the range, and `target` is the receiver. `home` is the TP rank that owns the whole
+    range at the full TP degree. In the new layout, the range lies within one contiguous part of the
+    receiver's shard.
     """
 
     target: SlotRef
@@ -185,7 +189,7 @@ def sends_within_replica(
 def _in_even_parts(
     needs: Sequence[Need], senders: Sequence[SlotRef], sizes: AtomSizes
 ) -> Iterator[Send]:
-    """Divide the sending of the missing shards evenly among `senders`, in consecutive parts."""
+    """Assign each of the `senders` a consecutive, nearly equal part of the shards to transfer."""
     units = {axis: sizes.of(axis) for axis in {need.axis for need in needs}}
     total = sum((atoms.stop - atoms.start) * units[axis] for _, axis, atoms, _ in needs)
     index = begin = 0
@@ -213,10 +217,10 @@ def _from_adopters(
     sizes: AtomSizes,
     sent: Counter[SlotRef],
 ) -> Iterator[Send]:
-    """Choose senders for missing shards among the TP ranks that took them over after a failure.
+    """Choose senders for a shard whose original TP rank has no survivor in any replica.
 
-    The senders' loads are kept balanced. `sent` counts the elements that each rank sends, and is
-    updated.
+    The senders are the ranks that took over parts of the shard after an earlier failure, and their
+    loads are kept balanced. `sent` counts the elements that each rank sends, and is updated.
     """
     for need in needs:
         stock = [

@@ -59,10 +59,10 @@ class BucketSync:
     replica contributes them."""
 
     def steps(self, sent: list[SentinelExchange]) -> Iterator[None]:
-        """Run the five steps of the gradient sync, raising RuntimeError if a connection breaks.
+        """Sum a bucket's gradients over all replicas, as a generator that runs in five phases.
 
-        After the last step this rank has its sums, but other ranks may not have received all that
-        it sent. The exchanges that may be unfinished are appended to `sent`.
+        After the last phase this rank has its summed gradients, but its own sends may still be in
+        transit. Those exchanges are appended to `sent`. Raises RuntimeError if a connection breaks.
         """
         if self.zeroed:
             torch._foreach_zero_(list(self.zeroed))
@@ -96,11 +96,11 @@ class BucketSync:
             to_hosts.send()
 
     def _send_sums(self, given: list[Message], taken: list[Message]) -> SentinelExchange:
-        """Start sending the summed gradients to the ranks that are outside the collectives.
+        """Start sending the summed gradients to ranks that took no part in the reduction.
 
-        These ranks keep backups of experts, or belong to a replica with a different layout. Such a
+        These ranks keep backups of experts, or belong to a replica with different TP shards. Such a
         replica gets the sums only after it has sent all its own gradients, so it receives them into
-        the same buffer.
+        its send buffer.
         """
         sends, receives = list(self.mirrors), list(self.mirrored)
         if self.bucket.part is None:

@@ -20,7 +20,10 @@ from everstep.ntp.sync.ddp import DdpBucket
 
 @dataclass(frozen=True, slots=True)
 class Bundle:
-    """Views of a buffer that form one message to or from `peer`, a rank of the stage's group."""
+    """The slices of a gradient or parameter buffer that travel as one message to or from `peer`.
+
+    `peer` is a rank in the process group of this pipeline stage.
+    """
 
     peer: int
     views: Sequence[Tensor]
@@ -60,9 +63,11 @@ class Bundle:
 
 @dataclass(frozen=True, slots=True)
 class Peers:
-    """The replicas of a `layout` and their `roles`, as seen from the TP slot `own`.
+    """The directory of the ranks with which one rank exchanges gradients and parameters.
 
-    `ranks` maps each slot to its rank in the pipeline stage's group.
+    `own` is this rank's replica and TP rank. `layout` has the shards of all replicas, and `roles`
+    says which replicas join the data-parallel collectives. `ranks` maps each (replica, TP rank)
+    pair to its rank in the pipeline stage's process group.
     """
 
     layout: ParallelLayout
@@ -72,7 +77,7 @@ class Peers:
 
     @property
     def is_guest(self) -> bool:
-        """Whether this rank's replica is a guest, outside the data-parallel collectives."""
+        """Whether this replica sends its gradients to others instead of joining collectives."""
         return self.own.replica in self.roles.guests
 
     def bundles(self, bucket: DdpBucket, buffer: Tensor, turn: int) -> list[Bundle]:

@@ -101,9 +101,10 @@ class DdpBucket:
         return self.gradients[self.places[name].start : self.places[name].stop]
 
     def blocks(self, buffer: Tensor, part: OptimizerShard | None) -> Iterator[StateBlock]:
-        """Yield views of one optimizer shard of `gradients` or `parameters`.
+        """Yield a view of each tensor slice that belongs to the optimizer shard `part`.
 
-        If the shard is None, the views cover the whole bucket.
+        `buffer` is the bucket's gradient or parameter buffer. If `part` is None, the views cover
+        the whole bucket.
         """
         held = part_elements(self.specs, self.shards, self.slot, part or OptimizerShard(0, 1))
         for spec in self.specs:

@@ -119,9 +119,9 @@ class GradientSync:
     def begin(self, passes: int, held: Callable[[], bool] = lambda: False) -> None:
         """Prepare the gradient sync for a step with `passes` backward passes.
 
-        The backward hooks call `held` before they start a bucket's reduction. It returns true if
-        the step will be abandoned, without a call of `finish`. If `passes` is 0, `finish` starts
-        all reductions.
+        The backward hooks start no more reductions once the callback `held` returns true, which
+        means that the step will be abandoned and `finish` will not be called. If `passes` is 0,
+        `finish` starts all reductions.
 
         Raises RuntimeError if a peer was lost before it received all messages of the last step.
         """
@@ -158,7 +158,10 @@ class GradientSync:
         self._end()
 
     def forget(self) -> None:
-        """Discard a step that was stopped before it reduced any bucket. The groups stay usable."""
+        """Discard a training step that was stopped before any gradient reduction started.
+
+        The process groups stay usable.
+        """
         assert self._step is not None and not self._step.launched, "a bucket was already launched"
         if self._gather is not None:
             self._gather.finish()
@@ -223,7 +226,7 @@ class GradientSync:
                 deque(steps, maxlen=0)
 
     def _advance(self, step: _Step) -> None:
-        """Run the next step of every bucket, and drop the buckets that have finished."""
+        """Advance each bucket's gradient reduction by one phase, and drop the finished ones."""
         step.mixed = True
         step.running = [steps for steps in step.running if next(steps, _DONE) is not _DONE]
 

@@ -31,14 +31,17 @@ ALIGNMENT: Final = 16
 
 
 class Held(NamedTuple):
-    """A slice of a global tensor, `block`, and a view of this rank's `values` for that slice."""
+    """A rank's `values` for one slice of an unsharded tensor. `block` says which slice it is."""
 
     block: Block
     values: Tensor
 
 
 class Route(NamedTuple):
-    """A message of weights or gradients (a `flow`) to or from `peer`, made of tensor `views`."""
+    """One message of weights or gradients that this rank exchanges with the rank `peer`.
+
+    `views` are the local tensor slices in the message, and `flow` names their kind.
+    """
 
     flow: str
     peer: int
@@ -63,7 +66,7 @@ class Packed(NamedTuple):
 
     @classmethod
     def of(cls, route: Route, buffer: Tensor) -> Packed:
-        """Assign each tensor of `route` its part of a message at the start of the byte `buffer`."""
+        """Lay out a message's tensors one after another, from the start of the byte `buffer`."""
         *starts, size = route.offsets
         parts = (
             buffer[start : start + view.nbytes].view(view.dtype).view(view.shape)
@@ -97,14 +100,15 @@ def routes(
 
 
 def in_planned_order(*flows: Iterable[Route]) -> list[Route]:
-    """Sort messages that are sent together by peer, and then by what they carry (their flow)."""
+    """Merge lists of messages into the order in which they are posted: by peer, then by list."""
     return sorted(chain(*flows), key=attrgetter("peer"))
 
 
 class Link:
-    """The communicator between a pipeline stage's full-TP ranks and its reduced-TP guest ranks.
+    """The NCCL communicator between a pipeline stage's full-TP and reduced-TP replicas.
 
-    All `size` ranks create it together, each with its `peers`.
+    All `size` ranks create it together. `peers` are the ranks that this rank exchanges messages
+    with.
     """
 
     def __init__(self, store: dist.Store, rank: int, size: int, peers: Iterable[int]) -> None:
@@ -170,9 +174,9 @@ class AllAtOnce:
 
 
 class OneByOne:
-    """A reduced-TP guest rank's exchange of weights or gradients, one message at a time.
+    """A reduced-TP rank's side of the exchange of weights or gradients with full-TP replicas.
 
-    All messages pass through one `buffer`.
+    The messages pass through a single `buffer`, one at a time.
     """
 
     def __init__(self, link: Link, all_routes: Sequence[Route], buffer: Tensor) -> None:
