@@ -82,7 +82,10 @@ class DeviceEntry:
 
 
 class Owner(Protocol):
-    """The part of `AgentMachine` that `NodeDevices` uses."""
+    """The interface through which the code that manages a node's GPUs calls the node's agent.
+
+    `AgentMachine` implements this interface, and `NodeDevices` uses it.
+    """
 
     @property
     def is_serving(self) -> bool:
@@ -90,14 +93,14 @@ class Owner(Protocol):
 
     @property
     def awaits_fork_server(self) -> bool:
-        """Whether workers can be started once a fork server is ready."""
+        """Whether the agent is waiting for its fork server, the process that starts workers."""
 
     @property
     def record(self) -> AgentRecord:
         """The agent's current registration record, which lists its ready workers."""
 
     def notify(self, notice: NodeNotice) -> list[Effect]:
-        """Send a report from the agent itself to the controller at once."""
+        """Send the controller a report at once. The report comes from the agent, not a worker."""
 
 
 class NodeDevices:
@@ -137,7 +140,7 @@ class NodeDevices:
 
     @property
     def is_starting(self) -> bool:
-        """Whether another worker will be ready soon."""
+        """Whether a new worker process is starting on any GPU of this node."""
         return any(device.is_starting for device in self.by_id.values())
 
     @property
@@ -310,7 +313,8 @@ class NodeDevices:
     def add_fault(self, fault: InjectedFault, waits: bool) -> None:
         """Register a fault to inject into the running job.
 
-        If the fault `waits` for a later step, it also applies to workers that start later.
+        `waits` is true if the fault is due at a later step. Worker processes that start from now on
+        then get the fault too.
         """
         self._faults[fault.id] = fault
         self._may_fire |= {fault.id} if waits else set()
@@ -335,13 +339,17 @@ class NodeDevices:
         return [events.Inject(member.device, fault.id)]
 
     def exclude_fault(self, notice: FaultFiredNotice) -> None:
-        """Prevent an injected single-worker fault that has fired from firing again here."""
+        """Keep an injected fault that has already fired from firing again in new workers.
+
+        This applies to faults that target a single worker, and to faults that fired in an earlier
+        run of the job.
+        """
         known = self._faults.get(notice.fault)
         if notice.everywhere or (known is not None and known.fires_once):
             self._may_fire -= {notice.fault}
 
     def heal(self, progress: NodeProgress) -> list[Effect]:
-        """Use devices again once a node has committed the step that ends their injected fault."""
+        """Use GPUs again once training reaches the step at which their injected fault ends."""
         lost = {id: d.heals_at for id, d in self.by_id.items() if d.heals_at is not None}
         steps = (
             report.step for report in progress.reports if lost and isinstance(report, StepDone)

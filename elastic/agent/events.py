@@ -52,7 +52,7 @@ class Timer(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class InjectedFault:
-    """The properties of an injected fault that an agent needs, from the faults file."""
+    """A fault to inject for testing, reduced to the fields that a node's agent needs."""
 
     id: int
     fires_once: bool
@@ -153,7 +153,10 @@ class DiskListed:
 
 @dataclass(frozen=True, slots=True)
 class HardwareSeen:
-    """The signs of trouble, if any, that the hardware probes read up to the job time `at`."""
+    """The event that the node's hardware probes were read, with any errors (such as XIDs) found.
+
+    `at` is the time of the reading, on the job's clock.
+    """
 
     signals: tuple[HardwareSignal, ...]
     at: float
@@ -219,9 +222,9 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class WriteProgress:
-    """Write the workers' pending progress reports to the store.
+    """An order to the agent to write its workers' pending progress reports to the store.
 
-    `AgentMachine.flush_progress` collects the reports when this write's turn comes.
+    The reports are collected only just before the write (`AgentMachine.flush_progress`).
     """
 
 
@@ -270,17 +273,21 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class LookAtDisk:
-    """Delete the node-local checkpoints in `removes`, if any, and list the rest in `DiskListed`."""
+    """An order to the agent to list the checkpoints on its node's local disk.
+
+    If `removes` is set, the agent first deletes the old checkpoints that it describes. The list
+    arrives as a `DiskListed` event.
+    """
 
     removes: RemoveOld | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class ReportWithSnapshots:
-    """An order to write the node's report to the store, listing its in-memory snapshots.
+    """An order to the agent to report that its workers have stopped, and which snapshots it holds.
 
-    Before the list is made, the agent stops accepting snapshots from the ranks of earlier plans
-    (`elastic.snapshots.held_shards`).
+    Snapshots are copies of the training state in host memory. Before it lists them, the agent stops
+    accepting new ones from the stopped ranks (`elastic.snapshots.held_shards`).
     """
 
     report: NodeReport
@@ -288,9 +295,9 @@ class ReportWithSnapshots:
 
 @dataclass(frozen=True, slots=True)
 class KeepSnapshot:
-    """An order to free the in-memory snapshots that were taken before plan `generation`.
+    """An order to the agent to free the in-memory snapshots taken before plan number `generation`.
 
-    The snapshots `restore` and `fallback` are kept.
+    Two snapshots are kept: `restore`, which the restarted ranks load, and an older `fallback`.
     """
 
     generation: int
@@ -322,10 +329,10 @@ class CancelTimer:
 
 @dataclass(frozen=True, slots=True)
 class EndLife:
-    """Kill the remaining workers, and delete the agent's registration from the store.
+    """An order to the agent to kill its remaining workers and unregister from the store.
 
-    With a `departure`, the agent exits. With None, the job has continued without the node, and the
-    agent registers again.
+    If `departure` gives a reason to exit, the agent then exits. If it is None, the job has
+    continued without this node, and the agent registers again.
     """
 
     departure: Departure | None

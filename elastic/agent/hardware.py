@@ -93,7 +93,7 @@ class NodeHardware:
             self._scripted[0].tell(signs_of(self._faults[fault], device))
 
     def add_fault(self, fault: Fault) -> None:
-        """Register a fault injected into the running job, so that `inject` can report it."""
+        """Remember a fault injected into the running job, for the hardware probes to simulate."""
         self._faults[fault.id] = fault
 
     def identify(self, device: DeviceId, accelerator: str) -> None:

@@ -143,7 +143,10 @@ _STEPS = {kind for _, kind in _NEXT}
 
 @dataclass(slots=True)
 class _Answers:
-    """The workers' answers to the latest order to stop, collected until all have answered."""
+    """The replies of a node's workers to the controller's latest order to stop training.
+
+    The agent collects the replies until all of its workers have answered.
+    """
 
     generation: int = 0
     awaited: set[Member] = field(default_factory=set)
@@ -153,11 +156,13 @@ class _Answers:
 class AgentMachine:
     """The state machine of a node's agent, for the duration of one registration in the store.
 
-    `life` numbers the node's registrations, from 1. The arguments `rendezvous`, `files`,
-    `kube_node`, `parts`, `snapshots`, `rack` and `host` go into the `AgentRecord`. `faults` are the
-    injected faults that may fire in any worker of the job. `rules` classify hardware problems.
-    `hardware` is the hardware's health as of this process's previous registration, and `failures`
-    counts the failures in all registrations by device and kind.
+    `life` numbers the node's registrations, from 1. The agent's registration (`AgentRecord`)
+    publishes the addresses of its servers (`rendezvous`, `files` and `snapshots`), its node-local
+    checkpoints (`parts`), and its location (`host`, `rack` and `kube_node`).
+
+    `faults` are the injected faults that may fire in any worker of the job. `rules` classify
+    hardware problems. `hardware` is the hardware's health as of this process's previous
+    registration, and `failures` counts the failures in all registrations by device and kind.
 
     The attribute `fault_has_fired` says whether an injected fault has fired on the node.
     """
@@ -441,7 +446,7 @@ class AgentMachine:
     # Progress.
 
     def notify(self, notice: NodeNotice) -> list[Effect]:
-        """Send a report from the agent itself to the controller at once."""
+        """Send the controller a report at once. The report comes from the agent, not a worker."""
         self._progress.add_notice(notice)
         return self._report_progress()
 

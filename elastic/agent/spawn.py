@@ -136,7 +136,10 @@ class ForkServer:
         return ours
 
     def start(self, main: Callable[..., None], log: Path, *arguments: Any) -> Child:
-        """Fork a process and wait until it exists. The first call also waits for the imports."""
+        """Fork a process that runs `main`, and wait until that process exists.
+
+        The first call also waits for the fork server to import its preloaded modules.
+        """
         return Child(self.fork(), main, log, *arguments)
 
     def kill(self) -> None:
@@ -188,9 +191,10 @@ class Spawner:
     def begin(
         self, connection: Connection, main: Callable[..., None], log: Path, *arguments: Any
     ) -> Child:
-        """Run `main` in a newly forked process.
+        """Run `main` in a process that the fork server has just forked.
 
-        `connection` is the result of `fork`, and must already be readable.
+        `connection` is the connection to that process, as returned by `fork`. It must already be
+        readable.
         """
         return Child(connection, main, log, *arguments)
 

@@ -49,10 +49,10 @@ class Spares:
     def can_replace(
         self, draining: Collection[int], usable: Set[Member], working: Collection[Member]
     ) -> set[int]:
-        """Return the `draining` nodes that the job can leave without shrinking.
+        """Return the `draining` nodes whose work spare GPUs can take over completely.
 
-        `usable` are the ready workers that the job may use. `working` are the workers in its latest
-        plan.
+        `usable` are the ready workers that the job may use, including spares. `working` are the
+        workers that currently train.
         """
         if len(working) < self._needed:
             # The planner may reject spares, such as quarantined or slow ones. Counting on the same

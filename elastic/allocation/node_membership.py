@@ -83,8 +83,8 @@ def verdict(
     """Return why the job cannot start on the nodes that joined, or None if it can.
 
     `needed` is the number of nodes that the job needs, not counting spares, or None if it may start
-    with fewer. `where` names the place at which the `missing` nodes failed to register, for the
-    error message.
+    with fewer. `missing` are the allocated nodes that did not join. `where` is a phrase for the
+    error message that names the rendezvous directory.
     """
     if problems := list(_problems(infos)):
         return End(REFUSED, "refused: " + "\n".join(few(problems)))

@@ -22,9 +22,9 @@ class _Parser(ArgumentParser):
 
 
 def parse(words: Sequence[str], own: Mapping[str, bool]) -> dict[str, Any]:
-    """Parse `words`, and return the fields of a `CommandLine`.
+    """Parse the arguments `words` with torchrun's parser, and return `CommandLine`'s fields.
 
-    `own` maps additional options to whether each takes a value.
+    `own` has the options that everstep adds to torchrun's, and says whether each takes a value.
     """
     torchrun = get_args_parser()
     # Options that are not given stay None, instead of getting torchrun's defaults.

@@ -56,7 +56,10 @@ def complete_checkpoints(parts: Iterable[LocalCheckpoint]) -> frozenset[Checkpoi
 def sources(
     parts: Mapping[str, Iterable[LocalCheckpoint]], checkpoint: CheckpointId
 ) -> tuple[CheckpointSource, ...]:
-    """Choose the node that serves each checkpoint shard. `parts` is keyed by agent address."""
+    """Choose the node from which to read each shard of a checkpoint that is on local disks.
+
+    `parts` maps the address of each node's agent to the checkpoints on that node's disk.
+    """
     known: set[str] = set()
     found: list[CheckpointSource] = []
     for address, held in parts.items():

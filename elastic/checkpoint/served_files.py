@@ -101,9 +101,10 @@ def served_checkpoint(
     timeout_seconds: float,
     token: str,
 ) -> Checkpoint:
-    """Open a checkpoint whose shards are served by `sources`.
+    """Open a checkpoint on the nodes' local disks, for reading over the network.
 
-    Raises the same errors as `read_manifest` and `open_served`.
+    `sources` says which node serves each shard. Raises the same errors as `read_manifest` and
+    `open_served`.
     """
     source_of = {
         name: source

@@ -44,8 +44,7 @@ class Settings(BaseModel):
     @field_validator("*", mode="before")
     @classmethod
     def _reject_unintended(cls, value: Any, info: ValidationInfo) -> Any:
-        """Reject two inputs that pydantic accepts: a boolean as a number, and control
-        characters."""
+        """Reject booleans given as numbers, and control characters. Pydantic accepts both."""
         assert info.field_name is not None
         annotation = cls.model_fields[info.field_name].annotation
         if isinstance(value, bool) and annotation not in (bool, bool | None):
@@ -55,7 +54,10 @@ class Settings(BaseModel):
         return value
 
     def _follow(self, **values: Any) -> None:
-        """Replace the defaults of omitted settings. Validators use this to derive defaults."""
+        """Set each setting named in `values`, unless the user has set it explicitly.
+
+        Validators use this method to derive one setting's default from other settings.
+        """
         for name, value in values.items():
             if name not in self.model_fields_set:
                 self.__dict__[name] = value

@@ -131,9 +131,9 @@ class CheckpointConfig(Settings):
         return {tier: steps for tier, steps in every.items() if steps is not None}
 
     def of_local_tier(self) -> Self:
-        """Return the settings of node-local checkpoints, as if they were the only tier.
+        """Return a copy with the directory, intervals and retention of node-local checkpoints.
 
-        If the job has no node-local checkpoints, saving is off in the result.
+        If the job has no node-local checkpoints, saving is off in the copy.
         """
         local = self.local
         if local.directory is None:

@@ -35,10 +35,11 @@ class Adoption:
         return next(filter(None, self._awaited.values()), ()) if self._awaited else self._involved
 
     def record_phase(self, done: PhaseDone) -> list[tuple[RecoveryPhase, float]]:
-        """Record that a worker finished a recovery phase.
+        """Record that a worker finished a recovery phase (rebuild, reshard or resume).
 
-        Returns the phases that all workers have now finished, each with the time of the last
-        worker. They include earlier phases for which a report was missed.
+        Returns the phases that all workers have now finished, each with the time at which the last
+        worker finished. A finished phase implies that all earlier phases are finished, even if a
+        worker's report of one was missed.
         """
         if not self._awaited:
             self._awaited = {phase: set(self._involved) for phase in RecoveryPhase}
@@ -59,17 +60,24 @@ class Adoption:
         return [(phase, done_at) for phase in finished]
 
     def suspect(self, cause: str, deadline: float) -> None:
-        """Record that a worker lost a connection. Only the first loss counts."""
+        """Record that a worker lost its connection to a peer, unless such a loss is already known.
+
+        A recovery starts at `deadline` if no failure has been reported by then.
+        """
         if self._cause is None:
             self._cause, self._deadline = cause, deadline
 
     def postpone(self, seconds: float) -> None:
-        """Extend the deadline for explaining a lost connection by the length of a store outage."""
+        """Wait `seconds` longer for a failure report after a worker lost its connection to a peer.
+
+        `seconds` is the length of a store outage, during which no failure could be reported.
+        """
         self._deadline += seconds
 
     def overdue(self, now: float) -> str | None:
-        """Return why a recovery must start, if a worker's lost connection is still unexplained.
+        """Return the reason for a recovery if a worker lost a connection and no failure is known.
 
-        The result is None until the deadline for a failure report that would explain the loss.
+        A lost connection usually means that a peer has failed. So the result is None until the
+        deadline for reporting that failure has passed.
         """
         return None if now < self._deadline else self._cause

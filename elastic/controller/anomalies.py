@@ -75,7 +75,10 @@ class Anomalies:
         return [RunsComparedEntry(step=done.step, difference=done.difference)]
 
     def may_roll_back(self, step: int) -> bool:
-        """Count a rollback for a bad `step`, or return False if the rollback limit is reached."""
+        """Return whether the rollback limit allows a rollback for a numerical fault at `step`.
+
+        If so, the rollback is counted toward the limit.
+        """
         since = step - self.settings.rollback_window_steps
         if sum(earlier > since for earlier in self._rollbacks) >= self.settings.max_rollbacks:
             return False

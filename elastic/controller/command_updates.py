@@ -47,14 +47,17 @@ class CommandUpdates(Updates):
         return ""
 
     def prepare_plan(self) -> None:
-        """Set the job's `JobShape` to that of the training command that the next plan will run."""
+        """Switch the job to the parallel layout and sizes of the command that it will run next.
+
+        `everstep update` may have changed the training command.
+        """
         self._use(self._next_trial or self._current)
 
     def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
         """Return `plan` with the training command that its ranks must run.
 
-        If the previous plan tried an `everstep update` and committed no step, that update is
-        reverted. `cause` says what interrupted it.
+        If the job was trying a command from `everstep update` and was interrupted before it
+        committed a step, it returns to the old command. `cause` describes the interruption.
         """
         return self._with_trial(plan, self._next_trial, cause)
 

@@ -15,8 +15,8 @@ class Commits:
     """A record of the last step that each worker has committed.
 
     `placed` are the workers that train, and `last` is the job's final step. `steps` has each
-    worker's last known committed step, or -1 if it has none. `newest` is the latest of these steps,
-    and equals `before` until a worker is known to have committed one.
+    worker's last known committed step, or -1 if it has none. The attribute `newest` is the highest
+    step in `steps`, or the argument `before` if `steps` is empty.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class Commits:
         return (m for m in self._placed if self.steps.get(m, -1) < self._last)
 
     def record_commit(self, member: Member, step: int) -> None:
-        """Record that a worker committed `step`. Ignore older steps and workers without a rank."""
+        """Record that a training worker committed `step`, unless a later commit of it is known."""
         known = self.steps.get(member, -1)
         if step <= known or member not in self._placed:
             return

@@ -216,9 +216,10 @@ class Controller:
         return result
 
     def _agent_record_quiescing(self, event: AgentRecord, now: float) -> list[Effect]:
-        """Register a node's ready workers. Make the next plan if all workers have stopped.
+        """Record which of a node's workers are ready, while the job stops for a reconfiguration.
 
-        Start another recovery if the node's agent has restarted and ranks died with it.
+        The next plan is made if all workers have stopped. If the node's agent has restarted and
+        ranks died with it, the recovery starts over.
         """
         result = self._agent_record(event, now)
         return (
@@ -226,7 +227,11 @@ class Controller:
         )
 
     def _agent_record_running(self, event: AgentRecord, now: float) -> list[Effect]:
-        """Register a node's ready workers. Replan if ranks died or a better plan is possible."""
+        """Record which of a node's workers are ready, while the job trains.
+
+        The job is reconfigured if ranks have died, if it can use new workers, or if it can move off
+        a draining node.
+        """
         result = self._agent_record(event, now)
         return result if self._job.phases.is_interrupted else result + self._draining.improve(now)
 
@@ -286,7 +291,10 @@ class Controller:
         return []
 
     def _node_report(self, event: NodeReport, now: float) -> list[Effect]:
-        """Record where a node's workers stopped, and plan once all workers have stopped."""
+        """Record how far a node's workers got before they stopped for a reconfiguration.
+
+        The next plan is made once all of the job's workers have stopped.
+        """
         if event.generation != self._job.generation:
             return []
         self._job.quiescence.add_report(event)
@@ -374,10 +382,10 @@ class Controller:
         return self._updates.record_commit(job.commits.newest) + result
 
     def _node_progress_adopting(self, event: NodeProgress, now: float) -> list[Effect]:
-        """Record a node's progress during a recovery. End the job if its last step is done.
+        """Record a node's progress during a recovery, and end the job if training is complete.
 
-        The progress includes committed steps, saves, stalls and finished recovery phases. Start
-        another recovery if a worker cannot resume from the plan's checkpoint.
+        The progress includes committed steps, saves, stalls and finished recovery phases. Another
+        recovery starts if a worker cannot load the checkpoint to resume from.
         """
         result = self._node_progress(event, now)
         if self._job.phases.is_interrupted:
@@ -408,7 +416,7 @@ class Controller:
         return self._job.saves.record_found(event)
 
     def _checkpoints_found_quiescing(self, event: CheckpointsFound, now: float) -> list[Effect]:
-        """Record which checkpoints exist, and plan if all workers have stopped."""
+        """Record the existing checkpoints, and make the next plan if all workers have stopped."""
         return self._checkpoints_found(event, now) + self._job.plan_if_quiesced(now)
 
     def _location_failed(self, event: LocationFailed, now: float) -> list[Effect]:

@@ -49,7 +49,7 @@ class DeviceQuarantine:
         ]
 
     def record_return(self, device: DeviceId, now: float) -> None:
-        """Record that a new process on the device is ready."""
+        """Record that a GPU has a ready worker process again after a failure."""
         self._quarantine.returned(device, now)
 
     def take_over(

@@ -44,12 +44,15 @@ class Draining:
         self._in_use: tuple[tuple[int, int], frozenset[int]] = ((0, 0), frozenset())
 
     def record_drains(self, now: float) -> None:
-        """Record when agents began to drain. Their timeouts also run during a recovery."""
+        """Record the time at which each node began to drain, from which its drain timeout counts.
+
+        The timeout keeps running during a recovery.
+        """
         for agent in self._job.members.draining:
             self._drains_since.setdefault((agent.node, agent.life), now)
 
     def improve(self, now: float) -> list[Effect]:
-        """Start a change of plan if that can release a draining node or use idle workers."""
+        """Reconfigure the job if that moves it off a draining node or puts idle GPUs to work."""
         job, plan = self._job, self._job.plan
         # If a plan has no use for the available workers, that holds until they change.
         available = (job.members.changes, job.quarantine.held(now))
@@ -77,7 +80,7 @@ class Draining:
         return [*waits, *job.announce(f"{names} can join the job", False, now)]
 
     def rescale(self, now: float) -> list[Effect]:
-        """Start a change of plan if the job should have another size or use fewer nodes."""
+        """Reconfigure the job if it should change its number of replicas or use fewer nodes."""
         job, effects = self._job, list[Effect]()
         if job.scaling.may_change:
             effects = job.scaling.announce_if_due(now)
@@ -86,7 +89,7 @@ class Draining:
         return effects if job.phases.is_interrupted else effects + job.scaling.settle()
 
     def mitigate_stragglers(self, now: float) -> list[Effect]:
-        """Start a change of plan if excluding slow GPUs or rebalancing the batch is faster."""
+        """Reconfigure the job if it is faster without slow GPUs or with a rebalanced batch."""
         job, plan, slow = self._job, self._job.plan, self._job.slow
         if (
             not slow.sets_batch_split
@@ -115,10 +118,10 @@ class Draining:
         return []
 
     def _give_up_draining(self, situation: Situation, plan: Plan, now: float) -> list[Effect]:
-        """Start a change of plan that moves the job off its draining nodes.
+        """Reconfigure the job so that it stops using its draining nodes.
 
-        If the job cannot do without all of them, it tries to give up only the nodes whose agents
-        are shutting down, and keeps those that only have a hardware warning or a drain request.
+        If the job cannot spare all of these nodes, it tries to leave only those whose agents are
+        shutting down. It keeps the nodes that merely have a hardware warning or a drain request.
         """
         waits: list[Effect] = []
         while nodes := self._placed_nodes(situation.leaving):
@@ -138,7 +141,7 @@ class Draining:
         return waits
 
     def _placed_nodes(self, devices: Collection[DeviceId]) -> list[int]:
-        """Return the nodes of those `devices` that the latest plan uses."""
+        """Return the nodes on which the job currently trains with any of the GPUs in `devices`."""
         return sorted({m.device.node for m in self._job.placed if m.device in devices})
 
     def end_before_drain(self, now: float) -> list[Effect]:

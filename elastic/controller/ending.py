@@ -53,7 +53,7 @@ class Ending:
         timeout_seconds: float,
         now: float,
     ) -> list[Effect]:
-        """Request the final checkpoint, and end the job once that save succeeds or cannot.
+        """Request the job's final checkpoint, and end the job once it is saved or cannot be saved.
 
         `committed` is the latest committed step. `running` is the number of the plan that all
         workers run, or None during a recovery. If the job has no deadline for ending, the save may
@@ -84,7 +84,7 @@ class Ending:
         return [saves.ask(self.after, self.reason, now, last=True)]
 
     def end(self, saves: Saves, problem: str | None = None) -> list[Effect]:
-        """End the job. `problem` says why its last checkpoint is not complete."""
+        """End the job. If its final checkpoint could not be saved, `problem` is the reason."""
         outcome, reason = self.outcome, self.reason
         if problem is not None:
             reason += f"; its last checkpoint could not be saved: {problem}"

@@ -89,7 +89,7 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """An order to the leader to write a message to the store, under the message's key."""
+    """An order to the leading controller to publish `message` in the job's key-value store."""
 
     message: Order
 

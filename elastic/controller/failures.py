@@ -52,7 +52,10 @@ class Failures:
             self._agent_faults[fault.node, fault.life] = fault
 
     def record_losses(self, lost: Collection[Member], evidence: str, now: float) -> list[Effect]:
-        """Record the failures of workers whose agents were lost too and cannot report them."""
+        """Record the failure of workers that were lost together with their node's agent.
+
+        The agent normally reports a worker's failure, so nobody reports these.
+        """
         job = self._job
         effects: list[Effect] = []
         for member in sorted(lost):
@@ -70,7 +73,7 @@ class Failures:
         return effects
 
     def failure_entry(self, failed: Failed | DeviceNotice) -> JournalEntry:
-        """Return the journal entry for a failure that the current event reports."""
+        """Return the journal entry for a newly reported failure of a worker or a GPU."""
         job = self._job
         placed = failed.member in job.involved() or not job.plans
         if isinstance(failed, DeviceNotice):
@@ -91,5 +94,5 @@ class Failures:
         return reason if first is None else f"{reason}; {describe_first(first)}"
 
     def forget_first(self) -> None:
-        """Forget the first failure, because the job has recovered from it."""
+        """Forget which failure first interrupted training, because the job has recovered."""
         self._first_failure = None

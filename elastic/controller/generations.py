@@ -167,7 +167,7 @@ class Job:
 
     @property
     def is_announced(self) -> bool:
-        """Whether the workers were told to stop for a new plan that has not been made yet."""
+        """Whether the controller has told the workers to stop, and has yet to send the new plan."""
         return self._announced is not None
 
     @property
@@ -220,10 +220,10 @@ class Job:
         return [entry, *self.announce(cause, True, now, ask_agents=True, abort_all=True)]
 
     def _reported(self, plan: Plan) -> int:
-        """Return the last step committed before `plan`, to count the steps that are lost.
+        """Return the last step committed before the new `plan`, in order to count lost steps.
 
-        If `plan` repeats a committed step and is not a rollback, steps that only dead workers
-        committed are ignored.
+        If training resumes at or before that step without a rollback, only the commits of surviving
+        workers count.
         """
         if self.commits.newest < plan.resume_step or plan.rolls_back:
             return self.commits.newest
@@ -240,13 +240,13 @@ class Job:
         abort_all: bool = False,
         consolidates: bool = False,
     ) -> list[Effect]:
-        """Start a recovery or another change of plan by telling the plan's live workers to stop.
+        """Start a recovery or another reconfiguration by telling the job's live workers to stop.
 
-        This increments the plan number (generation). If no worker has to stop, the plan is made at
-        once. With `ask_agents`, all agents must answer, which finds a lost worker that nobody has
-        reported. With `abort_all`, all process groups are discarded, for when the broken one is
-        unknown. `consolidates` makes the plan consolidate the failed GPUs into as few replicas as
-        possible.
+        This increments the plan number (generation). If no worker has to stop, the new plan is made
+        at once. With `ask_agents`, every node's agent must confirm that it is alive, which reveals
+        a node that was lost unnoticed. With `abort_all`, the workers abort all process groups,
+        because it is unknown which one is broken. With `consolidates`, the new plan reassigns GPUs
+        so that as few replicas as possible lack one.
         """
         self.generation += 1
         self._consolidates = consolidates
@@ -270,7 +270,7 @@ class Job:
         return self.recoveries.count(cause, urgent)
 
     def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
-        """Begin waiting for the plan's live workers to stop and report their progress."""
+        """Begin waiting for the job's live workers to stop training and report their progress."""
         self._announced = quiesce
         alive, involved = self.members.alive(), self.involved()
         limits = self.limits
@@ -292,7 +292,7 @@ class Job:
         return self.plan_now(now) if is_due else []
 
     def plan_now(self, now: float) -> list[Effect]:
-        """Plan with the workers that are ready. If no plan is possible, wait or halt."""
+        """Assign ranks to the ready workers in a new plan. If that is impossible, wait or halt."""
         if not self.plans:
             # This run must not reuse the name of an earlier run's checkpoint, complete or not.
             on_disks = (part.checkpoint.generation for part in self.tiers.parts())
@@ -399,9 +399,9 @@ class Job:
         self.generation = self.recoveries.first_generation = max(self.generation, generation + 1)
 
     def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
-        """Roll back to an older checkpoint, because a worker cannot load this one.
+        """Roll back to an older checkpoint after a worker has failed to load a checkpoint.
 
-        No GPU is blamed.
+        The error does not count as a failure of the worker's GPU.
         """
         result: list[Effect] = self.tiers.exclude(refused)
         if refused.generation != self.generation or self._announced is not None:
@@ -470,7 +470,10 @@ class Job:
         return self.tiers[report.tier].clean_after(report.checkpoint, report.member)
 
     def forget_plans(self) -> list[Effect]:
-        """Delete the oldest plans if there are too many. All workers must run the latest plan."""
+        """Delete the oldest plans (assignments of GPUs to ranks) from the store if it has too many.
+
+        Call this only once all workers have switched to the latest plan.
+        """
         plan = self.plan
         if len(self.plans) < 2 * KEPT_PLANS or plan is None:
             return []
@@ -497,11 +500,11 @@ class Job:
         return self.end_if_saved(now)
 
     def stop_saved(self, outcome: str, reason: str, now: float) -> list[Effect]:
-        """End the job with a checkpoint of the current step.
+        """Save a checkpoint of the current step, and then end the job.
 
-        The outcome is ``saved`` if the checkpoint is complete within the grace period, and
-        otherwise `outcome`. If the job is already shutting down, this call can only shorten its
-        deadline.
+        The job ends with the status ``saved`` if the checkpoint is complete within
+        checkpoint.grace_seconds, and otherwise with the status `outcome`. If the job is already
+        shutting down, this call can only shorten its deadline.
         """
         deadline = now + self.checkpoint_settings.grace_seconds
         if self.ending is None:
@@ -576,9 +579,9 @@ class Job:
 
 
 def _members(plan: Plan | None) -> tuple[frozenset[Member], frozenset[Member]]:
-    """Return the workers that train under `plan`, and all workers that take part in resharding.
+    """Return two sets: the workers that train under `plan`, and the workers that reshard for it.
 
-    The second set adds the workers that only hand over their shards (donors).
+    The second set also has the workers that send their shards to others and then stop training.
     """
     if plan is None:
         return frozenset(), frozenset()

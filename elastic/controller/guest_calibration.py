@@ -42,10 +42,10 @@ Later ones need less, because slow transfers do not shrink with fewer microbatch
 
 
 class _Uncorrected(NamedTuple):
-    """The values from before the speed estimate of reduced-TP replicas was last corrected.
+    """The values needed to undo a correction of the estimated speed of reduced-TP replicas.
 
-    `seconds` is the measured step time, and `slowdown` is the old estimate. The correction is kept
-    if a step then takes the expected time, or less than `to_beat` seconds.
+    `seconds` is the step time before the correction, and `slowdown` is the old estimate. The
+    correction is kept if a step afterward takes the expected time, or less than `to_beat` seconds.
     """
 
     seconds: float
@@ -74,7 +74,7 @@ class GuestCalibration:
             self._set_slowdown(job.plan.snapshots.guest_slowdown)
 
     def record(self, report: StepDone) -> None:
-        """Record the time of a step, which includes neither evaluations nor saves."""
+        """Record the duration of a training step, excluding evaluation and checkpoint saves."""
         job = self._job
         if not report.awaited or report.step <= self._newest_step:
             return
@@ -89,9 +89,10 @@ class GuestCalibration:
             self._seconds.append(report.compute_seconds)
 
     def hand_to(self, plan: Plan) -> Plan:
-        """Return `plan` with the speed measurements added.
+        """Return `plan` with two measurements stored in it, so that they survive a leader change.
 
-        These are the step time with all GPUs, and the slowdown factor of reduced-TP replicas.
+        One is the step time when no GPU has failed. The other is the factor by which reduced-TP
+        replicas are slower than estimated.
         """
         before, finding = self._job.plan, self._finding
         if before is not None and not before.guests and len(self._seconds) >= MEASURED_STEPS:
@@ -166,10 +167,10 @@ class GuestCalibration:
     def _withdraw(
         self, plan: Plan, seconds: float, expected: float, before: _Uncorrected, now: float
     ) -> list[Effect]:
-        """Restore the previous speed estimate of reduced-TP replicas.
+        """Undo the last correction of the estimated speed of reduced-TP replicas.
 
-        Giving them less work did not shorten the step, so the other replicas must have become
-        slower. The measured step time therefore becomes the new baseline.
+        Giving these replicas fewer samples did not shorten the step, so the full-TP replicas must
+        have become slower. The measured step time therefore becomes the new baseline.
         """
         job = self._job
         self._full_seconds = seconds * plan.throughput

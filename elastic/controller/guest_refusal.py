@@ -27,9 +27,9 @@ class GuestRefusal:
         self.reason = self._of_flags = reason
 
     def follow_flags(self, reason: str) -> None:
-        """Update the reason why reduced TP is disabled, after the Megatron flags have changed.
+        """Record why the job's current Megatron flags rule out reduced TP, or "" if they allow it.
 
-        A reason that the ranks reported takes precedence.
+        If reduced TP was disabled at run time for another reason, that reason is kept.
         """
         if self.reason == self._of_flags:
             self.reason = reason
@@ -40,7 +40,10 @@ class GuestRefusal:
         return self.refuse(refused.generation, refused.reason, str(refused.member))
 
     def refuse(self, generation: int, reason: str, member: str | None = None) -> list[Effect]:
-        """Disable reduced-TP guest replicas. Only the first reason is kept and journaled."""
+        """Forbid replicas that lost a GPU to continue at a reduced TP degree.
+
+        If reduced TP is already disabled, the earlier reason is kept and nothing is logged.
+        """
         if self.reason:
             return []
         self.reason = reason

@@ -198,7 +198,10 @@ def fault_entries(event: object) -> list[JournalEntry]:
 
 
 def quiesce_entry(quiesce: Quiesce, awaited: int) -> JournalEntry:
-    """Return the journal entry for the order that `awaited` workers stop for a new plan."""
+    """Return the journal entry saying that the workers were told to stop for a reconfiguration.
+
+    `awaited` is the number of workers that must stop.
+    """
     return QuiesceEntry(
         generation=quiesce.generation,
         urgent=quiesce.urgent,
@@ -369,10 +372,10 @@ def restored_entry(plan: Plan) -> JournalEntry:
 
 
 def _without_groups(plan: Plan, before: Plan, answers: Answers) -> Iterator[str]:
-    """Describe the workers whose replica lost no GPU but must rebuild its process groups.
+    """Describe the workers that must rebuild process groups although their replica lost no GPU.
 
-    Each description says where in the step a worker stopped. Of the workers that stopped at the
-    same point, only one is described.
+    Each description says where in the training step the worker stopped. If several workers stopped
+    at the same point, only one of them is described.
     """
     kinds = [alike for alike in answers.groups if not alike[0].replica_groups_intact]
     if not kinds:

@@ -37,7 +37,7 @@ snapshot."""
 
 
 class MegatronEnding:
-    """The procedure that ends `job`, as `Job.ending` requests or because its script has ended."""
+    """The shutdown of a job on Megatron's loop that is stopped, halted or done with its script."""
 
     def __init__(
         self, job: Job, states: MegatronStates, errors: ScriptErrors, checkpoints: CheckpointConfig
@@ -59,7 +59,7 @@ class MegatronEnding:
             self._ended = ended, now + self._job.limits.quiesce_timeout_seconds
 
     def if_script_ended(self) -> list[Effect]:
-        """End the job at once if its script has ended."""
+        """End the job at once if the user's training script has ended."""
         return [] if self._ended is None else self._with_script(self._ended[0])
 
     def halt(self, reason: str, now: float) -> list[Effect]:
@@ -91,10 +91,10 @@ class MegatronEnding:
             job.ending.deadline = request.at + self._checkpoints.grace_seconds
 
     def store(self, now: float, generation: int = 0) -> list[Effect]:
-        """Ask the ranks of plan `generation` to save a checkpoint and exit.
+        """Ask the ranks to save a checkpoint and exit. `generation` identifies their launch.
 
-        The request is written to the store even if no ranks are running, because a new leader
-        learns from it that the job is shutting down.
+        The request is written to the store even if no ranks are running, so that a controller that
+        takes over as leader knows that the job is shutting down.
         """
         ending = self._job.ending
         if ending is None or (ending.asked_at < math.inf and generation in (0, ending.asked_in)):
@@ -145,9 +145,9 @@ class MegatronEnding:
         return self._job.ending is not None and now >= self._job.ending.deadline - seconds
 
     def without_ranks(self, state: State, now: float) -> list[Effect]:
-        """Try to end the job without restarting its stopped ranks.
+        """End a job whose ranks have stopped, if that is possible without restarting them.
 
-        The result is empty if the ranks must be restarted to save a checkpoint first.
+        Returns an empty list if the ranks must first be restarted to save a checkpoint.
         """
         assert self._job.ending is not None
         has_deadline = self._job.ending.deadline < math.inf
@@ -183,7 +183,10 @@ class MegatronEnding:
         return self._cannot_save
 
     def by_writing(self, state: State, why: str, now: float) -> list[Effect]:
-        """Have the agents write the snapshot to disk. `why` says why no ranks can save it."""
+        """Have the nodes' agents write the in-memory snapshot to disk, and then end the job.
+
+        `why` is the reason why the ranks cannot save a regular checkpoint instead.
+        """
         if order := self._write(state, now):
             return order
         problem = f"{why}; the snapshot could not be written either: {self._states.writes.problem}"
@@ -199,10 +202,10 @@ class MegatronEnding:
         return self.finish(State(ended.step))
 
     def finish(self, state: State | None, problem: str = "") -> list[Effect]:
-        """End the job now, and report whether the training state was saved to disk.
+        """End the job now, and report whether its final training state was saved to disk.
 
-        If `state` is None, the last committed step is checked. `problem` is the reason to report if
-        the state was not saved.
+        `state` is that final state, or None for the state after the last committed step. `problem`
+        is the reason to report if the state was not saved.
         """
         job = self._job
         assert job.ending is not None

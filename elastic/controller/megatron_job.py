@@ -157,7 +157,7 @@ class MegatronJob(Job):
         return []
 
     def _fail_trial(self, reason: str, traceback: str = "") -> None:
-        """Record that a newly tried `everstep update` has failed, so that it is reverted.
+        """Record that the ranks failed with a new command from `everstep update`, which reverts it.
 
         The error is not counted against any GPU or against the previous training command.
         """
@@ -257,7 +257,7 @@ class MegatronJob(Job):
         return result
 
     def complete_if_done(self, now: float) -> list[Effect]:
-        """End the job if its script has ended, or restart the ranks if their reports need it."""
+        """End the job if its script has ended, or restart the ranks after a reported problem."""
         result = self._judge_suspects() + self.end_if_saved(now)
         if self._announced or self.phases.is_interrupted:
             return result
@@ -269,10 +269,7 @@ class MegatronJob(Job):
         return result + self.announce(self._restart_for, True, now)
 
     def _judge_suspects(self) -> list[Effect]:
-        """Decide whether GPUs suspected of an error may stay, once the step has been rerun.
-
-        The rerun takes place on other GPUs. A suspect is then either used again or removed.
-        """
+        """Readmit or remove the GPUs suspected of an error, once other GPUs have rerun the step."""
         plan = self.plan
         if plan is None or self.committed < plan.resume_step:
             return []
@@ -293,7 +290,7 @@ class MegatronJob(Job):
         return result
 
     def halt_if_diverged(self, now: float) -> list[Effect]:
-        """Do nothing, because Megatron decides how to handle skipped updates."""
+        """Do nothing, because Megatron itself handles steps that skip their optimizer update."""
         return []
 
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
@@ -340,10 +337,10 @@ class MegatronJob(Job):
         )
 
     def nodes_in_use(self) -> frozenset[int]:
-        """Return the nodes that may not leave the job.
+        """Return the nodes that the job needs, which therefore may not leave it.
 
-        These are the nodes that run ranks and, during a restart, the nodes that hold the snapshot
-        to load.
+        The job needs every node that runs ranks. During a restart, it also needs the nodes that
+        have the in-memory snapshot from which the ranks resume.
         """
         plan, nodes = self.plan, super().nodes_in_use()
         if plan is None or plan.snapshots is None:
@@ -369,7 +366,7 @@ class MegatronJob(Job):
         return self.plan_now(now)
 
     def _awaits_agents(self, now: float) -> bool:
-        """Return whether to wait for a silent agent, whose memory may hold snapshots."""
+        """Return whether to wait for a node that has not yet listed its in-memory snapshots."""
         if self.members.agents.keys() <= self.quiescence.snapshots.keys():
             return False
         waited = self.quiescence.waited(now)
@@ -380,7 +377,7 @@ class MegatronJob(Job):
         return is_needed and waited < self.limits.quiesce_timeout_seconds
 
     def plan_now(self, now: float) -> list[Effect]:
-        """Plan with the workers that are ready. If no plan is possible, wait or halt."""
+        """Assign ranks to the ready workers in a new plan. If that is impossible, wait or halt."""
         result = self.updates.record_commit(self.committed)
         if ends := self._end.if_script_ended():
             return result + ends
@@ -444,8 +441,8 @@ class MegatronJob(Job):
     def _judge_errors(self, state: State, now: float) -> list[Effect]:
         """Halt the job if the training script has raised the same error twice at one step.
 
-        The job gets another attempt instead if the step can move to another GPU, if disabling
-        reduced TP may help, or if the job's size has just changed.
+        The job retries instead if a spare can replace the only GPU that had the error, if disabling
+        reduced TP may help, or if the number of replicas has just changed.
         """
         is_resized = self.plan is not None and self.plan.full_replicas != self.shape.full_replicas
         if self.ending is not None or is_resized:

@@ -105,8 +105,9 @@ class MegatronSaves(Saves):
     def finalize_last(self, now: float) -> list[Effect]:
         """Record a checkpoint that rank 0 completed just before the ranks were stopped.
 
-        Rank 0 reports a step first and its checkpoint second, and may be stopped in between. That
-        checkpoint may be the only copy of the step. Call this once all ranks have stopped.
+        Rank 0 reports a finished step and that step's checkpoint separately, and may be stopped
+        between the two reports. The checkpoint may be all that is left of the step's training
+        state. Call this once all ranks have stopped.
         """
         finalized, self._unfinalized = self._unfinalized, None
         if finalized is None or self.is_discarded(*reversed(finalized.checkpoint)):

@@ -52,7 +52,10 @@ class MegatronStates:
         return max(self.committed_before, commits.newest if commits.steps else -1)
 
     def record_interval(self, report: SnapshotInterval) -> list[Effect]:
-        """Record the snapshot interval, or the reason for no snapshots, which many ranks report."""
+        """Log a rank's report of how often it takes in-memory snapshots, or of why it takes none.
+
+        Many ranks report the reason for taking none, but it is logged only once.
+        """
         if not report.why_none:
             return [SnapshotIntervalEntry(step=report.step, steps=report.steps)]
         is_news, self.takes_snapshots = self.takes_snapshots, False

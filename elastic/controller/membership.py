@@ -41,7 +41,7 @@ class Membership:
         self.expect(homes, len({device.node for device in self._devices}))
 
     def expect(self, homes: Mapping[Coordinate, DeviceId], nodes: int) -> None:
-        """Set the preferred GPUs and the number of nodes for the job's current size."""
+        """Set the GPU that each rank should run on, and the number of nodes that the job needs."""
         self.homes, self._nodes = homes, nodes
         self._preferred = frozenset(homes.values())
         self._missing = set(self._preferred).difference(self._ready)
@@ -83,7 +83,7 @@ class Membership:
             self.changes += 1
 
     def set_active(self, members: Set[Member]) -> None:
-        """Mark the workers in `members` as active, and all other ready workers as idle."""
+        """Record that the job uses the workers in `members`, and that the others are idle."""
         self.idle = self.alive() - members
 
     def remove_node(self, node: int) -> set[Member]:
@@ -103,7 +103,7 @@ class Membership:
     def dismiss(self, node: int, life: int) -> None:
         """Record that the agent of `node` has exited or was told to exit.
 
-        `life` identifies the agent, because it increases each time the node's agent restarts.
+        `life` is the agent's start count on that node, which distinguishes it from later agents.
         """
         self._dismissed.add((node, life))
         agent = self._agents.get(node)
@@ -112,7 +112,7 @@ class Membership:
 
     @property
     def draining(self) -> tuple[AgentRecord, ...]:
-        """The draining agents that may not leave yet."""
+        """The agents whose nodes are draining and that have not yet been told to exit."""
         return tuple(self._draining.values())
 
     def leaving(self) -> frozenset[DeviceId]:
@@ -120,7 +120,10 @@ class Membership:
         return frozenset(device for agent in self.draining for device in agent.devices)
 
     def ask_to_leave(self, node: int, reason: str) -> bool:
-        """Request a node's drain, or cancel it with an empty `reason`. Return whether it is new."""
+        """Record a request to drain `node`, and return whether anything changed.
+
+        An empty `reason` cancels the request.
+        """
         if self._asked.get(node, "") == reason:
             return False
         self._asked[node] = reason
@@ -149,8 +152,7 @@ class Membership:
 
     @property
     def may_grow(self) -> bool:
-        """Whether more workers may be ready soon, because one is starting or an agent is
-        missing."""
+        """Whether the job may soon gain workers: one is starting, or a node has yet to join."""
         return self.lacks_agent or any(agent.starting for agent in self._agents.values())
 
     @property

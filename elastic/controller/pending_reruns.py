@@ -37,17 +37,17 @@ class PendingReruns:
 
     @property
     def devices(self) -> frozenset[DeviceId]:
-        """The GPUs suspected of wrong results, whose step must be rerun on other GPUs."""
+        """The GPUs suspected of computing a step wrongly. Other GPUs must rerun that step."""
         suspects = self.open.suspects if self.open is not None else ()
         return frozenset(member.device for member in suspects)
 
     def roll_back(
         self, checkpoint: CheckpointId, anomaly: Anomaly, cause: str, steps: tuple[int, int]
     ) -> list[Effect]:
-        """Make the next plan roll back to `checkpoint`.
+        """Make the job roll back to `checkpoint` in its next recovery, and skip the suspect data.
 
-        `steps` has the first and the last global batch to skip afterward, counted at the full batch
-        size. No data is skipped if the cause of the rollback is corrupt weights.
+        `steps` has the indices of the first and the last global batch to skip, counted as if there
+        were no batch size ramp. No data is skipped if the cause of the rollback is corrupt weights.
         """
         self.rollback = checkpoint, cause
         if anomaly.kind is AnomalyKind.WEIGHTS:
@@ -65,10 +65,10 @@ class PendingReruns:
         ]
 
     def hand_to(self, plan: Plan, workers: Mapping[DeviceId, Member]) -> Plan:
-        """Return `plan` with the order to rerun a suspicious step, if such a rerun is pending.
+        """Add to `plan` the instruction to rerun a step with a suspect result, if there is one.
 
-        The order lists the workers on the suspected GPUs, and says whether `plan` avoids those
-        GPUs. Afterward, no rerun or rollback is pending.
+        The instruction lists the workers on the suspected GPUs, and says whether the returned plan
+        avoids those GPUs. This call clears the pending rerun and any pending rollback.
         """
         if self.open is not None:
             devices = self.devices

@@ -30,7 +30,10 @@ class Phase(StrEnum):
 
 
 class Transition(StrEnum):
-    """The reason why a job leaves a phase: a controller decision, or a finished `RecoveryPhase`."""
+    """A transition of the controller's state machine from one phase of a job to the next.
+
+    The cause is either a decision of the controller, or that all workers finished a recovery phase.
+    """
 
     ANNOUNCE = "announce"
     PLAN = "plan"
@@ -77,12 +80,15 @@ class Phases:
         self.begin_event()
 
     def begin_event(self) -> None:
-        """Remember the job's phase as the controller starts to handle an event."""
+        """Remember the job's phase (such as running) before the controller handles an event."""
         self.at_event = self.current
         self.is_interrupted = False
 
     def move(self, move: Transition) -> None:
-        """Enter the phase that `move` leads to. Raises ProtocolError if there is none."""
+        """Apply the transition `move` to the job's phase, such as from resuming to running.
+
+        Raises ProtocolError if the current phase does not allow the transition.
+        """
         if move not in NEXT[self.current]:
             raise ProtocolError(f"The transition {move} is not allowed in phase {self.current}.")
         self.current = NEXT[self.current][move]

@@ -1,4 +1,7 @@
-"""The delays that the controller must ignore while ranks are profiled. This module is pure."""
+"""Tracks the delays that profiling causes, so that they are not mistaken for faults.
+
+This module is pure.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,8 @@ from everstep.elastic.protocol.topology import Member
 class Profiles:
     """A record of which ranks and steps are slowed down by profiling.
 
-    Ranks report their expected pauses (`ProfileProgress.pause`) as multiples of `seconds`.
+    A rank reports how long the profiler may block it (`ProfileProgress.pause`). That number is
+    multiplied by `seconds` to get a duration.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -34,5 +38,5 @@ class Profiles:
         return report.generation == self._generation and report.step <= self._last_step
 
     def blocks_any(self, members: Collection[Member], now: float) -> bool:
-        """Return whether the profiler blocks any of these workers, and so their peers too."""
+        """Return whether the profiler is currently blocking any of the workers in `members`."""
         return any(now < at and member in members for member, at in self._blocked_until.items())

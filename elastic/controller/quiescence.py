@@ -21,12 +21,12 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Quiescence:
-    """The workers' answers to one order to stop for a new plan. Times are in seconds.
+    """The controller's wait for all workers to stop training before a reconfiguration.
 
-    The `awaited` workers must answer within `timeout_seconds` from `now`, and the `lost` workers
-    cannot answer. The `unsound` workers have corrupt training state, so the state that they report
-    is ignored. They may be unaware of the corruption, because stopping may abort the collective
-    that would have told them.
+    The `awaited` workers must report that they stopped within `timeout_seconds` from `now`. The
+    `lost` workers have failed and cannot report. The `unsound` workers have corrupt training state,
+    so the state that they report is ignored. They may be unaware of the corruption, because
+    stopping may abort the collective that would have told them.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class Quiescence:
         self.record_agent_alive(report.node)
 
     def forget_memory(self, node: int) -> None:
-        """Forget the snapshots of a node whose agent has restarted."""
+        """Forget a node's in-memory snapshots, which were lost when its agent restarted."""
         self.snapshots.pop(node, None)
 
     def forget_shard(self, node: int, snapshot: SnapshotId, rank: int) -> None:

@@ -12,7 +12,7 @@ NEVER = -2
 
 
 class Recoveries:
-    """The count of the recoveries of `job`."""
+    """A counter of a job's recoveries from failures, which enforces the limits on their number."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -46,8 +46,9 @@ class Recoveries:
         return None
 
     def forget_fruitless(self) -> None:
-        """Reset the count of consecutive recoveries that committed no step.
+        """Reset the count of consecutive recoveries after which the job committed no step.
 
-        Call this when the next attempt changes something, and so may succeed.
+        Call this when the next recovery will differ from the failed ones, for example by loading an
+        older checkpoint.
         """
         self.fruitless, self._newest_at_announcement = 0, NEVER

@@ -22,7 +22,7 @@ from everstep.ntp.layout.groups import Coordinate
 
 
 class Replacements:
-    """The wait of `job` for replacement workers before one plan."""
+    """The logic that delays a restart of the ranks while failed workers are being replaced."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -32,7 +32,10 @@ class Replacements:
     def wait(
         self, situation: Situation, restart: Restart, plan: Plan | NoPlan, now: float
     ) -> list[Effect] | None:
-        """Wait if the starting workers would allow a better plan. Return None to plan now."""
+        """Delay the ranks' restart if workers that are still starting would allow a better layout.
+
+        Returns None if the ranks should restart now.
+        """
         job = self._job
         starting = job.members.starting() if job.plans else ()
         seconds = 0.0
@@ -56,9 +59,9 @@ class Replacements:
         ]
 
     def _worth_waiting(self, plan: Plan | NoPlan, hoped: Plan | NoPlan) -> float:
-        """Return how many seconds it is worth waiting for the workers that are starting.
+        """Return how many seconds to delay the ranks' restart for workers that are still starting.
 
-        `plan` is the plan that is possible now, and `hoped` the plan once they are ready.
+        `plan` assigns the ranks without those workers, and `hoped` assigns the ranks with them.
         """
         if isinstance(hoped, NoPlan):
             return 0.0

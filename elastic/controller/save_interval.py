@@ -38,7 +38,10 @@ REPORTED_CHANGE = 1.25
 
 
 class SaveInterval:
-    """The checkpoint interval of a job with `workers` workers, observed from `now` on."""
+    """An estimator of the best checkpoint interval, from a job's save costs and failure rate.
+
+    `workers` is the number of GPUs in the job. Failures are counted from the time `now` on.
+    """
 
     def __init__(self, workers: int, now: float) -> None:
         self._prior = DEVICE_SECONDS / max(1, workers)
@@ -56,7 +59,7 @@ class SaveInterval:
         return median(seconds for _, seconds in self._steps) if self._steps else 0.0
 
     def take_over(self, failed_at: Collection[float]) -> None:
-        """Count the failures that were reported to previous leaders at the times `failed_at`."""
+        """Restore the job's failure count after a change of leader, from the failures' times."""
         self._failures = len(failed_at)
         self._since = min((self._since, *failed_at))
 
@@ -70,9 +73,10 @@ class SaveInterval:
             self._steps.append((report.step, report.at - report.started_at))
 
     def record_save(self, step: int, stall_seconds: float) -> None:
-        """Record the cost of the save of `step`, which has just finished.
+        """Record how much training time the just-finished checkpoint save of `step` has cost.
 
-        The save blocked training for `stall_seconds`, and overlapped with all later steps.
+        The save blocked training for `stall_seconds`. Its background write may also have slowed
+        every step since `step`.
         """
         usual = [seconds for at, seconds in self._steps if self._undisturbed_after < at <= step]
         overlapped = [seconds for at, seconds in self._steps if at > step]
@@ -90,7 +94,10 @@ class SaveInterval:
         return min(max(best, SHORTEST_SECONDS), LONGEST_SECONDS)
 
     def explain(self, now: float) -> tuple[float, str] | None:
-        """Return the interval and its reason, or None if it has hardly changed since last time."""
+        """Return the checkpoint interval in seconds, and an explanation of it for the log.
+
+        Returns None if the interval has hardly changed since it was last returned.
+        """
         seconds = self.seconds(now)
         if self._explained and 1 / REPORTED_CHANGE < seconds / self._explained < REPORTED_CHANGE:
             return None

@@ -259,7 +259,7 @@ class Saves:
         return [CleanCheckpoints(self._ignored | self._complete, frozenset(gone), before)]
 
     def clean_after(self, checkpoint: CheckpointId, member: Member) -> list[Effect]:
-        """Delete an abandoned save's files once all workers, including `member`, are done.
+        """Note that `member` has stopped writing an abandoned checkpoint. Delete it once all have.
 
         The caller must be sure that no worker saves that step again.
         """
@@ -276,13 +276,13 @@ class Saves:
     # Saves.
 
     def follow(self, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
-        """Record a new plan, whose workers (`placed`) write the shards of future checkpoints."""
+        """Record the latest of `plans`, and the workers (`placed`) that now write checkpoints."""
         self._generation, self._placed, self._plans = max(plans, default=0), placed, plans
         self._left_out = plans[self._generation].left_out if plans else ()
         self._history_since = max((n for n, plan in plans.items() if plan.rolls_back), default=0)
 
     def run(self) -> list[Effect]:
-        """Abandon the unfinished saves of earlier plans, once all workers run the latest plan."""
+        """Abandon the checkpoint saves that a recovery interrupted, once training has resumed."""
         if self._request is not None:
             self._retry = self._request.reason
             self._request = None
@@ -307,7 +307,7 @@ class Saves:
             self._begin(saved, now)
 
     def record_local_checkpoints(self, parts: Iterable[LocalCheckpoint]) -> list[Effect]:
-        """Record a node's local checkpoints. A save is complete once nodes have all its shards."""
+        """Record the checkpoint shards on local disks. A save is complete once all exist."""
         effects: list[Effect] = []
         for part in parts:
             save = self._under_way.get(part.checkpoint)
@@ -387,7 +387,7 @@ class Saves:
         return [*effects, self.ask(committed, due, now)]
 
     def ask(self, after: int, reason: str, now: float, *, last: bool = False) -> Effect:
-        """Request a save of a later step than `after`. With `last`, the job then ends."""
+        """Request a checkpoint of a step later than `after`. `last` marks the final save."""
         self._request = SaveRequested(self._generation, after, reason, last, now, self._tier)
         self._retry, self._last_at, self._request_is_left_out = None, now, False
         return Send(self._request)
@@ -442,7 +442,7 @@ class Saves:
             save.began_at += seconds
 
     def _begin(self, checkpoint: CheckpointId, now: float) -> bool:
-        """Mark a save as in progress. Return False if it has already ended."""
+        """Mark a checkpoint save as in progress. Return False if that save is already over."""
         if checkpoint in self._under_way:
             return True
         if checkpoint.generation != self._generation or not self._newest_over.precedes(checkpoint):
@@ -452,7 +452,7 @@ class Saves:
         return True
 
     def _settle_request(self, checkpoint: CheckpointId) -> None:
-        """Clear the pending save request if `checkpoint` was its result, saved or failed."""
+        """Clear the pending request for a checkpoint, once its save has succeeded or failed."""
         request = self._request
         if request is not None and (request.after < checkpoint.step or request.last):
             self._request = None

@@ -132,7 +132,10 @@ class Scaling:
         return self._store(ScaleState(request.id, wanted, request.reason, self._state.replicas))
 
     def record_failure(self, cause: str) -> list[Effect]:
-        """Count a failed plan at a new job size, and revert that size after repeated failures."""
+        """Count a failure that occurs after scaling, before any step at the new replica count.
+
+        After `ATTEMPTS` such failures, the job returns to its previous number of replicas.
+        """
         job, state, size = self._job, self._state, self._job.shape.replicas
         is_chosen = size > state.replicas or state.wanted == size < state.replicas
         if not is_chosen or self._planned_size != size or self._has_trained or job.ending:
@@ -147,7 +150,7 @@ class Scaling:
         return self._store(replace(back, returns_in=job.generation))
 
     def resize(self, now: float) -> None:
-        """Set the number of replicas for the next plan to the size that the job should have."""
+        """Update the job's number of data-parallel replicas before a reconfiguration."""
         job, replicas = self._job, self._target(now)
         if replicas != job.shape.replicas or replicas != self._planned_size:
             job.shape = dataclasses.replace(job.shape, replicas=replicas)
@@ -168,7 +171,7 @@ class Scaling:
         return []
 
     def settle(self) -> list[Effect]:
-        """Report that scaling is complete, once the job trains at its new size and placement."""
+        """Report that scaling is complete, once the job has committed a step on its new GPUs."""
         job, state = self._job, self._state
         is_packed = self._packed_for == (state.request, job.shape.replicas)
         if not (self._is_pending and is_packed and self._has_trained):
@@ -181,7 +184,7 @@ class Scaling:
     def hand_to(self, plan: Plan) -> Plan:
         """Return `plan` with the job's target number of replicas filled in.
 
-        If that number has changed, the plan's action and reason say so.
+        If that number has changed, the plan's `action` and `reason` fields report the resize.
         """
         job = self._job
         before, size = self._planned_size, job.shape.full_replicas
@@ -230,7 +233,7 @@ class Scaling:
 
     @property
     def is_resized(self) -> bool:
-        """Whether the job's size differs from that of the latest plan."""
+        """Whether the job's target replica count has changed since its latest plan was made."""
         return self._planned_size != self._job.shape.replicas
 
     @property
@@ -283,7 +286,7 @@ class Scaling:
         members.changes += 1
 
     def _choose_nodes(self, now: float) -> set[int]:
-        """Choose the nodes for the job's current size, and prefer their GPUs to all others."""
+        """Choose the nodes that the job keeps after scaling, and prefer their GPUs for ranks."""
         job = self._job
         kept = set(nodes_to_keep(self._usable(now), self._needed_devices))
         devices = sorted(self._devices, key=lambda device: device.node not in kept)

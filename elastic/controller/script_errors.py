@@ -22,8 +22,11 @@ from everstep.health.events import DeviceId
 
 @dataclass(slots=True)
 class ScriptError:
-    """A script's exception at one step, with the recovery generations and GPUs in which it
-    occurred."""
+    """An exception that the training script raised at one step, possibly several times.
+
+    `generations` numbers the launches of the ranks in which it occurred, and `devices` has the
+    GPUs.
+    """
 
     step: int
     text: str
@@ -35,9 +38,10 @@ class ScriptError:
 
 
 class ScriptErrors:
-    """The script errors since the job's start.
+    """The exceptions that the user's training script has raised since the job started.
 
-    `suspects` has the GPUs that spares should replace, because an error occurred only there.
+    If an exception keeps occurring on only one GPU, that GPU is added to `suspects` so that a spare
+    replaces it.
     """
 
     def __init__(self) -> None:
@@ -83,9 +87,9 @@ class ScriptErrors:
         self.suspects |= {device}
 
     def take_confirmed_suspects(self, committed: int) -> list[tuple[DeviceId, ScriptError]]:
-        """Return the suspected GPUs whose failed step has since succeeded on another GPU.
+        """Return the GPUs on which the script failed at a step that then succeeded on another GPU.
 
-        Each GPU is returned only once.
+        Each GPU is returned only once, together with its error.
         """
         found = [(device, e) for device, e in self._on_trial.items() if e.step <= committed]
         for device, _ in found:

@@ -1,4 +1,4 @@
-"""The wait of a job that lacks workers or nodes for its next plan. This module is pure."""
+"""Decides how long a recovery waits for missing workers or nodes. This module is pure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 
 class Shortage:
-    """The wait of `job` for new workers, or for the disks of missing nodes."""
+    """The logic that delays a recovery until new workers start or lost nodes return.
+
+    A lost node is worth waiting for if its local disk has shards of a newer checkpoint.
+    """
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -21,7 +24,7 @@ class Shortage:
         """The time at which the wait began. The next plan resets it."""
 
     def awaits_workers(self, now: float) -> bool:
-        """Return whether all of the job's workers are gone and others will be ready soon."""
+        """Return whether the job has lost all its training workers and should wait for new ones."""
         job = self._job
         alive = job.members.alive()
         if job.involved() & alive:
@@ -31,8 +34,8 @@ class Shortage:
     def may_get_workers(self, now: float, unannounced_seconds: float) -> bool:
         """Return whether a job with too few workers should wait for more and resume from disk.
 
-        Right after a failure, it may be unknown whether the GPU will get a new worker. The job
-        waits up to `unannounced_seconds` to find out.
+        Right after a worker fails, its node may not yet have reported whether it is starting a
+        replacement. The job waits up to `unannounced_seconds` for that report.
         """
         job = self._job
         if not job.saves.is_on or job.members.complete:

@@ -99,18 +99,22 @@ class SlowDevices:
         return entries
 
     def overdue(self, now: float) -> frozenset[DeviceId]:
-        """Return the GPUs that have been slow for long enough to be excluded."""
+        """Return the GPUs that have been slow for so long that the job may stop using them."""
         if self._seconds is None:
             return frozenset()
         return frozenset(d for d in self.slowness if now >= self._since[d] + self._seconds)
 
     def leave_out(self, devices: Collection[DeviceId], now: float) -> None:
-        """Exclude `devices` from the job for a while."""
+        """Exclude the slow GPUs in `devices` from training until they are due to be tried again."""
         for device in devices:
             self.left_out[device] = now + self._rest(device)
 
     def release(self, step: int, now: float) -> list[Effect]:
-        """Give the slow GPUs whose waiting time is over another chance."""
+        """Treat slow GPUs as healthy again, once they have been sidelined for long enough.
+
+        A GPU is sidelined if it is excluded from training, or if its speed cannot be compared with
+        any other GPU's.
+        """
         over = [device for device, until in self.left_out.items() if until <= now]
         if self._shape.split_batch_by is SplitBatchBy.SPEED:
             alone = (device for device in self.slowness if not self._found.has_peers(device))

@@ -23,10 +23,10 @@ from everstep.health.formatting import duration
 
 
 class SnapshotWrites:
-    """The snapshot writes into the directory `save`, each of which may take `timeout_seconds`.
+    """A tracker of the agents' writes of in-memory snapshots to the directory `save`.
 
-    `written` has the complete snapshots in that directory, and `problem` says why the last write
-    failed.
+    Each write may take `timeout_seconds`. `written` has the snapshots that were written completely,
+    and `problem` says why the last write failed.
     """
 
     def __init__(self, save: str, timeout_seconds: float) -> None:
@@ -50,7 +50,10 @@ class SnapshotWrites:
         ]
 
     def begin(self, state: State, now: float) -> list[Effect]:
-        """Tell agents to write an in-memory snapshot to disk, unless they already failed to."""
+        """Tell the nodes' agents to write an in-memory snapshot to disk.
+
+        A write that has already failed on the same nodes is not tried again.
+        """
         assert state.snapshot is not None
         writers, load = [], Counter[int]()
         for holders in state.holders:

@@ -37,7 +37,11 @@ def _refused(order: CheckUpdate, checked: Update) -> UpdateChecked:
 
 @dataclass(frozen=True, slots=True)
 class Staging:
-    """The trainer's hooks for training stages, whose contents are opaque to the controller."""
+    """The trainer's hooks through which the controller applies an `everstep update`.
+
+    The update changes the schedule of settings such as the data blend or the batch size. The
+    controller does not interpret that schedule.
+    """
 
     restaged: Callable[[CheckUpdate, Update], UpdateChecked] = _refused
     """A pure, fast function that recomputes a validated `everstep update` for the step at which it
@@ -60,10 +64,10 @@ class StageUpdates(Updates):
         return TOO_LATE if self._job.step_in_flight() >= self._job.shape.steps - 1 else ""
 
     def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
-        """Return `plan` with the training stages (the schedule of settings) that it must use.
+        """Return `plan` with the schedule of training settings that its workers must follow.
 
-        If the previous plan tried an `everstep update` and committed no step, that update is
-        reverted. `cause` says what interrupted it.
+        If the job was trying a schedule from `everstep update` and was interrupted before it
+        committed a step, it returns to the old schedule. `cause` describes the interruption.
         """
         entries = self.record_commit(max(self._job.commits.newest, plan.resume_step - 1))
         trial, passed = None, self._next_trial
@@ -95,5 +99,8 @@ class StageUpdates(Updates):
 
 
 def _keeps(plan: Plan) -> set[int]:
-    """Return the numbers of the earlier plans that computed the gradients that `plan` reuses."""
+    """Return the numbers of the earlier plans from which `plan` reuses accumulated gradients.
+
+    After a failure, healthy replicas may keep the gradients of the interrupted step.
+    """
     return {kept.generation for kept in plan.kept_gradients.kept} if plan.kept_gradients else set()

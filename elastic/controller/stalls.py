@@ -35,17 +35,19 @@ class Stalls:
         self._all_stalled_at: float | None = None
 
     def watch(self, generation: int) -> None:
-        """Start looking for deadlocks under plan `generation`, or stop looking if it is 0.
+        """Start looking for deadlocks among the ranks of plan number `generation`, or stop if 0.
 
-        Stalls that were already reported under that plan count too. After a store outage, reports
-        arrive in any order, so a stall may be reported before the workers report that their process
-        groups exist.
+        Nodes that have already reported being stuck under that plan count too. Such a report can
+        precede this call, because reports arrive in any order after a store outage.
         """
         self._watched = generation
         self._all_stalled_at = self.hang = None
 
     def record_stall(self, node: int, stall: Stalled | None) -> None:
-        """Record that all workers of `node` are waiting, or with None that they are not."""
+        """Record that all workers of `node` are stuck waiting for other ranks.
+
+        If `stall` is None, record that they are no longer stuck.
+        """
         if stall is not None:
             self._stalled[node] = stall
         else:
@@ -59,10 +61,11 @@ class Stalls:
     def cause(
         self, awaited: Iterable[Member], now: float, grace_seconds: float, names: bool = True
     ) -> str | None:
-        """Describe the deadlock of the `awaited` workers by its longest wait.
+        """Describe a deadlock of the `awaited` workers, naming the one that has waited longest.
 
-        Returns None if one of them may continue, or if all have waited for less than
-        `grace_seconds`. With `names`, the culprits are identified too.
+        Returns None if any of these workers is not stuck, or if they have all been stuck for less
+        than `grace_seconds`. With `names`, the description also names the ranks that caused the
+        deadlock.
         """
         longest = self._longest(awaited)
         if longest is None:
@@ -83,7 +86,7 @@ class Stalls:
         ) + (f"; {self.hang}" if self.hang else "")
 
     def _longest(self, awaited: Iterable[Member]) -> Stalled | None:
-        """Return the longest stall among the `awaited` workers, or None if any is not stalled."""
+        """Return the longest wait for other ranks among the `awaited` workers, if all are stuck."""
         if not self._watched or not self._stalled:
             return None
         stalls = []

@@ -114,7 +114,7 @@ class JobSnapshot:
 
     @property
     def generation(self) -> int:
-        """The number of the newest plan, even if it is only announced, or 0 before the first."""
+        """The number of the job's latest reconfiguration, even an unfinished one, or 0 if none."""
         planned = max(self.plans, default=0)
         return self.announced.generation if self.announced is not None else planned
 
@@ -200,7 +200,10 @@ def _committed(
 
 @dataclass(frozen=True, slots=True)
 class TakeOver:
-    """A new leader's first event. `journaled` identifies the existing journal entries."""
+    """The event that gives a newly elected leader the job's state from the store.
+
+    `journaled` identifies the entries that are already in the journal, so that none is repeated.
+    """
 
     recorded: JobSnapshot
     journaled: Journaled
@@ -378,10 +381,10 @@ def _missing_plan_entries(
 
 
 def newest_plan_entries(recorded: JobSnapshot, sizes: Sequence[AtomSizes]) -> list[JournalEntry]:
-    """Return the journal entries for the latest stored plan.
+    """Return the journal entries that describe the latest plan in the store.
 
-    `sizes` gives, for each pipeline stage, the size of the smallest shardable units, such as KV
-    groups.
+    `sizes` is needed to count the elements that resharding moves. For each pipeline stage, it gives
+    the size of the smallest shardable units, such as KV groups.
     """
     *earlier, plan = recorded.plans.values()
     answers = [answer for report in recorded.reports for answer in report.workers]

@@ -35,7 +35,7 @@ from everstep.elastic.protocol.topology import Member
 class Tiers(dict[Tier, Saves]):
     """The checkpoint saves of a job, by storage tier (shared or node-local).
 
-    `members` is asked which checkpoints are on the nodes' local disks.
+    `members` is the registry of the job's nodes, which lists the checkpoints on their local disks.
     """
 
     def __init__(
@@ -74,9 +74,10 @@ class Tiers(dict[Tier, Saves]):
         return tuple(chain.from_iterable(self._members.parts.values()))
 
     def discard_steps(self, generation: int, step: int) -> None:
-        """Invalidate the checkpoints from `step` on, because plan `generation` rolled back.
+        """Invalidate the checkpoints of `step` and later steps, after a rollback.
 
-        Only checkpoints saved under earlier plans are affected.
+        `generation` is the number of the recovery that rolled back. Checkpoints saved since that
+        recovery stay valid.
         """
         for saves in self.values():
             saves.discard_steps(generation, step)
@@ -97,16 +98,16 @@ class Tiers(dict[Tier, Saves]):
         ]
 
     def follow(self, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
-        """Record a new plan, whose workers (`placed`) write the shards of future checkpoints."""
+        """Record the latest of `plans`, and the workers (`placed`) that now write checkpoints."""
         for saves in self.values():
             saves.follow(plans, placed)
 
     def record(
         self, report: ShardWritten | Finalized | SaveFailed | SaveSkipped, now: float
     ) -> list[Effect]:
-        """Forward a worker's report about a save to the tier (shared or node-local) concerned.
+        """Pass a worker's report about a checkpoint to the tracker of shared or node-local saves.
 
-        That tier is also told whether the other tier has a save in progress.
+        The tracker is also told whether a save of the other kind is in progress.
         """
         is_busy = any(saves.is_under_way for tier, saves in self.items() if tier != report.tier)
         return self[report.tier].record(report, now, other_tier_is_busy=is_busy)

@@ -34,7 +34,7 @@ class Tuning:
         self._calibrated = 0
 
     def consolidate(self, now: float) -> list[Effect]:
-        """Reassign GPUs so that fewer replicas have a failed one, if that saves time overall.
+        """Reassign GPUs so that fewer replicas lack a GPU, if the speedup outweighs the cost.
 
         The cost is estimated as the duration of the last reconfiguration plus one step. The speedup
         is assumed to last until the job ends or until the next expected failure, which may undo it.
@@ -57,10 +57,11 @@ class Tuning:
         return job.announce(cause, False, now, consolidates=True)
 
     def calibrate(self, now: float) -> list[Effect]:
-        """Measure the replicas' speeds once per plan, and rebalance the batch if that pays off.
+        """Measure the replicas' speeds, and rebalance the global batch among them if that pays off.
 
-        A plan made during a batch size ramp may also gain from rebalancing, because such a plan
-        cannot postpone a slow replica's samples to a later step.
+        This is done once after each reconfiguration. Rebalancing may also help if the batch was
+        divided during a batch size ramp, when a slow replica's samples cannot be deferred to a
+        later step.
         """
         job, plan = self._job, self._job.plan
         if (

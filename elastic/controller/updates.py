@@ -72,8 +72,8 @@ class Updates(ABC):
     def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
         """Return `plan` with the training command or the schedule of settings that it must use.
 
-        If the previous plan tried an `everstep update` and committed no step, that update is
-        reverted. `cause` says what interrupted it.
+        If the job was trying a change from `everstep update` and was interrupted before it
+        committed a step, the change is reverted. `cause` describes the interruption.
         """
 
     # The check.
@@ -171,7 +171,10 @@ class Updates(ABC):
         self._failure = self._failure or (reason, traceback)
 
     def record_commit(self, step: int) -> list[Effect]:
-        """Record that `step` is committed, which may make a tried `everstep update` permanent."""
+        """Record that `step` is committed.
+
+        A change from `everstep update` becomes permanent with the first step committed under it.
+        """
         plan = self._trial
         if plan is None or step < plan.resume_step:
             return []
@@ -181,9 +184,9 @@ class Updates(ABC):
     def _with_trial(
         self, plan: Plan, trial: Update | None, cause: str
     ) -> tuple[Plan, list[Effect]]:
-        """Return `plan` with the current `everstep update` and the new one to try (`trial`).
+        """Return `plan` with the `everstep update` in effect, and with a new one (`trial`) to try.
 
-        If the previous plan tried an update and committed no step, that update is reverted.
+        If the job was trying another update and committed no step with it, that update is reverted.
         """
         entries: list[Effect] = []
         if self._trial is not None:
@@ -201,10 +204,10 @@ class Updates(ABC):
 
     @property
     def _next_trial(self) -> Update | None:
-        """The validated `everstep update` that the next plan should try, if any.
+        """The validated change from `everstep update` that the job should try next, if any.
 
-        An update is tried only if the ranks were paused for it, and not if a failure stopped them.
-        After a failure, the training state may have only one copy until the next commit.
+        A change is tried only if the ranks were paused for it, and not if a failure stopped them.
+        After a failure, the training state may have no backup until the next step is committed.
         """
         job = self._job
         is_clean = self._paused_in == job.generation and job.ending is None
@@ -237,7 +240,10 @@ class Updates(ABC):
 
 
 def _commands(plan: Plan) -> Plan | SnapshotPlan:
-    """Return the object in `plan` that has the `update` and `trial` fields of `everstep update`."""
+    """Return the object in which `plan` stores the changes from `everstep update`.
+
+    That is `plan.snapshots` on Megatron's loop, and the plan itself on everstep's loop.
+    """
     return plan.snapshots or plan
 
 

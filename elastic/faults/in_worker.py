@@ -57,9 +57,9 @@ class InjectedFault(RuntimeError):
 
 
 class FaultHook:
-    """The faults still to inject in one worker and its checkpoint writer. It is thread-safe.
+    """A thread-safe injector of test faults into one worker and its checkpoint writer process.
 
-    `announce` is called with the fault, the step and the phase before the fault is injected.
+    Before a fault is injected, `announce` is called with the fault, the step and the phase.
     """
 
     def __init__(
@@ -114,10 +114,11 @@ class FaultHook:
         moment: SaveMoment = SaveMoment.STAGING,
         run: int = 1,
     ) -> Fault | None:
-        """Return the fault that is due in the process at `coordinate` in this step and phase.
+        """Return the fault to inject in this step and phase into the rank at `coordinate`, if any.
 
-        In a recovery, `step` is the step at which training resumes. In a save, it is the saved
-        step. `run` counts the runs of the step, which is rerun after a numerical fault.
+        During a recovery, `step` is the step at which training resumes. During a checkpoint save,
+        it is the step being saved. `run` is 1 for a step's first execution, and higher when the
+        step is rerun after a numerical fault.
         """
         waits = phase in WAITING_PHASES
         for fault in self._faults:
@@ -157,10 +158,10 @@ class FaultHook:
         return fault
 
     def follow_node(self, fired: int, step: int) -> None:
-        """Fail this worker too, after an injected whole-node failure has fired in another one.
+        """Fail this worker too, once an injected whole-node failure has hit another local worker.
 
-        This worker might never reach the point at which the fault is due, because it may be waiting
-        for the failed worker.
+        This worker might otherwise never reach the point at which the fault is due, because it may
+        be waiting for the failed worker.
         """
         here = NodeTarget(self._node)
         for fault in self._faults:
@@ -189,7 +190,10 @@ class FaultHook:
     def take(
         self, kinds: Collection[FaultInjection], coordinate: Coordinate, step: int, now: float
     ) -> Fault | None:
-        """Report and return a due fault of one of these `kinds`, which the caller injects."""
+        """Return a fault of one of these `kinds` that is due now, for the caller to inject.
+
+        The fault is reported as fired.
+        """
         return self._take(
             step,
             FaultPhase.FORWARD,
@@ -202,9 +206,10 @@ class FaultHook:
         )
 
     def factors(self, step: int, samples: Collection[int]) -> dict[int, float]:
-        """Return the loss multiplier of each of a step's `samples` that a fault makes bad.
+        """Return the factor by which injected faults multiply the loss of each targeted sample.
 
-        A bad sample stays bad on any worker. This worker announces each such fault once.
+        `samples` are this worker's samples in `step`. Such a fault affects its samples on whichever
+        worker computes them. This worker reports each of these faults once.
         """
         factors: dict[int, float] = {}
         for fault in self._faults:

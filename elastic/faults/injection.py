@@ -1,7 +1,8 @@
-"""Faults for a running job, which wait in its run directory until the leader takes them.
+"""Submits faults to inject into a running job, as files in the job's run directory.
 
-Each fault is a faults file with one entry, named by the fault's number. After the leader has taken
-it, the file stays under another name, so no number is used twice.
+Each file is named by its fault's number, and has the format of a faults file with one entry. After
+the leading controller has read a file, it keeps the file under another name, so no number is used
+twice.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ class PrivateNetwork:
         _ip(f"link set node{node} down")
 
     def join(self, node: int) -> None:
-        """Connect `node` again."""
+        """Reconnect `node` to the virtual network after a simulated partition."""
         _ip(f"link set node{node} up")
 
     def close(self) -> None:

@@ -249,7 +249,7 @@ class NodeTarget:
 
 @validated(frozen=True, slots=True, config=NO_OTHERS)
 class SampleTarget:
-    """A fault's target that is some samples of the global batch, which are bad on any GPU."""
+    """The samples of a global batch that an injected fault corrupts, on whichever GPU they run."""
 
     samples: Annotated[
         tuple[Whole, ...],
@@ -384,7 +384,7 @@ class Fault:
 
     @property
     def may_hold_device(self) -> bool:
-        """Whether the fault may keep a GPU slow or out of the job until it is healed."""
+        """Whether the injected fault may slow down or disable a GPU until the fault is cleared."""
         if self.heal_at_step == 0:
             return False
         if isinstance(self.target, ComponentTarget):
@@ -401,7 +401,7 @@ class Fault:
 
     @property
     def moment(self) -> SaveMoment:
-        """The part of a save in which the fault fires, if it fires in a save."""
+        """The stage of a checkpoint save at which the fault is injected, if it targets a save."""
         if self.kind in DAMAGES:
             return SaveMoment.FINALIZED
         by_default = SaveMoment.WRITING if self.targets_writer else SaveMoment.STAGING

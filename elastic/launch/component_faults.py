@@ -57,7 +57,10 @@ class _Healing:
 
 
 def launcher_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
-    """Return the faults that the launcher injects."""
+    """Return the faults that target a controller, an agent, etcd, the network or the whole job.
+
+    The launcher process injects these faults, and the workers inject all others.
+    """
     return tuple(
         fault
         for fault in faults

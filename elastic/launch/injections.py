@@ -23,7 +23,8 @@ LOOK_SECONDS = 0.5
 async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> AsyncIterator[None]:
     """Forward injected faults and user requests from the run directory to the store.
 
-    Forwarding runs for the duration of the `with` block, but only while `leads` returns True.
+    Forwarding runs during the `with` block, but only while this process is the job's leader, which
+    the function `leads` reports.
     """
 
     def look() -> tuple[list[NewFault], list[tuple[Path, HandedIn]]]:

@@ -59,9 +59,9 @@ def drain_requests(
     all_known: bool = True,
     manager: DrainSource = DrainSource.KUBERNETES,
 ) -> Iterator[DrainRequested]:
-    """Yield the updates that bring the job's drain requests in line with the nodes' `states`.
+    """Yield the drain requests to make or withdraw, given the Kubernetes nodes' `states`.
 
-    `kube_nodes` maps each node with an agent to its Kubernetes node, and `asked` has the current
+    `kube_nodes` maps the job's node numbers to Kubernetes node names, and `asked` has the current
     request for each node. A request is withdrawn only if the states of all Kubernetes nodes are
     known. Requests that did not come from the cluster manager `manager` are left alone.
     """
@@ -227,7 +227,7 @@ class KubeNodes:
             await self._look_at_pods()
 
     async def _look_at_pods(self) -> None:
-        """Report why nodes have no agent, once for each reason."""
+        """Ask Kubernetes why the pods of missing nodes do not run, and report each reason once."""
         missing = self._nodes - self._kube_nodes.keys()
         self._look_at = asyncio.get_running_loop().time() + (LOOK_SECONDS if missing else math.inf)
         if not missing or self._settings.pods is None:

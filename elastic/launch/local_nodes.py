@@ -15,7 +15,7 @@ from everstep.elastic.store.port import Store
 
 
 async def follow_size(run: RunSpec, store: Store, switch: Callable[[int, bool], None]) -> None:
-    """Switch nodes on when a larger size is requested, and off when the job has freed them.
+    """Start simulated nodes when the job is scaled up, and stop those that scaling has freed.
 
     Runs until canceled.
     """
@@ -49,7 +49,11 @@ class LocalNode:
         self.switch(is_on)
 
     def switch(self, on: bool) -> None:
-        """Start an agent once the previous one has left, or drain the current agent if not `on`."""
+        """Turn this simulated node on or off.
+
+        Turning it off drains its agent. Turning it on starts a new agent once the old one has
+        exited.
+        """
         self._is_on.set() if on else self._is_on.clear()
         if not on and self._agent is not None:
             self._agent.drain()

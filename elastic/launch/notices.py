@@ -20,7 +20,10 @@ from everstep.elastic.store.port import Store
 
 
 class NoticeSender:
-    """The journal listener of a leader that runs as a separate process."""
+    """Tells the launcher, through the store, when the leader cannot write the run's files.
+
+    This class is used when the leading controller runs in a separate process.
+    """
 
     def __init__(self, store: Store, job: str) -> None:
         self._store = store

@@ -17,7 +17,10 @@ from everstep.elastic.store.port import Store
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """The resumption of the run `earlier`, with the journal `entry` that records it."""
+    """The information needed to resume a job from an earlier run.
+
+    `earlier` describes that run, and `entry` is the journal entry that records the restart.
+    """
 
     earlier: EarlierRun
     entry: RestartEntry

@@ -120,7 +120,7 @@ async def owned(owners: list[Owner], notify: Notify) -> AsyncIterator[None]:
 
 
 async def _first(store: Store, key: str, mine: str) -> str:
-    """Write `mine` unless `key` exists, and return the value that the first process wrote."""
+    """Write the value `mine` to the store unless `key` exists, and return the stored value."""
     with suppress(AlreadyExists):
         await store.create(key, mine.encode())
     return (await store.get(key) or mine.encode()).decode()

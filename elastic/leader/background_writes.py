@@ -36,9 +36,9 @@ END_SECONDS = 10.0
 
 
 class BackgroundWrites:
-    """The background writes of a run's journal and step log.
+    """A writer that appends to a run's event log (journal) and step log in the background.
 
-    `now` is the job's clock, which dates the journal entries.
+    `now` returns the time on the job's clock, for the timestamps of journal entries.
     """
 
     def __init__(self, recorder: Recorder, now: Callable[[], float]) -> None:

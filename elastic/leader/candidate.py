@@ -75,7 +75,7 @@ class Candidate:
         self._term: Term | None = None
 
     def stop(self, request: StopRequested) -> None:
-        """End the job, now or as soon as this candidate leads it."""
+        """End the job now if this controller is the leader, or else as soon as it is elected."""
         self._stop = request
         if self._term is not None:
             self._term.enqueue(self._stop)

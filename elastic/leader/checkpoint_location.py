@@ -83,7 +83,7 @@ class LocationKeeper:
         self._is_failing = False
 
     def clean(self, order: CleanCheckpoints) -> None:
-        """Schedule the checkpoint removals in `order`, along with unfinished earlier ones."""
+        """Schedule the deletion of old checkpoints, in addition to any deletions still pending."""
         if self._order is not None and not self._done.is_set():
             order = replace(order, surplus=order.surplus | self._order.surplus)
         self._order = order

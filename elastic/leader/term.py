@@ -273,7 +273,7 @@ class Term:
 
     @property
     def _written(self) -> int:
-        """The store revision up to which all reports are in the run's files."""
+        """The store revision up to which all workers' reports are copied to the run's log files."""
         waits_since = self._recorder.waits_since
         return self._handled if waits_since is None else min(self._handled, waits_since - 1)
 
