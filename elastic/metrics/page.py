@@ -68,10 +68,10 @@ class JobFeed(threading.Thread):
 
 
 class ProcessPage:
-    """The metrics and the readiness that one process serves.
+    """The Prometheus metrics and the readiness status that one process serves over HTTP.
 
-    `now` is the job's clock, and `is_over` says whether the job has ended. `leads` says whether
-    this process leads the job whose files `feed` reads.
+    `now` is the job's clock, and `is_over` says whether the job has ended. `feed` reads the job's
+    metrics from the run directory. `leads` says whether this process is the active controller.
     """
 
     def __init__(

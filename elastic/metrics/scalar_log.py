@@ -36,7 +36,10 @@ _log = logging.getLogger(__name__)
 
 
 class ScalarLog(threading.Thread):
-    """A thread that logs a run's scalars to `tool` whenever this process `leads` the job."""
+    """A thread that logs a run's scalars to TensorBoard or W&B, as `tool` selects.
+
+    The thread logs only while `leads` says that this process is the active controller.
+    """
 
     def __init__(self, tool: str, run_dir: Path, leads: Callable[[], bool]) -> None:
         super().__init__(name=tool, daemon=True)

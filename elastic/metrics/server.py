@@ -42,7 +42,7 @@ class Page(Protocol):
 
 
 class MetricsServer:
-    """A server for a `Page` on `port`. Creating it raises OSError if it cannot listen there."""
+    """The HTTP server for a process's metrics. Raises OSError if it cannot listen on `port`."""
 
     def __init__(self, config: MetricsConfig, port: int, page: Page) -> None:
         registry = CollectorRegistry(auto_describe=False)
@@ -101,9 +101,9 @@ class MetricsServer:
 
 
 class _Readers:
-    """The times of the last few scrapes, by client address.
+    """The times of the last few Prometheus scrapes by each client, for predicting its next scrape.
 
-    A late scrape shortens the next interval, so the longest recent interval counts.
+    The prediction uses the longest recent interval, because a late scrape shortens the next one.
     """
 
     def __init__(self) -> None:
@@ -123,7 +123,10 @@ class _Readers:
             self._changed.notify_all()
 
     def wait_for_all(self) -> None:
-        """Wait for a new scrape by each client that has scraped twice and is not long overdue."""
+        """Wait until each regular Prometheus scraper has read the metrics once more.
+
+        A client is regular if it has scraped at least twice. One that is long overdue is ignored.
+        """
         began = time.monotonic()
         with self._changed:
             while due := [
@@ -147,7 +150,7 @@ class _Certificate:
         context.load_cert_chain(*self._files)
 
     def refresh(self) -> None:
-        """Reload the certificate and the key if they changed, unless they do not match yet."""
+        """Reload the TLS certificate and key if their files changed and form a valid pair."""
         try:
             contents = [path.read_bytes() for path in self._files]
             if contents != self._contents:

@@ -86,10 +86,11 @@ def apportion(
 def best_step(
     fewest: int, most: int, costs: Mapping[float, int], pipeline: Pipeline = NO_PIPELINE
 ) -> Step | None:
-    """Return the batch size from `fewest` to `most` with the highest throughput, and its step time.
+    """Return the global batch size with the highest throughput, and its step time.
 
-    Ties go to the largest batch. `costs` counts the replicas by their time per sample. Returns None
-    if there are no replicas, or more replicas than samples.
+    Sizes from `fewest` to `most` are tried, and ties go to the largest. `costs` maps a time per
+    sample to the number of replicas that take that long. Returns None if there are no replicas, or
+    more replicas than samples.
     """
     replicas = sum(costs.values())
     if not 0 < replicas <= most:
@@ -105,12 +106,15 @@ def best_step(
 def _handed_out(
     first: int, costs: Mapping[float, int], least: int, pipeline: Pipeline
 ) -> Iterator[tuple[Step, Mapping[float, int], Collection[float]]]:
-    """Grow a batch sample by sample, and yield each batch size from `first` on with its split.
+    """Yield the best split among the replicas for growing global batch sizes, from `first` on.
 
-    Each sample goes to the replica that would finish it first, and replicas that tie get one each.
-    `costs` counts the replicas by their time per sample. Each item has the step's size and
-    duration, the local batch size for each time per sample, and the times per sample of the
-    replicas that got the latest samples.
+    Each added sample goes to the replica that would finish it first, and replicas that tie get one
+    each. Equally fast replicas are treated as one class, identified by their time per sample.
+    `costs` has the number of replicas in each class. Each item is a tuple of:
+
+    - the size and duration of the step,
+    - the local batch size of each class,
+    - the classes that got the latest samples.
     """
     # Skip ahead, as the samples that are done by a given moment are always assigned first. By this
     # moment most of `first` are done, but never more, because max(least, floor(x)) <= least + x.
@@ -159,11 +163,12 @@ def split_reason(
 def sample_costs(
     shape: JobShape, layout: ParallelLayout, speeds: Mapping[int, ReplicaSpeed]
 ) -> tuple[float, ...]:
-    """Return the time per sample by which the batch is split, for each replica or CP group.
+    """Return each replica's or CP group's time per sample, which determines its local batch size.
 
-    The unit depends on `split_batch_by`. If the job splits by speed, the time is the measured
-    seconds, scaled to the current TP degree. A replica without a measurement gets the median speed
-    of the others. If no replica has a measurement, the TP degree decides.
+    The unit depends on the setting `split_batch_by`. If the job splits by speed, the time is the
+    measured seconds, scaled to the current TP degree. A replica without a measurement gets the
+    median speed of the others. If no replica has a measurement, the time is estimated from the TP
+    degree.
     """
     if shape.ep_groups is not None:
         costs = group_costs(shape, ((r.replica, r.degree, 1) for r in layout.replicas))
@@ -176,9 +181,9 @@ def sample_costs(
 
 
 def seconds_per_work(shape: JobShape, speeds: Mapping[int, ReplicaSpeed]) -> dict[int, float]:
-    """Return the seconds that each measured replica takes per unit of estimated work.
+    """Return each replica's measured time per sample, divided by the estimated work per sample.
 
-    The result is empty unless the job splits its batch by speed.
+    The result is empty unless the job sizes its local batches by measured speed.
     """
     if shape.split_batch_by is not SplitBatchBy.SPEED:
         return {}

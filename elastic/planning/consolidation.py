@@ -55,9 +55,9 @@ def consolidate(
 ) -> Consolidation | None:
     """Concentrate the lost GPUs in fewer replicas, by swapping TP groups between replicas.
 
-    The replicas must have all the workers of their plan. Returns None if the swaps gain less than
-    `least_gain` of one replica's throughput or do not fit into memory. Also returns None for a job
-    with EP groups, whose experts would have to move too.
+    No worker may have been lost since the latest plan. Returns None if the swaps do not fit into
+    memory, or gain less than the fraction `least_gain` of one replica's throughput. Also returns
+    None with expert parallelism, because the experts would have to move too.
     """
     held = {r: left.held_slots for r, left in available.incomplete.items() if left.row}
     if shape.stages == 1 or len(held) < 2 or shape.ep_groups:
@@ -117,14 +117,14 @@ def _groups(
 
 
 def _with_more(slots: Sequence[int], degree: int, tensor: int) -> tuple[int, ...]:
-    """Return `degree` TP ranks: those in `slots`, filled up with the lowest-numbered others."""
+    """Extend the TP ranks in `slots` to `degree` ranks, by adding the lowest unused ones."""
     return tuple(sorted(sorted(range(tensor), key=lambda slot: slot not in slots)[:degree]))
 
 
 def _traded(groups: Mapping[int, _Group], degrees: Mapping[int, int]) -> dict[int, _Group]:
-    """Swap the TP groups of one stage until each has enough workers for its replica's TP degree.
+    """Swap one pipeline stage's TP groups between replicas until each replica has enough workers.
 
-    `degrees` must be in ascending order.
+    `degrees` has the TP degree that each replica must reach, and must be in ascending order.
     """
     traded, order = dict(groups), list(degrees)
     for replica in reversed(order):
@@ -136,7 +136,7 @@ def _traded(groups: Mapping[int, _Group], degrees: Mapping[int, int]) -> dict[in
 
 
 def _seated(group: _Group, replica: int, stage: int, slots: Sequence[int]) -> Iterator[Assignment]:
-    """Assign a worker of the TP group to each TP slot. A worker keeps its slot if possible."""
+    """Assign a TP group's workers to the TP ranks `slots`, keeping their old ranks if possible."""
     own = {place.slot: member for place, member in group.holders}
     others = iter((*(member for slot, member in own.items() if slot not in slots), *group.idle))
     for slot in slots:

@@ -63,7 +63,7 @@ def _ep_group_costs(
 
 
 def by_replica(shape: JobShape, layout: ParallelLayout, shares: Sequence[int]) -> tuple[int, ...]:
-    """Divide the local batch of each CP group among its replicas, as a plan records it."""
+    """Divide each CP group's batch size evenly among its replicas, to get a size per replica."""
     if shape.ep_groups is None:
         return tuple(shares)
     groups = together(layout.replicas, shape.ep_groups.context).values()

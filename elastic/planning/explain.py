@@ -116,7 +116,7 @@ def _arrival(place: Coordinate, device: DeviceId, old: Coordinate | None) -> str
 
 
 def few(parts: Iterable[str]) -> Iterator[str]:
-    """Yield the first `FEW` items of a list in a message, and then the number of the others."""
+    """Shorten a list for a message: yield its first `FEW` items, and then "N more like this"."""
     every = list(parts)
     yield from every[:FEW]
     if more := every[FEW:]:

@@ -97,8 +97,8 @@ class Forecast:
     """The predicted effect of a failure: the plans before and after it, and the resharding traffic.
 
     Traffic is counted in parameters. `transfers` has the traffic between each pair of TP ranks, the
-    largest first. `least` counts the parameters that the failed workers owned in the replicas that
-    continue. That is a lower bound on the traffic, unless a TP rank moves to another replica.
+    largest first. `least` counts the parameters that were on the failed GPUs, except in replicas
+    that are dropped. At least that many must be sent, unless a TP rank moves to another replica.
     """
 
     shape: JobShape
@@ -270,7 +270,10 @@ def _next_plan(shape: JobShape, situation: Situation) -> Plan | NoPlan:
 
 
 def absorbing_batch(shape: JobShape, plan: Plan) -> int:
-    """Return the largest global batch at which `plan` keeps the healthy job's step time."""
+    """Return the largest global batch that `plan` can run without a slower step than normal.
+
+    Normal is the step time with no GPU lost. The result is at most the configured global batch.
+    """
     model = throughput_model(shape, {})
     time = shape.global_batch_size / model.full_rate * (1 + 1e-12)
     costs = model.costs_in_order(model.kind(e.replica, e.degree) for e in plan.layout.replicas)

@@ -39,11 +39,11 @@ def fewest_replicas(shape: JobShape) -> int:
 class Regrouping:
     """A search for the replicas that can run at the full TP degree with the available workers.
 
-    Replicas are chosen in groups that must run together, such as an expert-parallel group. Groups
-    that run in `before`, the latest plan's placement, are preferred, starting with those that lost
-    the fewest workers. With `intact_first`, a group that has all its workers is preferred in the
-    same way even if it was not running. The attribute `intact` counts the groups that have all
-    their workers.
+    Replicas are chosen in groups that must run together, such as an expert-parallel group. The
+    search prefers the groups that ran under the latest plan (`before`), starting with those that
+    lost the fewest workers. With `intact_first`, it equally prefers groups that were not running
+    but have all their workers. The attribute `intact` counts the groups that have all their
+    workers.
     """
 
     def __init__(
@@ -117,9 +117,10 @@ class Regrouping:
         return placement.rows if placement else None
 
     def left_by(self, whole: Mapping[int, Row]) -> tuple[set[Member], list[Assignment]]:
-        """Return the workers that are left over once the full-TP replicas in `whole` are formed.
+        """Return the workers that the full-TP replicas (`whole`) do not use.
 
-        Also returns the positions of the leftover workers that belong to a replica outside `whole`.
+        The second result has the unused workers that remain from the other replicas, each with its
+        position (replica, pipeline stage, TP rank).
         """
         changed = [replica for replica, row in self._rows.items() if whole.get(replica) != row]
         free = self._spares.union(m for replica in changed for _, m in self._rows[replica])
@@ -145,9 +146,9 @@ class Regrouping:
 def _survivors(
     shape: JobShape, before: Mapping[int, Row], workers: Workers, homes: Devices
 ) -> Iterator[tuple[int, Row]]:
-    """Yield each replica with the workers that are available on the GPUs that it last ran on.
+    """Yield each replica's index with the workers that are still available on its previous GPUs.
 
-    A rank that had no GPU gets the worker on its default GPU, if that is free.
+    A rank that was vacant gets the worker on its default GPU, unless another rank uses that GPU.
     """
     ready = set(workers.values())
     # A job may have a hundred thousand ranks, so the loops over all of them run in C.
@@ -168,9 +169,10 @@ def _survivors(
 def _vacant_homes(
     shape: JobShape, replica: int, devices: Devices, homes: Devices
 ) -> Iterator[tuple[Coordinate, DeviceId]]:
-    """Yield each of a replica's ranks that has no GPU in `devices`, with its default GPU.
+    """Yield each vacant rank of a replica, with the GPU that the rank has when nothing has failed.
 
-    A TP group is skipped if it has moved to another node and must stay on a single node.
+    `devices` has the GPUs of the ranks that are filled. If TP groups must not span nodes, a group
+    that has moved to another node is skipped.
     """
     for stage in range(shape.stages):
         places = [Coordinate(replica, stage, slot) for slot in range(shape.tensor)]

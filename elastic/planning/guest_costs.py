@@ -131,7 +131,10 @@ def _guest(model: MegatronModel, stages: int, size: GuestSize) -> tuple[float, P
 
 
 def _copies(shape: JobShape, model: MegatronModel, whole: int) -> Parameters:
-    """Return the copies of each dense and each expert parameter in `whole` full-TP replicas."""
+    """Return how many ranks hold each dense parameter, and how many hold each expert parameter.
+
+    `whole` is the number of replicas at full TP. Other replicas are not counted.
+    """
     sizes = model.sizes
     return Parameters(whole, whole * shape.tensor / (sizes.expert_parallel * sizes.expert_tensor))
 

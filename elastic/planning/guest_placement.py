@@ -73,7 +73,8 @@ class Leftovers:
     ) -> list[Allotment]:
         """Reserve workers so that each group of replicas in `groups` runs at a reduced TP degree.
 
-        Each group gets the first of `sizes` for which there are enough workers.
+        `sizes` lists the allowed (replica count, TP degree) pairs. Each group gets the first pair
+        for which there are enough workers.
         """
         shape, pools, result = self._shape, self._pools.copy(), list[Allotment]()
         own = {g: sum(len(self._rows[r]) for r in self._replicas(g)) for g in groups}
@@ -128,10 +129,10 @@ class Leftovers:
         return groups >= size.replicas * self._shape.stages
 
     def _take(self, group: int, size: GuestSize, pools: Counter[int]) -> Allotment:
-        """Reserve workers for a group of reduced-TP replicas, and subtract them from `pools`.
+        """Reserve workers for one group of reduced-TP replicas, such as an expert-parallel group.
 
-        `pools` counts the free workers per node, or in the whole cluster. The replicas of `group`
-        that have the most surviving workers are the ones that run.
+        `pools` counts the free workers per node, or in the whole cluster, and is updated. If only
+        some replicas of the group can run, those with the most surviving workers are chosen.
         """
         fullest = sorted(self._replicas(group), key=lambda replica: -len(self._rows[replica]))
         replicas = tuple(sorted(fullest[: size.replicas]))
@@ -161,7 +162,7 @@ class Leftovers:
     def _fill(
         self, pools: Mapping[Coordinate, int], placed: Mapping[Coordinate, Member]
     ) -> Iterator[tuple[Coordinate, Member]]:
-        """Yield a worker for each rank that lacks one, from a node of its TP group if possible."""
+        """Assign an idle worker to each vacant rank, preferably on its TP group's node."""
         idle: defaultdict[int, list[Member]] = defaultdict(list)
         for member in sorted(set(self._free).difference(placed.values()), reverse=True):
             idle[member.device.node].append(member)

@@ -87,7 +87,7 @@ class PlacementRules:
 
     @property
     def element(self) -> ElementBytes:
-        """The bytes that one parameter takes in GPU memory, and in a transfer (`part_bytes`)."""
+        """The bytes that one parameter takes in GPU memory, and when it is sent in resharding."""
         held = self.element_bytes, self.guest_bytes, self.expert_bytes
         return ElementBytes(0, self.part_bytes, *held, self.frozen_bytes)
 
@@ -231,9 +231,9 @@ class JobShape:
 
     @property
     def full_replicas(self) -> int:
-        """The number of replicas that the job has when no GPU is missing, for `Plan.full_replicas`.
+        """The job's number of replicas when no GPU is missing, as a plan records it.
 
-        The value is 0 if that number is also the job's initial and largest size.
+        The value is 0 if the job also started with that number and cannot grow beyond it.
         """
         first = self.scaling.first if self.scaling else self.replicas
         return 0 if first == self.replicas == self.most_replicas else self.replicas
@@ -245,7 +245,10 @@ class JobShape:
 
     @property
     def stage_works(self) -> tuple[AtomSizes, ...]:
-        """The multiplications per token in each pipeline stage: `works`, or its default."""
+        """The multiplications per token in each pipeline stage.
+
+        If the field `works` is empty, each TP-sharded parameter counts as one multiplication.
+        """
         return self.works or tuple(replace(sizes, replicated=0) for sizes in self.sizes)
 
     def copies_in(self, replicas: Iterable[int]) -> int:
@@ -273,10 +276,10 @@ class JobShape:
         return self.global_batch_size - left * is_reduced
 
     def from_step(self, step: int) -> JobShape:
-        """Return this job description, with `batch_tolerance` set to 0 if `step` is in the ramp-up.
+        """Return the job description for `step`, which forbids smaller batches during the ramp-up.
 
-        During a batch size ramp-up, a step's samples are spread over the positions of a full global
-        batch, so the batch cannot shrink further.
+        During a batch size ramp-up, a step's samples are already a subset of a full global batch.
+        The batch cannot shrink further, so `batch_tolerance` is set to 0.
         """
         return replace(self, batch_tolerance=0.0) if step < self.ramp[0] else self
 

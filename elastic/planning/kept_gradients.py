@@ -48,8 +48,9 @@ def plan_kept_gradients(
 ) -> KeptGradients | None:
     """Decide which gradients of an interrupted step to reuse, and who computes the other samples.
 
-    `layout` and `rows` belong to the new plan. Returns None if no gradients are reused and the step
-    has `batch` samples, like all later steps.
+    `layout`, `rows` and `batch` are the new plan's shards, workers and global batch size. Returns
+    None if the step can run like any other, because no gradients are reused and its batch size is
+    `batch`.
     """
     if state.source is None:
         return None
@@ -73,10 +74,11 @@ def kept_gradients(
     answers: Answers,
     history: Mapping[int, Plan],
 ) -> tuple[Kept, ...]:
-    """Return the gradients of the interrupted `step` that replicas can reuse, in layout order.
+    """Return the gradients of the interrupted `step` that replicas can reuse, ordered by replica.
 
-    `rows` has the replicas' workers. `source` is the plan whose layout the state has, and `history`
-    has the run's plans by generation.
+    `layout` and `rows` have the shards and the workers of each replica in the new plan. `source` is
+    the earlier plan for which the training state is currently sharded. `history` has all of the
+    run's plans by number.
     """
     claims = {
         answer.member: held.kept
@@ -116,7 +118,7 @@ def _samples(plan: Plan, step: int) -> dict[int, tuple[Range, ...]]:
 
 
 def _counts(held: StepProgress, step: int, source: Plan) -> bool:
-    """Return whether a worker's last finished step is `step - 1`, with shards from `source`."""
+    """Return whether a worker's next step is `step`, and it has the plan `source`'s shards."""
     layouts = (held.layout_generation, held.pending_generation)
     return held.committed == step - 1 and source.generation in layouts
 

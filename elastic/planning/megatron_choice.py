@@ -120,7 +120,7 @@ def choose_replicas(
 
 
 def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -> bool:
-    """Return whether `choice` gains enough to restart all ranks of the `present` plan."""
+    """Return whether a new assignment of workers (`choice`) gains enough to restart all ranks."""
     if rules_of(shape).modules:
         preference = partial(module_choice.preference, shape)
         return preference(choice.placement.rows) > preference(present.rows)
@@ -174,10 +174,11 @@ def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iter
 def _affordable(
     shape: JobShape, whole: int, guests: Sequence[Allotment]
 ) -> Iterator[Sequence[Allotment]]:
-    """Yield the selections of reduced-TP replicas worth trying: ever longer prefixes of `guests`.
+    """Yield the sets of reduced-TP replicas to try: the first of `guests`, the first two, etc.
 
-    A prefix is skipped if the full-TP replicas lack the memory to exchange weights and gradients
-    with it. With `keeps_every_guest`, only the longest remaining prefix is yielded.
+    A set is skipped if the full-TP replicas lack the memory to exchange weights and gradients with
+    it. If the job always keeps its reduced-TP replicas (`keeps_every_guest`), only the largest set
+    that fits is yielded.
     """
     numbers = [n for n in range(1, len(guests) + 1) if not whole_memory_problem(shape, whole, n)]
     if rules_of(shape).keeps_every_guest:

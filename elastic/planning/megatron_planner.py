@@ -73,7 +73,7 @@ class State:
 
 
 def states_in_memory(memory: Mapping[int, Iterable[HeldSnapshot]]) -> list[State]:
-    """Return the snapshots that are complete in the nodes' memory, given what each holds."""
+    """Return the in-memory snapshots for which every rank's shard is on at least one node."""
     shares: dict[SnapshotId, list[list[int]]] = {}
     for node, snapshots in sorted(memory.items()):
         for held in snapshots:
@@ -101,11 +101,12 @@ def newest_state(states: Iterable[State]) -> State | None:
 
 
 def fallback_for(state: State, states: Iterable[State], committed: int) -> SnapshotId | None:
-    """Choose a second snapshot for the agents to keep until the new ranks commit one.
+    """Choose an older in-memory snapshot to keep as a fallback while the ranks restart, or None.
 
-    The latest snapshot may not have been copied to the backup (buddy) nodes yet. If only that
-    snapshot were kept, losing one node during the restart would lose steps that were `committed` on
-    two nodes.
+    The snapshot that the ranks load may not have been copied to the backup (buddy) nodes yet.
+    Without a fallback, losing one node during the restart would then lose steps that were already
+    safe on two nodes. `committed` is the last such step. The fallback is kept until the new ranks
+    commit a snapshot.
     """
     if not state.holders or _copied_fraction(state) == 1.0:
         return None
@@ -147,7 +148,7 @@ def buddy_ring(racks: Mapping[int, str]) -> dict[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """The inputs of a plan on Megatron's loop, in addition to its `Situation`."""
+    """The extra inputs that the planner needs to restart all ranks on Megatron's loop."""
 
     state: State
     """The training state that the new ranks load."""

@@ -173,7 +173,10 @@ def _guest_counts(shape: JobShape, world: _Runner, guests: Sequence[_Runner]) ->
 
 
 def _earliest(suffices: Callable[[float], bool], latest: float) -> float:
-    """Return the earliest time for which `suffices` is true. It must be true for `latest`."""
+    """Find by bisection the smallest time from 0 to `latest` for which `suffices(time)` is true.
+
+    `suffices(latest)` must be true.
+    """
     too_early = 0.0
     for _ in range(BISECTIONS):
         middle = (too_early + latest) / 2

@@ -46,7 +46,10 @@ class MemoryFit:
         return not self.limit or self.held[degree] <= self.limit
 
     def fits_both(self, before: int, after: int) -> bool:
-        """Return whether a GPU can hold an old and a new rank's state, at these two TP degrees."""
+        """Return whether a GPU can hold its old and its new shards at once during resharding.
+
+        `before` and `after` are the old and the new TP degree.
+        """
         return not self.limit or self.held[before] + self.held[after] <= self.limit
 
     def problem(self, degree: int) -> str:
@@ -60,8 +63,9 @@ class MemoryFit:
 def memory_fit(shape: JobShape, *, has_shards: bool = True) -> MemoryFit:
     """Return the memory that a GPU needs at each TP degree, assuming that no replica is dropped.
 
-    The estimate assumes that expert-parallel groups have all their GPUs. With the distributed
-    optimizer and `has_shards`, it also assumes that reduced-TP replicas hold no optimizer state.
+    The estimate assumes that expert-parallel groups have all their GPUs. `has_shards` means that
+    the full-TP replicas hold all shards of the distributed optimizer, if the job uses it.
+    Reduced-TP replicas then need no memory for optimizer state.
     """
     slots, degrees = _ep_ranks(shape), range(1, shape.tensor + 1)
     held = (_least_bytes(shape, degree, slots, has_shards=has_shards) for degree in degrees)
@@ -158,7 +162,7 @@ def _reduced_tp_problem(shape: JobShape) -> str | None:
 
 
 def _shard_fraction(shape: JobShape, replicas: int) -> float:
-    """Return the fraction of the optimizer state in one shard, given the replicas at full TP."""
+    """Return one optimizer shard's fraction of the state, with this many replicas at full TP."""
     return 1 / (shard_count(replicas, shape.optimizer_copies) or 1)
 
 
@@ -277,7 +281,11 @@ def _slot_bytes(
 def fullest_stage(
     shape: JobShape, element: ElementBytes, held: Callable[[AtomSizes, ElementBytes], float]
 ) -> float:
-    """Return the bytes of the largest pipeline stage. `held` measures a set of its tensors."""
+    """Return the memory in bytes of the pipeline stage that needs the most.
+
+    The function `held` computes the bytes of some tensors from their sizes and the bytes per
+    parameter.
+    """
     if not shape.frozen or element.frozen is None:
         return max(held(sizes, element) for sizes in set(shape.sizes))
     return max(

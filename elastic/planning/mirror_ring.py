@@ -42,11 +42,11 @@ def with_best_mirror_ring(shape: JobShape, devices: Sequence[DeviceId]) -> JobSh
 
 
 def on_one_node(ep_groups: EpGroups, homes: Mapping[Coordinate, DeviceId]) -> tuple[int, int]:
-    """Count the pairs of ranks that are on the same node and close in the ring of expert backups.
+    """Count the pairs of ranks that would back up each other's experts on the same node.
 
-    The first count is for direct neighbors in the ring. The second is for ranks two apart, which
-    become neighbors if the rank between them is lost. The job must have a single expert-parallel
-    group.
+    The ranks form a ring, in which neighbors back up each other's experts. The first count is for
+    direct neighbors. The second is for ranks two apart, which become neighbors if the rank between
+    them is lost. The job must have a single expert-parallel group.
     """
     ring = ep_groups.ring({place.slot_ref for place in homes})
     now = after_loss = 0

@@ -70,16 +70,18 @@ def smallest_job(shape: JobShape) -> int:
 
 
 def preference(shape: JobShape, ranks: Collection[int]) -> list[int]:
-    """Return a sort key for a plan with these ranks. `place_modules` prefers a greater key."""
+    """Return a score for running a multimodal job on only `ranks`, where greater is better.
+
+    The score lists each module's number of replicas, starting with the language model.
+    """
     counts = _counts(shape, ranks)
     return [counts[module] for module in _language_first(shape)]
 
 
 def least_throughput(shape: JobShape, ranks: Collection[int]) -> float:
-    """Return a lower bound on the throughput of a plan with these ranks.
+    """Return a lower bound on the relative throughput of a multimodal job that runs only `ranks`.
 
-    The bound assumes that the encoders are as busy as the language model in the job without
-    failures.
+    The bound assumes that, without failures, the encoders are as busy as the language model.
     """
     counts, (language, *encoders) = _counts(shape, ranks), _language_first(shape)
     bridges = (
@@ -90,7 +92,7 @@ def least_throughput(shape: JobShape, ranks: Collection[int]) -> float:
 
 
 def describe_modules(shape: JobShape, ranks: Collection[int]) -> str:
-    """Describe how many replicas of each module a plan with these ranks has."""
+    """Describe how many replicas each module of a multimodal model has if only `ranks` run."""
     return ", ".join(
         f"{count} of {module.replicas} {module.name} replicas (TP{module.tensor})"
         for module, count in _counts(shape, ranks).items()
@@ -178,7 +180,7 @@ def _devices(
 def _tensor_groups(
     module: ModuleGrid, count: int, present: Collection[int]
 ) -> Iterator[Sequence[int]]:
-    """Yield the TP groups of the `count` replicas of a module that lack the fewest ranks."""
+    """Pick a module's `count` replicas that lost the fewest GPUs, and yield their TP groups."""
     units = [
         [
             rank

@@ -23,9 +23,11 @@ LANGUAGE: Final = "language"
 
 @dataclass(frozen=True, slots=True)
 class ModuleGrid:
-    """The `stages * replicas * width` ranks of one MIMO module, starting at rank `first`.
+    """The parallel layout of one module of a multimodal (MIMO) model, such as its vision encoder.
 
-    `width` is TP x CP. The module shrinks by `together` replicas at a time, which share experts.
+    The module has `stages * replicas * width` consecutive ranks, starting at `first`. `width` is TP
+    x CP. `together` is the number of replicas that share experts, and that can only be dropped
+    together.
     """
 
     name: str
@@ -42,7 +44,7 @@ class ModuleGrid:
         return range(self.first, self.first + self.size(self.replicas))
 
     def size(self, replicas: int) -> int:
-        """Return the number of GPUs in this number of replicas."""
+        """Return how many GPUs the given number of this module's replicas need."""
         return replicas * self.width * self.stages
 
     def ranks_of(self, replica: int) -> list[int]:
@@ -52,7 +54,7 @@ class ModuleGrid:
 
 
 def replicas_in(modules: Sequence[ModuleGrid], ranks: Collection[int]) -> tuple[int, ...]:
-    """Count the replicas of each MIMO module in a plan that keeps these of the original ranks."""
+    """Count the replicas of each module of a multimodal model if only `ranks` keep running."""
     return tuple(
         sum(rank in ranks for rank in module.ranks) // module.size(1) for module in modules
     )
@@ -81,7 +83,7 @@ class Bridge:
 
     @property
     def is_accepted(self) -> bool:
-        """Whether one data-parallel size divides the other, as Megatron requires."""
+        """Whether Megatron accepts the DP sizes of encoder and LLM: one must divide the other."""
         return max(self.encoders, self.languages) % min(self.encoders, self.languages) == 0
 
     @property

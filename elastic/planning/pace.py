@@ -45,7 +45,7 @@ class Pipeline:
 
     @classmethod
     def of(cls, shape: JobShape) -> Pipeline:
-        """Return the pipeline of a job, with its stages at the full TP degree."""
+        """Build the timing model of a job's pipeline, with all stages at the full TP degree."""
         ep_groups = shape.ep_groups
         works = [
             stage_pace(shape.counts, work, shape.tensor)
@@ -67,7 +67,10 @@ class Pipeline:
         return max(samples + size * self.fill / self.chunks, alone)
 
     def within(self, span: float) -> int:
-        """Return how many samples the pipeline can finish in a time given as by `Pipeline.span`."""
+        """Return how many samples the pipeline can finish in the time `span`, bubble included.
+
+        The unit is the time that the slowest pipeline stage takes for one sample.
+        """
         if not self.fill:
             return int(span)
         return bisect_right(range(int(span) + 1), span, key=self.span) - 1

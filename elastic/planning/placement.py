@@ -75,7 +75,7 @@ class _Free(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AvailableWorkers:
-    """The workers before TP degrees are decided, grouped by replica.
+    """The workers that the planner can use, grouped by replica, before it chooses TP degrees.
 
     `whole` has the replicas that have all their workers, and `incomplete` those that lack a worker.
     `surplus` has the workers of replicas that are removed by scaling down, and `idle` has all other
@@ -92,9 +92,9 @@ class AvailableWorkers:
 class Placement:
     """The workers of each replica once TP degrees are decided. Dropped replicas are omitted.
 
-    `active` has the TP ranks in use of the replicas that lacked a worker. `arrivals` has the
-    workers that got a new position in the layout, and `departures` has those that lose the position
-    whose shards they hold.
+    For each replica that lacked a worker, `active` lists the TP ranks that it will run. `arrivals`
+    lists the workers that get a new rank. `departures` lists the workers that give up their old
+    rank while they still hold its shards.
     """
 
     rows: Mapping[int, Row]
@@ -151,9 +151,9 @@ def available_workers(
 ) -> AvailableWorkers:
     """Sort the replicas into those that have all their workers and those that lack some.
 
-    The workers of `rows` keep their positions in the layout, and `free` workers return to the
-    default positions of their GPUs if those are vacant. The training state is sharded across the TP
-    ranks of `source`.
+    `rows` has each replica's remaining workers, which keep their ranks. `source` has each replica's
+    workers from when the training state was sharded. An idle (`free`) worker takes the rank that
+    its GPU has by default, if that rank is vacant.
     """
     at_home = {member.device: member for member in free}
     whole: dict[int, Row] = {}
@@ -230,9 +230,10 @@ def _ep_groups_at_risk(
 def _may_return(
     shape: JobShape, place: Coordinate, row: Row, homes: Mapping[Coordinate, DeviceId]
 ) -> bool:
-    """Return whether the position `place` may be filled with its default GPU again.
+    """Return whether a vacant rank may run again on the GPU that it has when nothing has failed.
 
-    It may if its TP group is still on the group's default nodes, or if TP groups may span nodes.
+    That is allowed if the rest of its TP group is still on the original nodes, or if TP groups may
+    span nodes.
     """
     if shape.rules.tensor_across_nodes:
         return True
@@ -310,8 +311,9 @@ def _slots_to_keep(
 ) -> tuple[int, ...]:
     """Choose which `degree` TP ranks a replica keeps, preferring those with the most workers.
 
-    A TP rank needs one worker per pipeline stage. Ties are broken by, in order: the most workers
-    that hold state, the fewest workers on the nodes in `short`, and the lowest rank.
+    A TP rank needs one worker per pipeline stage. Ties go to the rank with the most workers that
+    hold training state, then to the rank with the fewest workers on nodes that are `short` of
+    workers, and then to the lowest rank.
     """
     if not degree:
         return ()
@@ -329,7 +331,10 @@ def _slots_to_keep(
 def _nodes_short_of_workers(
     shape: JobShape, available: AvailableWorkers, degrees: Mapping[int, int]
 ) -> frozenset[int]:
-    """Return the nodes of replicas that need more workers, if TP groups must not span nodes."""
+    """Return the nodes of the replicas that have too few workers for their TP degree in `degrees`.
+
+    The result is empty if TP groups may span nodes, because a worker on any node can then help.
+    """
     if shape.rules.tensor_across_nodes:
         return frozenset()
     left = available.incomplete
@@ -343,9 +348,9 @@ def _nodes_short_of_workers(
 
 
 def _divide(row: Row, by_slot: Mapping[int, int], slots: Sequence[int]) -> tuple[Row, Row]:
-    """Split a replica's workers (`row`) into those in the TP ranks `slots` and the others.
+    """Split a replica's workers (`row`) into those whose TP rank is in `slots`, and the rest.
 
-    `by_slot` has all TP ranks of `row`.
+    The keys of `by_slot` are all TP ranks in which the replica has a worker.
     """
     if by_slot.keys() <= (kept := set(slots)):
         return row, ()
@@ -360,10 +365,10 @@ def _vacancies(
     workers: Mapping[int, int],
     slots: Iterable[int] | None = None,
 ) -> list[Coordinate]:
-    """Return a replica's positions (stage, TP slot) without a worker in `row`, ordered by stage.
+    """Return the (pipeline stage, TP rank) positions of a replica that have no worker, by stage.
 
-    `slots` limits the result to some slots. `workers` has the number of stages in which each slot
-    has a worker.
+    `row` has the replica's workers, and `workers` counts them per TP rank. If `slots` is given,
+    only those TP ranks are checked.
     """
     slots = range(shape.tensor) if slots is None else slots
     lacking = [slot for slot in slots if workers[slot] < shape.stages]

@@ -51,7 +51,10 @@ Degrees = Mapping[int, int]
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The chosen worker placement and the rejected alternatives, with a `remark` for the plan."""
+    """The planner's assignment of workers to ranks, and the alternatives that it rejected.
+
+    `remark` is extra text for the explanation of the plan.
+    """
 
     placement: Placement
     alternatives: tuple[Alternative, ...]
@@ -59,7 +62,7 @@ class Choice:
 
 
 class _Search:
-    """The data that all placement attempts of one search for TP degrees share."""
+    """The shared inputs and helpers of one search for the best TP degree of each replica."""
 
     def __init__(
         self,
@@ -84,7 +87,10 @@ class _Search:
         return place_workers(self.shape, self.memory, self.available, degrees)
 
     def can_place(self, degrees: Degrees) -> bool:
-        """Return whether the placement rules let every rank get a worker, if there are enough."""
+        """Return whether the node and memory limits allow a worker on each rank at these degrees.
+
+        The caller must check that there are enough workers in total.
+        """
         self.trials += 1
         # Placing is slow, and usually any worker can take any position.
         lowest = min(self._lowest_held, *filter(None, degrees.values()), self.shape.tensor)
@@ -115,9 +121,10 @@ class _Search:
 def choose(
     shape: JobShape, available: AvailableWorkers, slowness: Mapping[int, int]
 ) -> Choice | NoPlan:
-    """Return the best placement that the search finds, or NoPlan if none is possible.
+    """Choose each replica's TP degree and workers, or return NoPlan if the job cannot run.
 
-    `slowness` comes from `elastic.planning.throughput.relative_slowness`.
+    `slowness` rates the measured speed of each replica (see
+    `elastic.planning.throughput.relative_slowness`).
     """
     choice = _choose(_Search(shape, available, slowness, memory_fit(shape)))
     if isinstance(choice, NoPlan) or not (
@@ -176,8 +183,9 @@ def _choose(search: _Search) -> Choice | NoPlan:
 def _highest_degrees(search: _Search, degrees: Degrees) -> Degrees:
     """Return the highest TP degree that is worth trying for each replica.
 
-    If TP groups must stay on their nodes, most reduced-TP replicas have no usable worker there.
-    This function checks each replica separately, without placing all the others.
+    If TP groups must not span nodes, a replica can grow only with idle workers on its own nodes,
+    and usually there are none. Each replica is checked separately, without assigning workers to the
+    others.
     """
     shape, available, left = search.shape, search.available, search.available.incomplete
     most = dict.fromkeys(degrees, shape.tensor)
@@ -200,11 +208,11 @@ def _highest_degrees(search: _Search, degrees: Degrees) -> Degrees:
 def _levelled(
     search: _Search, fit: Degrees, survivors: Degrees, most: Degrees
 ) -> Iterator[Degrees]:
-    """Yield the option of spreading the workers evenly over the replicas, if it beats `fit`.
+    """Yield TP degrees that spread the workers evenly over the replicas, if that is an improvement.
 
-    No replica falls below its TP degree in `survivors`. The search that raises one replica's TP
-    degree at a time can miss this option. For example, three samples take far longer on replicas at
-    TP3 and TP1 than on two replicas at TP2.
+    `fit` has the TP degrees to beat, and `survivors` has each replica's minimum. Raising one
+    replica's TP degree at a time can miss the even spread. For example, three samples take far
+    longer on replicas at TP3 and TP1 than on two replicas at TP2.
     """
     even = search.count_free(dict.fromkeys(fit, 0)) // search.shape.stages // max(1, len(fit))
     level = {replica: max(survivors[replica], min(even, most[replica])) for replica in fit}
@@ -214,9 +222,9 @@ def _levelled(
 
 
 def _grown(search: _Search, degrees: Degrees, most: Degrees) -> Degrees:
-    """Repeatedly give free workers to the replica that gains the most from them.
+    """Raise the replicas' TP degrees with idle workers, one replica at a time, the best gain first.
 
-    Workers are also assigned if the score stays the same, because smaller shards need less memory.
+    A degree is raised even if throughput stays the same, because smaller shards need less memory.
     """
     impossible: set[tuple[int, int]] = set()
     while True:
@@ -236,8 +244,8 @@ def _grown(search: _Search, degrees: Degrees, most: Degrees) -> Degrees:
 def _raises(search: _Search, degrees: Degrees, most: Degrees) -> list[tuple[int, int]]:
     """List the ways to raise one replica's TP degree, as (replica, new degree), the best first.
 
-    An increase is listed only if there are enough free workers and `_Search.score` does not fall.
-    Ties go to the replica that lacks the fewest workers.
+    An increase is listed only if there are enough free workers and the job is no worse off (see
+    `_Search.score`). Ties go to the replica that lacks the fewest workers.
     """
     counts, left = search.count(degrees), search.available.incomplete
     now, free = search.model.score(counts), search.count_free(degrees) // search.shape.stages
@@ -300,7 +308,7 @@ def _why_impossible(search: _Search, present: Degrees) -> str:
 def _too_large(
     search: _Search, present: Degrees, fit: Degrees, chosen: Degrees
 ) -> Iterator[Alternative]:
-    """Yield the alternative of keeping a replica at a TP degree that does not fit into memory."""
+    """Yield a rejected alternative if lack of memory forced a replica to give up its TP degree."""
     for replica, degree in present.items():
         if chosen[replica] < degree != fit[replica]:
             why = f"replica {replica}: {search.memory.problem(degree)}"
@@ -322,14 +330,14 @@ def _other_result(
 
 
 def _survivors_only(search: _Search, survivors: Degrees, chosen: Degrees) -> Iterator[Alternative]:
-    """Yield the alternative of using only the workers that already hold training state."""
+    """Yield why the planner did not leave all spares idle, and the throughput if it had."""
     if sum(survivors.values()) < sum(chosen.values()) and copies(search.count(survivors)):
         why = "it leaves ready workers idle"
         yield Alternative(Action.REDUCE_TP, search.throughput(survivors), why)
 
 
 def _without_reduced(search: _Search, chosen: Degrees) -> Iterator[Alternative]:
-    """Yield the alternative of dropping all reduced-TP replicas."""
+    """Yield why the planner did not drop all reduced-TP replicas, and the throughput if it had."""
     reduced = [replica for replica, degree in chosen.items() if 0 < degree < search.shape.tensor]
     rest = {**chosen, **dict.fromkeys(reduced, 0)}
     if not reduced or not copies(search.count(rest)):
@@ -342,7 +350,7 @@ def _without_reduced(search: _Search, chosen: Degrees) -> Iterator[Alternative]:
 
 
 def _with_all_slots(search: _Search, chosen: Degrees) -> Iterator[Alternative]:
-    """Yield the alternative of running every replica at the full TP degree."""
+    """Yield why the planner did not run every replica at full TP, and the throughput if it had."""
     whole, stages = dict.fromkeys(chosen, search.shape.tensor), search.shape.stages
     if chosen == whole:
         return

@@ -119,7 +119,7 @@ def plan_with_best(
 
 
 def _has_one_copy(shape: JobShape, plan: Plan) -> bool:
-    """Return whether `plan` holds the training state only once, while the full job has more copies.
+    """Return whether `plan` leaves only one copy of the model in a job that normally has several.
 
     The result is always False on Megatron's loop, where the in-memory snapshot is a second copy.
     """
@@ -174,7 +174,10 @@ def newcomers(shape: JobShape, situation: Situation, present: Plan) -> tuple[Mem
 def _placed_newcomers(
     shape: JobShape, situation: Situation, present: Plan
 ) -> tuple[int, tuple[Member, ...]]:
-    """Return how many copies of the model a new plan would have, and the idle workers it adds."""
+    """Try adding the idle workers to the running job, without changing the job.
+
+    Returns the resulting number of copies of the model, and the idle workers that would get a rank.
+    """
     idle = _idle(situation, present)
     if not idle:
         return 0, ()
@@ -189,9 +192,10 @@ def _placed_newcomers(
 
 
 def still_needed(shape: JobShape, situation: Situation, present: Plan) -> str | None:
-    """Explain why the job cannot run without the GPUs that are due to leave, or return None.
+    """Explain why the job cannot run without the GPUs that are due to leave it, or return None.
 
-    Uses the same fields of `situation` as `newcomers`.
+    From `situation`, only the workers, the default GPUs, the replicas' speeds and the GPUs to avoid
+    are used.
     """
     leaving = [entry for entry in present.placement if entry.member.device in situation.leaving]
     choice = _choose_now(shape, situation, present, _idle(situation, present), leaving)
@@ -199,9 +203,10 @@ def still_needed(shape: JobShape, situation: Situation, present: Plan) -> str | 
 
 
 def can_replace(shape: JobShape, situation: Situation, present: Plan) -> bool:
-    """Return whether the job keeps its number of workers without the GPUs that are due to leave.
+    """Return whether idle workers can replace all the GPUs that are due to leave the job.
 
-    Uses the same fields of `situation` as `newcomers`.
+    From `situation`, only the workers, the default GPUs, the replicas' speeds and the GPUs to avoid
+    are used.
     """
     leaving = [entry for entry in present.placement if entry.member.device in situation.leaving]
     idle = _idle(situation, present)
@@ -229,7 +234,8 @@ def layout_now(
 def gain_of_consolidation(shape: JobShape, situation: Situation, present: Plan) -> float:
     """Return the job's relative speedup from concentrating the lost GPUs in fewer replicas.
 
-    Returns 0 if a new plan would not do so. Uses the same fields of `situation` as `newcomers`.
+    Returns 0 if the planner would not make that change. From `situation`, only the workers, the
+    default GPUs, the replicas' speeds and the GPUs to avoid are used.
     """
     if shape.megatron is not None:
         # On Megatron's loop, every plan already consolidates the failures.
@@ -254,9 +260,9 @@ def _choose_now(
     idle: Sequence[Member],
     leaving: Sequence[Assignment],
 ) -> Choice | NoPlan:
-    """Choose the placement for the next plan, as if the `leaving` workers left the running plan.
+    """Choose each worker's rank as if the `leaving` workers left the running job now.
 
-    `present` is the running plan.
+    `present` is the plan that the job is running. The `idle` workers may fill vacant ranks.
     """
     if shape.megatron is not None:
         staying = present.members.difference(map(itemgetter(1), leaving))
@@ -374,9 +380,10 @@ def _moves(
     is_sharded: bool,
     placement: Placement,
 ) -> tuple[tuple[ReshardPlan, ...], tuple[int, ...]]:
-    """Return a plan's shard transfers: its `moves` and `moves_of_stages`.
+    """Plan the shard transfers between workers that bring `state` into the new parallel layout.
 
-    Raises NoHolder if no survivor has some shard.
+    Returns the distinct sets of transfers, and the index of each pipeline stage's set. Raises
+    NoHolder if no surviving worker has some shard.
     """
     alike = (0,) * shape.stages
     if state.source is None:
@@ -409,8 +416,8 @@ def _first_sample(
 ) -> int | None:
     """Return the index of the first sample that a new plan trains on, or None if it is implied.
 
-    `batch` is the plan's number of samples per step. The step number implies the index until some
-    step has had less than the global batch (`Plan.first_sample`).
+    As long as every step has had the full global batch, the index follows from the step number (see
+    `Plan.first_sample`). `batch` is the new plan's number of samples per step.
     """
     step, first = state.resume.resume_step, None
     if state.source is not None:
@@ -423,7 +430,10 @@ def _first_sample(
 def layout_of(
     shape: JobShape, source: ParallelLayout | None, placement: Placement
 ) -> ParallelLayout:
-    """Return the TP layout for a placement that needs the least resharding from `source`."""
+    """Decide which shards each TP rank of `placement` owns, moving as little as possible.
+
+    `source` is the previous parallel layout, if there is one.
+    """
     known = {replica.replica: replica for replica in source.replicas} if source else {}
     template: Mapping[int, ReplicaLayout] = {}
     if not placement.rows.keys() <= known.keys():
@@ -476,10 +486,11 @@ def _kept_replicas(
 ) -> tuple[int, ...]:
     """Return the replicas that can keep their process groups under the new plan.
 
-    All workers of such a replica report working process groups. The replica also has the same
-    workers in the new plan (`after`), the previous plan (`before`) and the plan that the state
-    comes from (`source`), because a worker that joined in between may imply other process groups.
-    An expert-parallel group keeps either all of its process groups or none.
+    A replica qualifies if all its workers report that their process groups work, and its workers
+    have not changed. The workers must be the same when the training state was last sharded
+    (`source`), in the previous plan (`before`) and in the new plan (`after`), because a worker that
+    joined in between may imply other process groups. An expert-parallel group keeps either all of
+    its process groups or none.
     """
     broken = {
         answer.member

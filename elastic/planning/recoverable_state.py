@@ -77,7 +77,10 @@ def find_state(situation: Situation) -> RecoverableState | NoPlan:
 
 
 def saved_state(checkpoint: CheckpointId, reason: str) -> RecoverableState:
-    """Return a checkpoint as the state to resume from. `reason` says why none is left in memory."""
+    """Describe a rollback to `checkpoint` as the starting point of a new plan.
+
+    `reason` says why the job cannot continue from the state in the workers' memory.
+    """
     kind = StateSource.CHECKPOINT
     restored = f"step {checkpoint.step} is restored from its checkpoint"
     if checkpoint == INITIAL:
@@ -135,15 +138,18 @@ def free_workers(
 
 
 def missing_state(source: Plan, lost: Collection[Coordinate]) -> str:
-    """Describe the training state that has no copy left without the `lost` workers of `source`."""
+    """Name the optimizer state or experts that no surviving worker holds, or return "".
+
+    `source` is the plan that the job ran, and `lost` has the positions of its failed workers.
+    """
     return lost_shard(source, lost) or _missing_experts(source, lost)
 
 
 def lost_shard(source: Plan, lost: Collection[Coordinate]) -> str:
-    """Name the missing parts of the first incomplete optimizer shard, or return "" if none is.
+    """Name the optimizer state that no surviving worker holds, or return "" if nothing is lost.
 
-    `lost` has the coordinates of the workers that are gone. Unsharded optimizer state counts as one
-    shard.
+    `source` is the plan that the job ran, and `lost` has the positions of its failed workers. Only
+    the first incomplete optimizer shard is named. Unsharded optimizer state counts as one shard.
     """
     gone, affected = set(lost), {place.replica for place in lost}
     for number, holders in enumerate(source.holders or (tuple(source.rows),)):
@@ -183,12 +189,12 @@ def _missing(source: Plan, held: Collection[Coordinate]) -> str:
 def _survivors(situation: Situation) -> tuple[list[tuple[StepProgress, int]], set[Member]]:
     """Count the surviving workers by their progress in the step, and list those without state.
 
-    A worker also counts as having no state in these cases:
+    Outdated training state counts as no state. A worker's state is outdated in these cases:
 
-    - It has been idle since the other workers adopted a newer plan.
-    - It has no shards of that newer plan, because a later plan told it to use other shards or to
-      start without state.
-    - Its state is from before a rollback to a checkpoint.
+    - The worker has been idle since the other workers resharded for a newer plan.
+    - The worker lacks that newer plan's shards, because a still later plan told it to use other
+      shards or to start without state.
+    - The job has since rolled back to a checkpoint.
     """
     history_since = newest_return(situation.history)
     held: list[tuple[StepProgress, list[Quiesced]]] = []
@@ -220,12 +226,12 @@ def _survivors(situation: Situation) -> tuple[list[tuple[StepProgress, int]], se
 
 
 def _must_hold(layout: int, history: Mapping[int, Plan]) -> set[Member]:
-    """Return the workers that are expected to hold the shards that plan number `layout` gave them.
+    """Return the workers that must still have the shards that plan number `layout` assigned them.
 
-    The caller knows that some workers have switched to that plan's shards. The others may not have
-    switched yet when a later plan, which reshards from those shards, was interrupted too. The
-    workers that switched hold no other shards. Newcomers of a later plan are excluded, because they
-    may still hold older shards.
+    Call this only if some workers have finished resharding for that plan, and so hold no other
+    shards. The plan's other workers may not have finished yet, if a later plan that reshards from
+    it was interrupted too. Workers that a later plan added as new are excluded, because they may
+    still hold older shards.
     """
     bound = set(map(itemgetter(1), history[layout].placement))
     for generation, plan in history.items():
@@ -268,9 +274,10 @@ def _without_layout(layout: int, situation: Situation) -> set[Member]:
 
 
 def _lost(source: Plan, situation: Situation, empty: Set[Member]) -> tuple[Assignment, ...]:
-    """Return the assignments in the plan `source` whose shards are unavailable.
+    """Return the workers of the plan `source` that cannot provide their shards, with their ranks.
 
-    The worker did not answer, holds no state, or is on a quarantined GPU.
+    Such a worker did not answer the controller's order to stop, holds no training state, or is on a
+    quarantined GPU.
     """
     answers, quarantined = situation.answers.by_member, situation.quarantined
     silent = situation.silent
@@ -293,7 +300,10 @@ def _lost(source: Plan, situation: Situation, empty: Set[Member]) -> tuple[Assig
 def _leaving(
     source: Plan, situation: Situation, lost: Sequence[Assignment]
 ) -> tuple[Assignment, ...]:
-    """Return the assignments in `source` of workers that must hand over their shards and leave."""
+    """Return the workers that must hand over their shards and leave the job, with their ranks.
+
+    The ranks are those of the earlier plan `source`. Workers that are already `lost` are omitted.
+    """
     if not situation.leaving:
         return ()
     gone = set(lost)

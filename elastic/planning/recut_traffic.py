@@ -34,11 +34,11 @@ def recut_transfers(
 
 
 def recut_elements(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
-    """Return the total number of elements that move when the optimizer is resharded.
+    """Return the number of parameters whose state is sent when the optimizer is resharded.
 
-    `sizes` has one item per pipeline stage. The controller calls this during a recovery, so it
-    inspects only the TP ranks of replicas that changed. A worker that changes its position in the
-    layout counts as a new worker.
+    `sizes` has the parameter counts of each pipeline stage. A worker that moves to another rank is
+    assumed to receive all its state. To keep recoveries fast, only the TP ranks of replicas that
+    changed are inspected.
     """
     if plan.source_layout is None or not plan.recuts:
         return 0

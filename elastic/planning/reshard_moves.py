@@ -124,9 +124,9 @@ def moves_from_first(shape: JobShape, layout: ParallelLayout) -> ReshardPlan:
 
 
 def leaving_donor(shape: JobShape, leaving: Assignment) -> Assignment:
-    """Move a departing worker to a placeholder replica, from which it only sends its shards.
+    """Give a worker that leaves its rank a placeholder replica number, for sending its shards.
 
-    Another worker can then take the departing worker's real position in the same plan.
+    The worker's real rank is then free for another worker in the same plan.
     """
     place = leaving.coordinate
     return Assignment(place._replace(replica=shape.most_replicas + place.replica), leaving.member)
@@ -143,10 +143,10 @@ def _without(living: Living, slots: Iterable[SlotRef]) -> dict[int, frozenset[in
 def _with_replicas_again(
     shape: JobShape, layout: ParallelLayout, numbers: Set[int]
 ) -> ParallelLayout:
-    """Return `layout` with placeholder replicas for departing workers to send their shards from.
+    """Add placeholder replicas to `layout`, so that workers that leave can still send their shards.
 
-    Each placeholder duplicates the replica that the worker leaves (see `leaving_donor`). `numbers`
-    has the placeholders' indices.
+    A placeholder is sharded like the real replica that the worker leaves (see `leaving_donor`).
+    `numbers` has the placeholders' replica indices.
     """
     if not numbers:
         return layout

@@ -24,18 +24,18 @@ Rows = Mapping[int, Sequence[Assignment]]
 
 
 def shard_count(alike: int, copies: int) -> int:
-    """Return how many optimizer shards `alike` replicas can hold, with `copies` replicas per shard.
+    """Return the number of shards into which the distributed optimizer's state is split.
 
-    The replicas have the same TP layout. The result is 0 if the optimizer state is not sharded.
+    `alike` is the number of replicas with the same TP layout, and each shard is stored on `copies`
+    of them. The result is 0 if the optimizer state is not sharded.
     """
     return alike // copies if 0 < 2 * copies <= alike else 0
 
 
 def choose_holders(layout: ParallelLayout, rows: Rows, copies: int, before: Holders) -> Holders:
-    """Choose the `copies` replicas that hold each optimizer shard.
+    """Choose which replicas store each shard of the distributed optimizer, `copies` per shard.
 
-    `rows` has the workers of each replica of `layout`, and `before` has the replicas that held each
-    shard until now.
+    `rows` has each replica's workers. `before` lists the replicas that stored each shard until now.
     """
     alike = alike_replicas(layout) if copies else ()
     count = shard_count(len(alike), copies)
@@ -61,7 +61,8 @@ def choose_holders(layout: ParallelLayout, rows: Rows, copies: int, before: Hold
 def _separate(held: Sequence[list[int]], guests: list[int], rows: Rows) -> None:
     """Reassign optimizer shards so that fewer copies of the same shard are on one node.
 
-    Two replicas swap their shards, or the lack of one, only if that reduces such overlaps.
+    Two replicas swap shards only if that reduces the number of such copies. A replica that holds no
+    shard can take part in a swap too.
     """
 
     @cache

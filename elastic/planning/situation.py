@@ -108,15 +108,18 @@ class Situation:
         return {device: member for device, member in self.workers.items() if device not in avoided}
 
     def without_quarantine(self) -> Situation:
-        """Return a copy in which quarantined GPUs are usable."""
+        """Return a copy of this planner input that allows the use of quarantined GPUs."""
         return replace(self, quarantined=frozenset())
 
     def with_degraded(self) -> Situation:
-        """Return a copy in which GPUs that work but report hardware trouble are usable."""
+        """Return a copy of this planner input that allows working GPUs with hardware warnings."""
         return replace(self, leaving=self.leaving - self.degraded, degraded=frozenset())
 
     def with_asked(self) -> Situation:
-        """Return a copy that may use GPUs that were asked to leave or have hardware warnings."""
+        """Return a copy of this planner input that allows the GPUs whose removal can wait.
+
+        Those are the GPUs that were asked to leave the job, and those with hardware warnings.
+        """
         staying = self.degraded | self.asked
         return replace(
             self, leaving=self.leaving - staying, degraded=frozenset(), asked=frozenset()

@@ -31,7 +31,7 @@ MOST_TRIALS = 8
 
 
 def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
-    """Return a key for each GPU that is equal for GPUs that do the same work in a step."""
+    """Label each GPU by its workload, so that GPUs with equal work in a step get equal labels."""
     kinds: dict[DeviceId, Hashable] = {}
     known: dict[Hashable, list[int]] = {}
     stages = shape.stage_works
@@ -54,10 +54,10 @@ def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
 
 
 def _roles(shape: JobShape, plan: Plan) -> Sequence[Hashable]:
-    """Return one key per replica, such that replicas with the same workload have the same key.
+    """Label each replica by its workload, so that replicas with equal work get equal labels.
 
-    The TP layout is ignored, so the key is usually the local batch size. With expert parallelism,
-    the key describes the replica's whole expert-parallel group and says which experts the replica
+    The TP layout is ignored, so the label is usually the local batch size. With expert parallelism,
+    the label describes the replica's whole expert-parallel group and says which experts the replica
     holds.
     """
     ep_groups = plan.ep_groups
@@ -109,10 +109,11 @@ def gain_of_rebalancing(shape: JobShape, plan: Plan, slowness: Slowness) -> floa
 def best_to_exclude(
     shape: JobShape, situation: Situation, plan: Plan, slowness: Slowness, may: Collection[DeviceId]
 ) -> tuple[Sequence[DeviceId], float]:
-    """Choose which slow GPUs in `may` to exclude, and return them with the resulting speedup.
+    """Choose which slow GPUs to remove from the job, and return them with the resulting speedup.
 
-    The speedup is relative to only rebalancing the batch. Spares replace the excluded GPUs, or else
-    their ranks stay vacant. The second copy of the training state is never given up.
+    `may` lists the candidates. The speedup is relative to keeping them and only rebalancing the
+    batch. Spares replace the removed GPUs, or else their ranks stay vacant. A job with several
+    replicas always keeps at least two.
     """
     slowest = sorted(may, key=lambda device: (-slowness[device], device))
     stays = _step(shape, plan.layout, plan.rows, slowness)
@@ -141,7 +142,10 @@ def _step(
     slowness: Slowness,
     shares: Sequence[int] = (),
 ) -> float:
-    """Return the job's time per sample, with these local batch sizes or else the best ones."""
+    """Estimate the job's time per sample, given the slowdown factors of its slow GPUs.
+
+    `shares` has the replicas' local batch sizes. If it is empty, the best split is assumed.
+    """
     if shape.megatron is not None:
         return slowed_time(shape, rows, slowness)
     speeds = speeds_by_devices(shape, layout, rows, slowness)

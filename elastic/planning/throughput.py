@@ -31,8 +31,9 @@ TYPICAL_SLOWNESS = 10
 class ReplicaKind(NamedTuple):
     """The properties of a replica that determine its time per sample.
 
-    `degree` is its TP degree, or 0 if it is dropped. `slowness` is relative to `TYPICAL_SLOWNESS`.
-    `replica` is set only in a job with EP groups, where the replica's number matters.
+    `degree` is its TP degree, or 0 if it is dropped. `slowness` rates its measured speed: 10 is
+    typical, and 20 takes twice as long. The index `replica` is set only with expert parallelism,
+    where replicas are not interchangeable.
     """
 
     degree: int
@@ -58,10 +59,10 @@ def copies(counts: Mapping[ReplicaKind, int]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class ThroughputModel:
-    """A model that estimates the step time from the number of replicas per TP degree and speed.
+    """A model that estimates the step time from the replicas' TP degrees and speeds.
 
-    `slowness` comes from `relative_slowness`. `full_rate` is the samples per unit of time of the
-    job without failures.
+    `slowness` rates the measured speed of each replica (see `relative_slowness`). `full_rate` is
+    the samples per unit of time of the job without failures.
     """
 
     shape: JobShape
@@ -95,7 +96,7 @@ class ThroughputModel:
         return best_step(fewest, self.shape.global_batch_size, costs, self.pipeline)
 
     def _costs(self, counts: Mapping[ReplicaKind, int]) -> Counter[float]:
-        """Count the replicas, or CP groups, that have each time per sample."""
+        """Map each time per sample to the number of replicas (or CP groups) that take that long."""
         active = [kind for kind, count in counts.items() if kind.degree and count]
         if self.shape.ep_groups:
             return Counter(self.costs_in_order(active))
@@ -140,7 +141,10 @@ class ThroughputModel:
 
 
 def throughput_model(shape: JobShape, slowness: Mapping[int, int]) -> ThroughputModel:
-    """Build the throughput model of a job. `slowness` comes from `relative_slowness`."""
+    """Build the model that estimates a job's throughput from its replicas' TP degrees.
+
+    `slowness` rates the measured speed of each replica (see `relative_slowness`).
+    """
     model = ThroughputModel(shape, slowness, paces(shape), Pipeline.of(shape))
     known = range(shape.replicas) if shape.ep_groups else list(slowness)[: shape.replicas]
     whole = model.count(dict.fromkeys(known, shape.tensor))

@@ -30,10 +30,10 @@ def data_step(step: int, left_out: Iterable[Range]) -> int:
 def data_parts(
     step: int, lag: int, indices: Iterable[int], batch: int, left_out: Iterable[Range]
 ) -> dict[int, dict[int, int]]:
-    """Locate a step's samples in the fixed sequence of global batches (data steps) of size `batch`.
+    """Find a step's samples in the data set, viewed as a sequence of global batches.
 
-    The result maps each data step to a dict from the index in the step to the index in the data
-    step.
+    The result is ``{index of a global batch: {sample's index in the step: its index in that
+    batch}}``.
     """
     parts: dict[int, dict[int, int]] = {}
     for index in indices:

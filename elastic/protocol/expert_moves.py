@@ -69,7 +69,10 @@ def moved_atoms(plan: Plan, stage: int) -> Iterator[tuple[int, int, int]]:
 
 
 def lost_experts(source: Plan, lost: Collection[Coordinate], stage: int) -> tuple[Range, ...]:
-    """Return the expert shards of a stage that nobody holds after `source` loses these workers."""
+    """Return the ranges of a pipeline stage's expert weights that no surviving worker holds.
+
+    `source` is the plan that the job ran, and `lost` has the positions of its failed workers.
+    """
     experts, gone = source.experts, {place.slot_ref for place in lost if place.stage == stage}
     if experts is None or stage in experts.ep_groups.dense_stages:
         return ()

@@ -61,7 +61,7 @@ class KeptGradients:
         )
 
     def fresh(self, batch: int) -> list[tuple[Range, ...]]:
-        """Return the remaining samples that each replica computes, in the layout's order."""
+        """Return, for each replica, the samples of the interrupted step that it must compute."""
         kept = chain.from_iterable(entry.samples for entry in self.kept)
         return list(deal(subtract(Range(0, batch), kept), self.shares))
 

@@ -111,12 +111,12 @@ def leader_key(job: str) -> str:
 
 
 def launcher_key(job: str) -> str:
-    """Return the key that holds the name of the job's launcher, under the launcher's lease."""
+    """Return the store key with the name of the job's launcher. It expires if the launcher dies."""
     return f"{job_prefix(job)}launcher"
 
 
 def controller_key(job: str, name: str) -> str:
-    """Return the key that holds the name of a leader or standby controller, under its lease."""
+    """Return the store key that registers an active or standby controller while it is alive."""
     return f"{job_prefix(job)}controllers/{name}"
 
 
@@ -126,7 +126,7 @@ def position_key(job: str) -> str:
 
 
 def notice_key(job: str) -> str:
-    """Return the key by which the controller tells the launcher that writing files fails."""
+    """Return the store key that tells the launcher when the run's files cannot be written."""
     return f"{job_prefix(job)}notice"
 
 
@@ -141,7 +141,7 @@ def protocol_key(job: str) -> str:
 
 
 def start_key(job: str) -> str:
-    """Return the key that says for which launch of the job the store has been prepared.
+    """Return the store key that names the launch of the job for which the store is initialized.
 
     The key is used when the job runs on nodes from Slurm or torchrun.
     """
@@ -149,9 +149,10 @@ def start_key(job: str) -> str:
 
 
 def folder_key(job: str, setting: str) -> str:
-    """Return the store key for the ID of the directory that `setting` names.
+    """Return the store key that holds the unique ID of a shared directory of the job.
 
-    Processes compare this ID to check that they all see the same directory.
+    `setting` is the name of the setting with the directory's path. Processes compare the ID to
+    check that they all see the same directory.
     """
     return f"{job_prefix(job)}folders/{setting}"
 
@@ -167,7 +168,7 @@ def plan_key(job: str, generation: int) -> str:
 
 
 def whole_plan_key(job: str) -> str:
-    """Return the key of the complete plan that replaces the deleted older plans."""
+    """Return the store key of the full plan to which later plans are applied as differences."""
     return f"{job_prefix(job)}whole"
 
 

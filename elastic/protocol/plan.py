@@ -327,18 +327,18 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @property
     def recuts(self) -> bool:
-        """Whether the plan reshards, with a distributed optimizer in the old or the new layout.
+        """Whether workers reshard from or to a layout that uses the distributed optimizer.
 
-        Each worker then computes its own transfers (`elastic.protocol.shard_moves`), and `moves` is
-        not used.
+        Each worker then computes its own transfers (`elastic.protocol.shard_moves`), instead of
+        reading them from the plan's `moves`.
         """
         return self.state_source is StateSource.PEERS and bool(self.holders or self.source_holders)
 
     def survivors(self, stage: int) -> dict[int, SlotRef]:
         """Map each surviving worker of a pipeline stage to its previous replica and TP rank.
 
-        Workers are identified by their rank in the resharding group. Call this only if the plan has
-        `recuts` or expert parallelism, since other plans lack the maximum number of replicas.
+        The keys are ranks in the process group used for resharding. Only plans with expert
+        parallelism or optimizer resharding (`recuts`) record the replica count that this needs.
         """
         grid = self.ep_groups.replicas if self.ep_groups else self.most_replicas
         moved, new = {member: old for old, member in self.movers}, set(self.newcomers)
@@ -363,9 +363,9 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return self.checkpoint is not None and all(m.target != place.slot_ref for m in moves)
 
     def reports_at_once(self, member: Member) -> bool:
-        """Return whether a worker reports its steps immediately, as the first and last rank do.
+        """Return whether a worker is the first or last rank, which report each step immediately.
 
-        These ranks are on two nodes if the job has several, and suffice for a line of steps.jsonl.
+        The two are on different nodes if the job has several. Their reports suffice to log a step.
         """
         return member in (self.whole_placement[0].member, self.whole_placement[-1].member)
 
@@ -375,7 +375,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return self.snapshots.guests if self.snapshots else ()
 
     def guest_of(self, replica: int) -> Guest | None:
-        """Return the group of reduced-TP replicas in `guests` that has this replica, or None."""
+        """Return the group of reduced-TP replicas that `replica` belongs to, or None."""
         return next((guest for guest in self.guests if replica in guest.replicas), None)
 
     @cached_property
@@ -386,7 +386,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     @cached_property
     def full_tp_replicas(self) -> tuple[int, ...]:
-        """The replicas that are not in `guests`, the reduced-TP replicas of Megatron's loop."""
+        """The indices of all replicas except those that run at reduced TP on Megatron's loop."""
         guests = {replica for guest in self.guests for replica in guest.replicas}
         return tuple(replica for replica in self.rows if replica not in guests)
 
@@ -424,13 +424,13 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return row * len(active) + active.index(place.slot)
 
     def groups_of(self, rank: int) -> tuple[GroupSpec, ...]:
-        """Return the communicators of a rank in `participants`, in order of creation."""
+        """Return the process groups that a worker's global `rank` belongs to, in creation order."""
         return groups_of(
             rank, self.layout, self.stages, len(self.donors), self.ep_groups, self.holders
         )
 
     def reshard_ranks(self, stage: int) -> dict[SlotRef, int]:
-        """Map each old or new (replica, TP rank) of `stage` to its rank in the resharding group."""
+        """Map a stage's (replica, TP rank) pairs, old and new, to ranks of the resharding group."""
         ranks = {
             place.slot_ref: rank
             for rank, (place, _) in enumerate(self.participants)
@@ -513,9 +513,9 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return sum(self.batch_split)
 
     def first_of(self, step: int) -> int | None:
-        """Return the index of the first sample of `step`, which must not precede `resume_step`.
+        """Return the index of the first sample of `step`, for a step from `resume_step` onward.
 
-        The result is None until some step has had less than the global batch (see `first_sample`).
+        Returns None as long as every step has had the full global batch (see `first_sample`).
         """
         if self.first_sample is None or step == self.resume_step:
             return self.first_sample
@@ -541,12 +541,15 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return kept_gradients is not None and kept_gradients.kept_samples > 0
 
     def kept_from(self, replica: int) -> int:
-        """Return the number of the plan that computed the gradients a replica reuses, or 0."""
+        """Return the number of the plan under which a replica computed its reused gradients.
+
+        Returns 0 if the replica reuses no gradients from an interrupted step.
+        """
         kept = self.kept_gradients.kept if self.kept_gradients else ()
         return next((entry.generation for entry in kept if entry.replica == replica), 0)
 
     def stage_ranks(self) -> dict[SlotRef, int]:
-        """Map each (replica, TP rank) to its index within a pipeline stage, equal in all stages."""
+        """Number the (replica, TP rank) pairs of a pipeline stage. All stages number them alike."""
         return {ref: rank for rank, ref in enumerate(self.layout.slots())}
 
     def degrees(self) -> tuple[tuple[int, ...], ...]:

@@ -31,8 +31,9 @@ class KeptGradientsChange(msgspec.Struct, frozen=True, array_like=True):
     """A compact encoding of the gradients that a new plan reuses from an interrupted step.
 
     By default, each replica keeps the gradients of its local batch in the previous plan. `nothing`
-    lists the replicas that keep no gradients, and `other` has those that keep different samples.
-    `shares` pairs each replica that still has samples to compute with their number.
+    lists the replicas that keep no gradients, and `other` has those that keep the gradients of
+    different samples. `shares` has a (replica, sample count) pair for each replica that still has
+    samples to compute.
     """
 
     nothing: tuple[int, ...]
@@ -155,9 +156,9 @@ def changed(base: Plan, change: PlanChange) -> Plan:
 
 
 def _source_layout(base: Plan, generation: int) -> ParallelLayout | None:
-    """Look up the parallel layout of plan number `generation` in the plan `base`, or return None.
+    """Return the parallel layout of plan number `generation`, or None if `base` lacks it.
 
-    `base` knows its own layout and the layout that it reshards from.
+    The plan `base` records only two layouts: its own, and the one that it reshards from.
     """
     known = {0: None, base.source_generation: base.source_layout, base.generation: base.layout}
     return known.get(generation)
@@ -196,7 +197,7 @@ def _kept_gradients(base: Plan, change: PlanChange, numbers: Sequence[int]) -> K
 
 
 def _kept_of_base(base: Plan, step: int) -> dict[int, Kept]:
-    """Return, for each replica, the samples that its gradients of `step` cover under `base`."""
+    """Return the samples of `step` that the previous plan (`base`) assigned to each replica."""
     return {
         number: Kept(number, base.generation, merged(share.kept + share.fresh))
         for number, share in base.shares(step)

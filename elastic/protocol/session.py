@@ -137,7 +137,7 @@ class StepProgress:
 
     @property
     def newest_layout(self) -> int:
-        """The generation number of the latest plan for whose layout the worker holds shards."""
+        """The number of the latest plan whose shards this worker has received."""
         return max(self.layout_generation, self.pending_generation)
 
 

@@ -76,7 +76,7 @@ def parts_by_replica(layout: ParallelLayout, holders: Holders) -> dict[int, Opti
 
 
 def share_of(part: OptimizerShard | None) -> float:
-    """Return the fraction of the optimizer state that a replica with this shard holds.
+    """Return the fraction of the optimizer state that a replica holds, given its shard `part`.
 
     The fraction is 0 for a replica without optimizer state. It is 1 if `part` is None, which means
     that the optimizer is not sharded.
@@ -145,7 +145,11 @@ class Recut:
         )
 
     def _sources(self, target: Holding, number: int, turn: int) -> Iterator[tuple[Holding, Atoms]]:
-        """Yield (sender, parts) for what `target` needs from the old optimizer shard `number`."""
+        """Choose the ranks that send `target` the state it needs from one old optimizer shard.
+
+        `number` is the index of that shard. Yields each sender with the slices of the model, such
+        as KV groups or MLP columns, that it sends.
+        """
         stock, kind = self._stock[number], self._kind(target)
         is_same_cut = kind in stock and target.part and target.part.count == self._count
         if is_same_cut and number != _number(target):
@@ -161,9 +165,9 @@ class Recut:
             )
 
     def _covering(self, kind: _Kind, offered: tuple[_Kind, ...]) -> list[tuple[_Kind, Atoms]]:
-        """Return which parts of the TP shard `kind` to take from each of the `offered` TP shards.
+        """Plan how to assemble a new TP shard (`kind`) from slices of the old ones in `offered`.
 
-        Each part comes from the first offered shard that contains it.
+        Each slice comes from the first old shard that contains it.
         """
         found: dict[_Kind, dict[Axis | None, tuple[Range, ...]]] = defaultdict(dict)
         for shards in self._maps[kind[0]].axes:

@@ -16,7 +16,10 @@ from everstep.elastic.protocol.updates import Update
 
 
 class SnapshotId(NamedTuple):
-    """The id of a snapshot after `step` under plan `generation`. Newer ids compare greater."""
+    """The ID of a snapshot: the plan number (`generation`) and the step after which it was taken.
+
+    The IDs of newer snapshots compare greater.
+    """
 
     generation: int
     step: int
@@ -32,7 +35,10 @@ class SnapshotId(NamedTuple):
 
 
 class HeldSnapshot(msgspec.Struct, frozen=True, array_like=True):
-    """The `ranks`, out of `world_size`, whose shards of a snapshot are complete on one node."""
+    """A node's record of one snapshot, which lists the `ranks` whose shards the node has in full.
+
+    `world_size` is the number of ranks that wrote the snapshot.
+    """
 
     snapshot: SnapshotId
     world_size: int
@@ -89,7 +95,7 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def command(self) -> Update | None:
-        """The `everstep update` changes that apply under this plan, including those on trial."""
+        """The `everstep update` changes that the ranks run with, even if not yet final, or None."""
         return self.trial or self.update
 
     @property

@@ -18,7 +18,7 @@ INCARNATIONS_PER_LIFE = 1_000_000
 
 
 class Member(NamedTuple):
-    """The identity of a worker process: its device, and a number that is never reused there."""
+    """The identity of a worker process: its GPU, and a number that no other process on it gets."""
 
     device: DeviceId
     incarnation: int

@@ -50,9 +50,10 @@ class UpdateRequested(msgspec.Struct, frozen=True, tag="UpdateRequested", array_
 
 
 class CheckUpdate(msgspec.Struct, frozen=True, tag="CheckUpdate", array_like=True):
-    """The controller's order that the worker `member` check a request of `everstep update`.
+    """The controller's order to one worker (`member`) to validate an `everstep update` request.
 
-    The request is checked against the job's `current` command. Key ``commands/check-update``.
+    `current` has the changes that earlier updates made to the job's command. Key
+    ``commands/check-update``.
     """
 
     member: Member

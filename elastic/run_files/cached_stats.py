@@ -33,7 +33,10 @@ _CODE = xxh3_64(b"".join(map(Path.read_bytes, _SOURCES)))
 
 
 class CachedStats:
-    """The statistics of the run in a directory. The cache covers `cached_bytes` of its files."""
+    """A reader of a run's statistics that starts from a cache file in the run directory.
+
+    `cached_bytes` says how many bytes of the journal and steps.jsonl the cache covers.
+    """
 
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir / STATS_CACHE

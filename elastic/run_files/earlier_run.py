@@ -122,7 +122,7 @@ def read_config(run_dir: Path) -> Mapping[str, Any]:
 
 
 def _count_lives(lives: dict[int, int], members: Sequence[str]) -> None:
-    """Update how often each node's agent has started (`lives`), from these worker names."""
+    """Raise each node's count of agent starts (`lives`) to the count that worker names encode."""
     for member in members:
         if found := _MEMBER.fullmatch(member):
             node, incarnation = int(found[1]), int(found[2])

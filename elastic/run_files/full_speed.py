@@ -35,7 +35,7 @@ class Strength(NamedTuple):
 
 @dataclass(slots=True)
 class FullSpeed:
-    """The step time with no GPU lost, for steps with the same work and the same job size."""
+    """An estimate of the step time with no GPU lost, for one workload and one job size."""
 
     measured: RunningMedian = field(default_factory=RunningMedian)
     _estimated: RunningMedian = field(default_factory=RunningMedian)
@@ -47,18 +47,21 @@ class FullSpeed:
 
     @property
     def seconds(self) -> float:
-        """The time of a whole-batch step with all GPUs. It is infinite before any step."""
+        """The step time with the full batch and all GPUs, or infinity before the first step."""
         median = self.measured if self.measured.number >= ENOUGH else self._estimated
         return median.value or math.inf
 
     def productive(self, work: float, strength: Strength) -> float:
-        """Return the part of `work` seconds that the step would have taken at full speed."""
+        """Return how long a step that took `work` seconds would have taken at full speed.
+
+        The result is never more than `work`.
+        """
         if self.measured.number < ENOUGH:
             work *= strength.throughput
         return min(work, self.seconds * strength.share)
 
     def add(self, work: Sequence[float], strength: Strength) -> list[float]:
-        """Record durations of uninterrupted steps, and return their seconds at full speed."""
+        """Record the durations of uninterrupted steps, and return their times at full speed."""
         found: list[float] = []
         while len(found) < len(work) and self.measured.number < ENOUGH:
             seconds = work[len(found)]

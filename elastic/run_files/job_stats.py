@@ -266,7 +266,7 @@ class JobStats:
                 self.unknown[entry.name] += 1
 
     def add_batch(self, batch: JournalEntry | Sequence[StepLine], now: float) -> None:
-        """Add a batch from `RunReader.batches`. Steps older than an hour are added in bulk."""
+        """Add a journal entry or a list of step lines. Steps over an hour old are added in bulk."""
         if isinstance(batch, JournalEntry):
             self.add(batch)
         elif batch[-1]["at"] < now - HOUR:

@@ -188,7 +188,7 @@ class Recorder:
                         self._write_steps(self._steps.add_report(report, revision))
 
     def record_missed_faults(self, at: float, seen: object) -> None:
-        """Journal the injected faults in the message `seen`, unless an earlier controller did."""
+        """Write to the journal any injected faults that a message reports and the journal lacks."""
         for entry in fault_entries(seen):
             self._add_once(at, entry)
 
@@ -215,7 +215,7 @@ class Recorder:
             self._discard_steps(at, entry.generation, self._returns[entry.generation])
 
     def notify(self, at: float, notice: JournalEntry) -> None:
-        """Pass a notice to the listener without writing it to the journal."""
+        """Show a notice to the listener, such as the live view, but keep it out of the journal."""
         self._listener(replace(notice, at=at))
 
     def take_dropped(self) -> Dropped:

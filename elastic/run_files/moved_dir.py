@@ -24,7 +24,10 @@ _log = logging.getLogger(__name__)
 
 
 class FollowedDir:
-    """A run directory that is at `path` at the first write, and is followed if it is renamed."""
+    """A handle to a run directory that keeps working if the directory is renamed.
+
+    The directory must still be at `path` when the first file is written.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path.resolve()

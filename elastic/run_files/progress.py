@@ -17,10 +17,10 @@ WINDOW = 50
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """The training progress at `step` (counted from 0) of `steps`. Unknown values are None.
+    """The training progress, such as loss, throughput and time left. Unknown values are None.
 
-    Rates and shares cover the recent steps under the latest plan. `elastic.run_files.speed` defines
-    the rates.
+    `step` counts from 0, and `steps` is the total. Rates and fractions cover the recent steps under
+    the latest plan. `elastic.run_files.speed` defines the rates.
     """
 
     step: int
@@ -57,7 +57,7 @@ class RecentSteps:
     _validated: list[StepLine] = field(default_factory=list)
 
     def add(self, lines: Sequence[StepLine]) -> None:
-        """Add a step line, or a batch from `RunReader.batches`. Rollbacks may repeat steps."""
+        """Add consecutive lines of steps.jsonl. After a rollback, they may repeat earlier steps."""
         first = lines[0]
         while self._validated and self._validated[-1]["step"] >= first["step"]:
             self._validated.pop()

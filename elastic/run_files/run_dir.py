@@ -130,7 +130,10 @@ def write_missing(path: Path, inputs: Mapping[str, bytes], open_file: OpenFile =
 
 
 def _lock(path: Path) -> int:
-    """Return a descriptor that holds the lock until closed. Raises RunDirTaken and OSError."""
+    """Lock the run directory, and return a file descriptor that holds the lock until it is closed.
+
+    Raises RunDirTaken if another process has the lock, and OSError if locking fails.
+    """
     while True:
         # Child processes must not inherit the lock, because they may outlive the launcher.
         lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
@@ -155,7 +158,7 @@ def _lock(path: Path) -> int:
 
 
 def _is_at(descriptor: int, path: Path) -> bool:
-    """Return whether the open file is still at `path`. The previous holder may have removed it."""
+    """Return whether the open lock file is still at `path`, since its last owner may remove it."""
     with suppress(FileNotFoundError):
         return os.path.samestat(os.fstat(descriptor), path.stat())
     return False

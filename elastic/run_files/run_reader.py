@@ -107,9 +107,10 @@ class RunReader:
             yield from batch if isinstance(batch, list) else (batch,)
 
     def batches(self) -> Iterator[JournalEntry | list[StepLine]]:
-        """Yield each new journal entry, and consecutive step lines under one plan as a list.
+        """Yield new journal entries one by one, and new lines of steps.jsonl in lists.
 
-        Only the first step of a list can include validation or follow a save.
+        A list has consecutive steps that ran under the same plan. Only its first step can include
+        validation or follow a checkpoint save.
         """
         self._journal.may_have_more = self._steps.may_have_more = True
         while True:
@@ -181,7 +182,7 @@ class RunReader:
 
 
 class _Source:
-    """The journal or the steps file. `waiting` has the lines read but not yet yielded."""
+    """A buffered reader of journal.jsonl or steps.jsonl. `waiting` has the unconsumed lines."""
 
     def __init__(self, path: Path, offset: int, kind: type) -> None:
         self.waiting: deque[Any] = deque()

@@ -189,10 +189,10 @@ class WorkerLogs:
 def passed_on(
     logs: WorkerLogs, write: Callable[[str], object], patience: float | None = None
 ) -> Iterator[Callable[[str], None]]:
-    """Forward new log lines to `write` in a thread, including the last ones when the block ends.
+    """Run a thread that passes the workers' new log lines to `write` during a `with` block.
 
-    Yields a non-blocking function that adds a line of the caller's own. At the end of the block,
-    the wait stops once `write` has made no progress for `patience` seconds.
+    The block gets a non-blocking function for adding its own lines. On exit, the remaining lines
+    are written, unless `write` makes no progress for `patience` seconds.
     """
     is_over, said, writes = threading.Event(), queue.SimpleQueue[str](), [0]
 

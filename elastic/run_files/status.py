@@ -36,8 +36,8 @@ class Quarantined(msgspec.Struct, frozen=True):
 class JobStatus(msgspec.Struct, frozen=True):
     """The status of a job at one moment, as `everstep status --json` prints it.
 
-    Unknown values are None or empty: the store of a job has no history, and the files of a run do
-    not name controllers.
+    Unknown values are None or empty. A status that is read from the key-value store lacks the job's
+    history, and one that is read from the run directory lacks the controllers' names.
     """
 
     job: str
@@ -98,7 +98,10 @@ class JobStatus(msgspec.Struct, frozen=True):
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
-    """Return the status at `now` of a job with `steps` steps. No journal entry may be later."""
+    """Return the job's status at the time `now`, which must not precede any journal entry.
+
+    `steps` is the total number of steps that the job is to train.
+    """
     condition, since, reason = _condition(stats, now)
     plan, line = stats.plan, stats.line
     saved = max(stats.saved.values(), key=attrgetter("at"), default=None)

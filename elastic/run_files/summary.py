@@ -68,7 +68,7 @@ OfGeneration = TypeVar("OfGeneration", PlanEntry, ResumedEntry)
 
 
 class SummarizedStep(msgspec.Struct, frozen=True):
-    """The fields of a step line that the summary needs. All fields might not fit in memory."""
+    """The fields of a line of steps.jsonl that summary.json needs, kept alone to save memory."""
 
     step: int
     loss: float | None
@@ -168,8 +168,7 @@ def _line(failure: Mapping[str, Any], evidence: str) -> str:
 
 
 class _ByGeneration(Generic[OfGeneration]):
-    """An index of journal entries by recovery generation, for runs with 10,000 entries and
-    lookups."""
+    """An index for finding journal entries by plan number, which is fast even in a long run."""
 
     def __init__(self, entries: Sequence[OfGeneration]) -> None:
         self._entries: Sequence[OfGeneration] = entries

@@ -43,9 +43,9 @@ class Tail:
                 self.last = file.read(min(offset, KNOWN_BYTES))
 
     def read(self, part_bytes: int = -1) -> list[Any]:
-        """Return the new lines without damaged ones, or none if the file cannot be read.
+        """Return the file's new lines except damaged ones, or [] if the file cannot be read.
 
-        With `part_bytes`, stop at the end of the line that reaches that many bytes.
+        With `part_bytes`, read only that many bytes, plus the rest of the last line.
         """
         try:
             with self._path.open("rb") as file:

@@ -145,8 +145,8 @@ class _Workload(NamedTuple):
 class _Commit(NamedTuple):
     """A finished step whose time has not been classified (as training, recovery and so on) yet.
 
-    A `step` of None marks the end of the run. The work after the last step then counts as the
-    activity `rest`.
+    A `step` of None marks the end of the run. `rest` then says how to classify the training time
+    after the last finished step.
     """
 
     at: float
@@ -160,9 +160,9 @@ class _Commit(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """An interval between two commits in which the job recovered, and the failures that it handled.
+    """One recovery of the job, measured from the last step before it to the first step after it.
 
-    `failures` is empty if nothing failed, for example when a GPU returned.
+    `failures` has the failures that it handled, and is empty if, for example, a GPU only returned.
     """
 
     failures: tuple[FailureEntry, ...]
@@ -218,7 +218,10 @@ class TimeBreakdown:
         return not math.isnan(self._settled_to)
 
     def seconds(self, now: float | None = None) -> dict[State, float]:
-        """Return the seconds per activity until `now`, or else until the second-last commit."""
+        """Return the seconds that the job has spent on each activity, such as training or recovery.
+
+        The totals run until `now`, or without `now` until the end of the second-to-last step.
+        """
         totals = dict(self._totals)
         if now is None or not self._has_begun or self._is_over:
             return totals
@@ -339,7 +342,7 @@ class TimeBreakdown:
         )
 
     def _start_again(self, at: float) -> None:
-        """Account for a restart of the job, whether or not the previous start recorded its end."""
+        """Account for a relaunch of the job, even if the previous launch never logged its end."""
         if not self._is_over:
             self._settle_next(None)
             self._marks.append(_Mark(self._last_at, State.HALTED))
@@ -389,9 +392,10 @@ class TimeBreakdown:
     # Settling.
 
     def _settle_next(self, following: _Commit | None) -> None:
-        """Classify the time of the step that was held back, and hold back `following` instead.
+        """Classify the previous step's time, now that the `following` step has finished.
 
-        The latest step is held back because journal entries about it may still arrive.
+        Classification lags by one step, because journal entries about the latest step may still
+        arrive.
         """
         if self._next is not None:
             self._settle(self._next)
@@ -456,7 +460,7 @@ class TimeBreakdown:
         return is_next and is_known and not self._marks and not pauses
 
     def _measure(self, work: Sequence[float], strength: Strength) -> list[float]:
-        """Record durations of uninterrupted steps, and return their seconds at full speed."""
+        """Record the durations of uninterrupted steps, and return their times at full speed."""
         productive = self._speed.add(work, strength)
         self.usual_seconds = self._speed.measured.value or self.usual_seconds
         return productive
@@ -481,7 +485,10 @@ class TimeBreakdown:
             self._stall(step, self._stalls.pop(step))
 
     def _spans(self, until: float) -> tuple[list[tuple[State, float]], State]:
-        """Return the (activity, seconds) spans since the last commit, and the final activity."""
+        """Split the time since the last finished step into (activity, seconds) intervals.
+
+        Also returns the job's activity at the time `until`, where the intervals end.
+        """
         spans: list[tuple[State, float]] = []
         state, since = self._state, self._settled_to
         for mark in sorted(self._marks, key=itemgetter(0)):
@@ -545,9 +552,10 @@ def time_breakdown_of(entries: Sequence[JournalEntry], steps: Iterable[StepLine]
 
 
 def _finished(spans: Sequence[tuple[State, float]]) -> list[tuple[State, float]]:
-    """Merge the last training interval in `spans` with all later intervals, as training time.
+    """Count everything from the start of the last training interval onward as training time.
 
-    Each interval is a pair of an activity and its seconds.
+    This is for a step that finished although the job had been told to stop. `spans` has the step's
+    intervals, as (activity, seconds) pairs.
     """
     last = max((index for index, span in enumerate(spans) if span[0] is WORK), default=0)
     return [*spans[:last], (WORK, sum(seconds for _, seconds in spans[last:]))]

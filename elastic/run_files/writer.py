@@ -40,9 +40,10 @@ class WaitingLine:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class WaitingCut:
-    """A buffered truncation of `file` before the first line for which `is_first` is true.
+    """A queued request to truncate `file` at the first line for which `is_first` returns True.
 
-    The truncation keeps its position in the queue, because later lines replace the removed ones.
+    The request waits in the same queue as the writes, so that lines queued after it are not
+    removed.
     """
 
     file: LineFile
@@ -133,7 +134,10 @@ class LineWriter:
             return self._lines[0] if self._lines else None
 
     def _drop(self) -> None:
-        """Drop lines until the buffer is three quarters full, because each call scans all lines."""
+        """Drop buffered lines until the buffer is only three quarters full.
+
+        Freeing that much at once keeps calls rare, which matters because each call scans all lines.
+        """
         excess = self._bytes - self._most_bytes * 3 // 4
         # The first line may be half written.
         first, *rest = self._lines

@@ -141,8 +141,9 @@ def answer(
 ) -> Answer:
     """Run all simulations of `everstep simulate`.
 
-    The other sizes come from halving and doubling the job, up to `up_to` GPUs. Raises ValueError
-    for bad input, before anything is simulated.
+    Besides the job itself, smaller and larger jobs are simulated, by repeatedly halving and
+    doubling its size up to `up_to` GPUs. Raises ValueError for bad input, before anything is
+    simulated.
     """
     shape, together = scenario.shape, rules_of(scenario.on_megatron).replicas_together
     if not 0 <= target <= 1:

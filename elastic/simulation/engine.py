@@ -124,7 +124,11 @@ class _Run:
         return hits
 
     def _decide(self, hits: Sequence[Failure]) -> None:
-        """Recover from these failures. If there are none, a repair may let the job grow."""
+        """Simulate how the job reacts to failures of GPUs in use (`hits`), or to other changes.
+
+        If `hits` is empty, a repaired GPU may let the job grow. A failed GPU that counted as idle
+        may still shrink it.
+        """
         job, before = self._job, self._layout
         if hits and before.throughput:
             self._interrupt(hits)

@@ -107,12 +107,14 @@ class _EverstepChoice:
         self.best = cache(self._best)
 
     def _best(self, dropped: int, split: int, slots: int, at_most: tuple[int, ...]) -> Layout:
-        """Return the fastest layout, given how many replicas are dropped or at each TP degree.
+        """Return the fastest layout, given the TP degrees that the failures leave the replicas.
 
-        `dropped` counts the dropped replicas. If `split` is not 0, one of them runs after all, at
-        TP degree `split`. `at_most[d]` counts the other replicas whose TP degree is `d` or less. If
-        TP groups may span nodes, `slots` is the highest sum of TP degrees that the healthy GPUs
-        allow.
+        - `dropped` is the number of dropped replicas.
+        - `split`, unless it is 0, is a TP degree at which one of the dropped replicas can still
+          run.
+        - `at_most[d]` is the number of remaining replicas whose TP degree is `d` or less.
+        - `slots` is the highest sum of TP degrees that the healthy GPUs allow, if TP groups may
+          span nodes.
         """
         shape, replicas, left = self._shape, Counter[int](), self._shape.replicas - dropped
         for degree, count in enumerate((*at_most, left)):
@@ -173,9 +175,10 @@ class MegatronEstimate:
         self._domains[after] += 1
 
     def layouts(self) -> Layouts:
-        """Return the estimated layout after the failures so far, as both fields of `Layouts`.
+        """Estimate the job's layout after the failures so far.
 
-        On Megatron's loop, the first plan after a failure is already the final one.
+        The result has the same layout twice, as the immediate and as the final one, because
+        Megatron's loop needs only one plan after a failure.
         """
         shape, domains = self._shape, +self._domains
         together = rules_of(shape).replicas_together

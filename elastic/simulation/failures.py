@@ -40,7 +40,7 @@ class Failure(NamedTuple):
 
 
 class Outage(NamedTuple):
-    """A failure of a node as its source reports it, before it is mapped to GPUs."""
+    """A randomly drawn or recorded failure on a node, before the affected GPUs are chosen."""
 
     at: float
     node: int
@@ -72,7 +72,7 @@ class Poisson:
         return own / sum(cause.weight for cause in self.causes)
 
     def outages(self, nodes: int, gpus: int, end: float, rng: Generator) -> Iterator[Outage]:
-        """Yield the outages until `end` of a cluster with these total numbers of nodes and GPUs."""
+        """Yield random failures up to the time `end`, for a cluster of the given size."""
         per_weight = self.rate / 1000 / DAY * gpus / 8 / sum(cause.weight for cause in self.causes)
         for _, weight, scope, hours, sigma in self.causes:
             rate, median = per_weight * weight, hours * HOUR
@@ -89,9 +89,10 @@ class Poisson:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """A source of failures that were `recorded` on `nodes` nodes during `seconds`.
+    """A recorded failure history of a cluster, used as the source of simulated failures.
 
-    Unless the trace is `replayed` as it is, the cluster is covered with copies of it. Each copy
+    The recording covers `nodes` nodes for `seconds`. If `replayed` is set, it is played back
+    unchanged. Otherwise, enough copies of it are made to cover the simulated cluster. Each copy
     repeats endlessly, from a random point in time and on random nodes. This preserves the recorded
     bursts, repair times and repeated failures of a node.
     """
@@ -112,7 +113,7 @@ class Trace:
         return sum(outage.scope is scope for outage in self.recorded) / len(self.recorded)
 
     def outages(self, nodes: int, gpus: int, end: float, rng: Generator) -> Iterator[Outage]:
-        """Yield the outages until `end` of a cluster with this number of nodes."""
+        """Yield the trace's failures up to the time `end`, for a cluster of `nodes` nodes."""
         for places in rng.permutation(nodes + -nodes % self.nodes).reshape(-1, self.nodes).tolist():
             shift = 0.0 if self.replayed else rng.uniform(0, self.seconds)
             for lap in (0,) if self.replayed else range(-1, ceil((end + shift) / self.seconds)):

@@ -31,8 +31,10 @@ Degrees = tuple[tuple[int, int], ...]
 
 
 class Layout(NamedTuple):
-    """The replicas that train, their throughput relative to full speed, and the GPUs that they use.
-    `Layout()` is a job that cannot train."""
+    """The replicas that train, their throughput relative to full speed, and the GPUs they use.
+
+    `Layout()` is a job that cannot train.
+    """
 
     degrees: Degrees = ()
     throughput: float = 0.0
@@ -63,7 +65,10 @@ class Layouts(NamedTuple):
 
 @lru_cache(maxsize=4)
 class Planner:
-    """An adapter to the real planner of the job's loop, which sees a scale-up domain as a node."""
+    """An adapter through which the simulator calls the planner that real jobs use.
+
+    Each scale-up (NVLink) domain is presented to the planner as one node.
+    """
 
     def __init__(self, shape: JobShape, gpus: int, domain: int) -> None:
         self._shape, self._model = shape, throughput_model(shape, {})

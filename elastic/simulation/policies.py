@@ -58,7 +58,7 @@ class Strategy(ABC):
 
     @abstractmethod
     def grows(self, present: Layout, possible: Layout) -> bool:
-        """Return whether the job stalls to change its layout, although nothing has failed."""
+        """Return whether to pause the job and switch to a better layout after a repair."""
 
     @abstractmethod
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
@@ -149,11 +149,11 @@ class MegatronLoop(Strategy):
 
 
 class WholeReplicas(Strategy):
-    """The policies DROP and RESTART, which run replicas only at full TP, on fully healthy nodes.
+    """The two baseline recovery policies, which run replicas only at full TP on healthy nodes.
 
-    With DROP, the other replicas continue while the failed one restarts, as in torchft. RESTART
-    loads the last checkpoint, as with nvidia-resiliency-ext, and saves one before it restarts to
-    grow.
+    With DROP, the other replicas continue while the failed one restarts, as in torchft. With
+    RESTART, the whole job restarts from its last checkpoint, as with nvidia-resiliency-ext. To add
+    repaired nodes, RESTART saves a checkpoint and restarts.
     """
 
     def __init__(self, scenario: Scenario, policy: Policy) -> None:

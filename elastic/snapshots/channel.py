@@ -68,8 +68,8 @@ class FinalizeSlot(Message, frozen=True, tag="SealSlot"):
 class CopySlot(Message, frozen=True, tag="CopySlot"):
     """An agent's request to its backup (buddy) node to store a copy of a snapshot shard.
 
-    After the buddy's first Done, the agent sends the index, the buffer and a ShardInfo. A second
-    Done confirms that the copy is verified and stored.
+    The backup node accepts with a `Done` message. The agent then sends the shard's index, its data
+    and its checksums (`ShardInfo`). A second `Done` confirms that the copy is verified and stored.
     """
 
     slot: SlotId
@@ -80,9 +80,10 @@ class CopySlot(Message, frozen=True, tag="CopySlot"):
 
 
 class Release(Message, frozen=True, tag="Release"):
-    """A request to drop all snapshots older than `committed`.
+    """A request to drop all in-memory snapshots that are older than the `committed` one.
 
-    A rank sends the request to its agent, which forwards it to the address `buddy`.
+    A rank sends the request to its node's agent, which forwards it to the backup node at the
+    address `buddy`.
     """
 
     committed: SnapshotId

@@ -189,9 +189,10 @@ class SnapshotReader:
         return self._from_intact_copy(rank, lambda copy: copy.index())
 
     def read(self, rank: int, ranges: Ranges) -> None:
-        """Fill `ranges` from the snapshot shard of `rank`. They may overlap and be in any order.
+        """Read byte ranges of the snapshot shard that `rank` wrote into the buffers in `ranges`.
 
-        Each call fetches and verifies whole blocks, once per block, so pass many ranges at once.
+        The ranges may overlap and be in any order. Pass many at once, because a call fetches and
+        verifies each checksummed block that it touches in full, but only once.
         """
         pieces = _by_block(ranges)
         if pieces:

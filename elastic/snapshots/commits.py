@@ -42,7 +42,7 @@ class Commits:
         return self._voted_on
 
     def count(self, incomplete: Collection[int]) -> int | None:
-        """Apply the ranks' vote, and return the step whose snapshot it commits, if any."""
+        """Commit the newest snapshot that all ranks voted complete. Return its step or None."""
         complete = [step for step in self._voted_on if step not in incomplete]
         self._voted_on = ()
         if not complete:

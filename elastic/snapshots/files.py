@@ -35,7 +35,10 @@ _FILE = re.compile(r"rank-(\d+)-of-(\d+)-([0-9a-f]+)\.share")
 def newest_on_disk(
     save: str, counts: Callable[[SnapshotId], bool] = lambda _: True
 ) -> SnapshotId | None:
-    """Return the complete snapshot with the highest step that `counts` accepts, or None."""
+    """Return the complete snapshot on disk with the highest step, or None if there is none.
+
+    Snapshots for which the filter `counts` returns False are ignored.
+    """
     # Generation numbers restart with each launch of a job, so only steps are comparable.
     found = filter(counts, _on_disk(save))
     newest_first = sorted(found, key=lambda snapshot: (snapshot.step, snapshot), reverse=True)

@@ -74,7 +74,10 @@ class HeldShards(Generic[Content]):
         del self._held[slot]
 
     def add(self, slot: SlotId, step: int, world_size: int, content: Content) -> None:
-        """Record that a cleared snapshot buffer contains the rank's complete shard for `step`."""
+        """Record that a snapshot buffer now contains a rank's complete shard for `step`.
+
+        The buffer must have been cleared before it was filled.
+        """
         self.admit(slot.generation)
         if slot in self._held:
             raise Refused(

@@ -31,7 +31,7 @@ class Journaled:
             self.add(entry)
 
     def __contains__(self, entry: JournalEntry) -> bool:
-        """Return whether the journal has an entry with the same identity."""
+        """Return whether the same event has already been written to the journal."""
         return entry.identity in self._entries[type(entry)]
 
     def of(self, kind: type[Kind]) -> list[Kind]:
@@ -39,7 +39,7 @@ class Journaled:
         return cast("list[Kind]", list(self._entries[kind].values()))
 
     def add(self, entry: JournalEntry) -> None:
-        """Add a journal entry to the index, if it is of a kind that is written only once."""
+        """Remember a journal entry so that it is not written twice, unless it may repeat."""
         if isinstance(entry, PlanEntry):
             # These grow with the cluster, and a run may have ten thousand plans.
             entry = replace(

@@ -62,7 +62,7 @@ class DeviceNotice(msgspec.Struct, frozen=True, tag="DeviceNotice", array_like=T
 
     @property
     def member(self) -> Member:
-        """The affected device as a `Member`, although no worker failed."""
+        """The ID of the GPU that has the hardware problem, in the form of a worker's ID."""
         return Member(self.failure.device, self.failure.incarnation)
 
 
@@ -234,7 +234,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=True):
-    """A node's progress reports since its previous `NodeProgress`. Key ``progress/<node>``."""
+    """A batch of the progress reports that are new on one node. Key ``progress/<node>``."""
 
     node: int
     reports: tuple[

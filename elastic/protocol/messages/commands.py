@@ -63,10 +63,10 @@ class Fence(msgspec.Struct, frozen=True, tag="Fence", array_like=True):
 
 
 class Leave(msgspec.Struct, frozen=True, tag="Leave", array_like=True):
-    """The permission for a draining agent to exit, because no plan uses its node any more.
+    """The permission for a drained node's agent to exit, because the job no longer uses the node.
 
-    The message applies only to the agent's registration with the number `life`. Key
-    ``commands/leave/<node>``.
+    `life` says how often the agent has registered, so that the message does not apply to a
+    restarted agent. Key ``commands/leave/<node>``.
     """
 
     node: int

@@ -166,9 +166,10 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
 
     @property
     def finalized(self) -> Finalized | None:
-        """The `Finalized` (checkpoint complete) report that this step report implies, or None.
+        """The "checkpoint complete" report that follows from this step report, if there is one.
 
-        It is needed because a failure may keep the worker from sending the real `Finalized` report.
+        It is derived here because a failure may keep the worker from sending its own `Finalized`
+        report.
         """
         checkpoint = CheckpointId(self.step, self.generation)
         return Finalized(checkpoint, self.member, 0) if self.is_saved and self.awaited else None
