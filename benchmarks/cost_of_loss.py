@@ -36,7 +36,7 @@ from everstep.ntp.layout.geometry import ReplicaLayout
 from everstep.ntp.layout.stages import stage_chunks
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
-from everstep.trainer.views.plan_failure_costs import random_places
+from everstep.trainer.views.plan_failure_costs import random_coordinates
 
 
 class Job(NamedTuple):
@@ -157,7 +157,8 @@ def _forecasts(job: Job, seeds: int) -> Table:
             config = job.config(*settings)
             shape, everyone = job_shape(config), cluster_devices(config)
             found = (
-                plans_after(shape, everyone, random_places(shape, lost, n)) for n in range(seeds)
+                plans_after(shape, everyone, random_coordinates(shape, lost, n))
+                for n in range(seeds)
             )
             draws = [result for result in found if isinstance(result, Plans)]
             full = played_rate(config, draws[0].before)

@@ -14,7 +14,7 @@ from statistics import median
 
 from everstep.elastic.planning import ep_group_pace
 from everstep.elastic.planning.forecast import Forecast, forecast, stopped
-from everstep.elastic.planning.job_shape import home_devices
+from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.protocol.expert_moves import expert_moves
 from everstep.elastic.protocol.plan import Plan
@@ -30,14 +30,14 @@ def row(job: str) -> str:
     """Return the table row of one job."""
     config = load(CONFIGS / f"{job}.yaml", ())
     shape, devices = job_shape(config), cluster_devices(config)
-    homes = home_devices(shape, devices)
-    lost = next(iter(homes))
+    preferred = preferred_devices(shape, devices)
+    lost = next(iter(preferred))
     ahead = forecast(shape, devices, [lost])
     assert isinstance(ahead, Forecast), ahead
     workers = {member.device: member for place, member in ahead.before.placement if place != lost}
     seconds = []
     for _ in range(RUNS):
-        situation = stopped(ahead.before, workers, homes)
+        situation = stopped(ahead.before, workers, preferred)
         ep_group_pace._ep_group_costs.cache_clear()
         began = time.perf_counter()
         plan = plan_generation(shape, situation)

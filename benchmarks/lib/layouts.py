@@ -96,7 +96,7 @@ def kept_ranges(
     """
     return tuple(
         (axis, atoms)
-        for axis, _ in target.homes
+        for axis, _ in target.base_shards
         for atoms in common(owned_by(source, axis, slot), owned_by(target, axis, slot))
     )
 

@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 from rich.table import Table
 
 from benchmarks.lib.common import progress
-from everstep.elastic.planning.job_shape import home_devices
+from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron_job import Flags, job_settings
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
-from everstep.trainer.views.plan_failure_costs import random_places
+from everstep.trainer.views.plan_failure_costs import random_coordinates
 
 
 class MegatronJob(NamedTuple):
@@ -118,10 +118,12 @@ def forecasts(job: MegatronJob, seeds: int) -> Table:
     )
     config = job.config()
     shape, devices = job_shape(config), cluster_devices(config)
-    homes = home_devices(shape, devices)
+    preferred = preferred_devices(shape, devices)
     for lost in (1, round(0.002 * len(devices)), round(0.004 * len(devices))):
         progress(f"{job.name}, Megatron's loop: {lost} lost")
-        draws = ([homes[place] for place in random_places(shape, lost, n)] for n in range(seeds))
+        draws = (
+            [preferred[place] for place in random_coordinates(shape, lost, n)] for n in range(seeds)
+        )
         found = (outcome_of_loss(shape, devices, draw) for draw in draws)
         outcomes = [result for result in found if isinstance(result, Outcome)]
         shares = (

@@ -268,7 +268,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         """The total size of the listed files, in bytes."""
         return sum(file.size for file in self.files)
 
-    def shares(self, stages: Iterable[int] | None = None) -> tuple[str, ...]:
+    def shard_names(self, stages: Iterable[int] | None = None) -> tuple[str, ...]:
         """Return the file names of the checkpoint shards of `stages`, by default of all stages."""
         return tuple(
             shard_file(stage, slot)
@@ -280,7 +280,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     def present_shards(self) -> tuple[str, ...]:
         """The names of the checkpoint shards that are among `files`, in order."""
         names = {file.name for file in self.files}
-        return tuple(shard for shard in self.shares() if shard in names)
+        return tuple(shard for shard in self.shard_names() if shard in names)
 
 
 def saved_tensors(

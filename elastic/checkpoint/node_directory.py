@@ -46,7 +46,7 @@ def finalize_local_checkpoint(folder: str, manifest: Manifest) -> Manifest:
     present = {path.name for path in Path(folder).iterdir()}
     files = [
         record
-        for shard in manifest.shares()
+        for shard in manifest.shard_names()
         if index_file(shard) in present
         for record in written_shard(folder, shard).files
     ]
@@ -108,7 +108,7 @@ def _locations(directory: str) -> list[Path]:
 def _part(location: Path, checkpoint: CheckpointId) -> LocalCheckpoint:
     """Describe one node-local checkpoint. Raises the same errors as `read_manifest`."""
     manifest = read_manifest(str(location / checkpoint.folder))
-    folder, total = f"{location.name}/{checkpoint.folder}", len(manifest.shares())
+    folder, total = f"{location.name}/{checkpoint.folder}", len(manifest.shard_names())
     return LocalCheckpoint(
         checkpoint, folder, manifest.present_shards, total, manifest.size, manifest.position
     )

@@ -61,7 +61,7 @@ def verify(location: str, checkpoint: CheckpointId) -> tuple[Damage, ...] | None
 
 
 def _damages(checkpoint: CheckpointId, folder: str, manifest: Manifest) -> Iterator[Damage]:
-    indexes = {index_file(shard): shard for shard in manifest.shares()}
+    indexes = {index_file(shard): shard for shard in manifest.shard_names()}
     chunks: dict[str, tuple[ChunkRecord, ...]] = {}
     # Indexes are read first, because they tell which tensor a damaged byte belongs to.
     for file in sorted(manifest.files, key=lambda file: file.name not in indexes):

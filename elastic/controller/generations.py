@@ -49,7 +49,7 @@ from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.controller.start import can_start
 from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.controller.updates import Updates
-from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, home_devices
+from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, preferred_devices
 from everstep.elastic.planning.pace import Pipeline
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.replica_speed import ReplicaSpeed, ReplicaSpeeds
@@ -110,7 +110,7 @@ class Job:
         # The latest generation that rolled back. Steps of earlier generations do not count.
         self.history_since = newest_return(self.plans)
         self.recoveries = Recoveries(self)
-        self.members = Membership(devices, home_devices(shape, devices))
+        self.members = Membership(devices, preferred_devices(shape, devices))
         self.scaling = Scaling(self, devices)
         self.start_seconds = shape.start_seconds or limits.spawn_timeout_seconds
         self.quiescence = Quiescence((), now, self.start_seconds)
@@ -360,7 +360,7 @@ class Job:
             answers=self.quiescence.answers,
             history=self.plans,
             rendezvous=self.members.rendezvous,
-            homes=self.members.homes,
+            preferred=self.members.preferred,
             replica_speeds=self._replica_speeds(),
             quarantined=self._quarantined(now),
             leaving=leaving | asked | degraded,

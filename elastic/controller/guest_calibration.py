@@ -194,7 +194,7 @@ class GuestCalibration:
         job, shape = self._job, self._job.shape
         situation = job.situation(now).with_degraded()
         refused = situation.guests_refused or situation.guests_paused
-        choice = choose_replicas(shape, plan.rows, situation.admitted, situation.homes, refused)
+        choice = choose_replicas(shape, plan.rows, situation.admitted, situation.preferred, refused)
         if isinstance(choice, NoPlan):
             return []
         present = running_step(shape, plan).throughput

@@ -51,7 +51,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.session import StepProgress
-from everstep.elastic.protocol.topology import Member, changed_places
+from everstep.elastic.protocol.topology import Member, changed_coordinates
 from everstep.health.events import FailureEvent, FaultKind
 from everstep.health.hangs import Hang
 from everstep.ntp.layout.atoms import AtomSizes
@@ -403,6 +403,6 @@ def _where(step_progress: StepProgress) -> str:
 
 
 def _changed_slots(plan: Plan, before: Plan | None) -> dict[str, str | None]:
-    old, new = changed_places(before.rows if before else {}, plan.rows)
+    old, new = changed_coordinates(before.rows if before else {}, plan.rows)
     vacant = {str(place): None for place in old if place not in new}
     return vacant | {str(place): str(member) for place, member in new.items()}

@@ -19,16 +19,18 @@ from everstep.ntp.layout.groups import Coordinate
 class Membership:
     """The job's agents, and the ready worker of each GPU.
 
-    `homes` has the preferred GPU of each position (replica, pipeline stage, TP rank), and all other
-    GPUs are spares. `changes` is a counter that increases whenever a worker becomes ready or is
-    lost, or a node begins to drain or is asked to. `idle` has the ready workers that have no work,
-    as of the last `set_active`.
+    `preferred` has the preferred GPU of each position (replica, pipeline stage, TP rank), and all
+    other GPUs are spares. `changes` is a counter that increases whenever a worker becomes ready or
+    is lost, or a node begins to drain or is asked to. `idle` has the ready workers that have no
+    work, as of the last `set_active`.
 
     Once the job needs none of a draining node's workers, that node's agent is told to exit. Its
     workers then count as gone, and its later status records are ignored.
     """
 
-    def __init__(self, devices: Iterable[DeviceId], homes: Mapping[Coordinate, DeviceId]) -> None:
+    def __init__(
+        self, devices: Iterable[DeviceId], preferred: Mapping[Coordinate, DeviceId]
+    ) -> None:
         self.changes = 0
         self.idle: set[Member] = set()
         self._devices = frozenset(devices)
@@ -38,12 +40,12 @@ class Membership:
         self._draining: dict[int, AgentRecord] = {}
         self._dismissed: set[tuple[int, int]] = set()
         self._asked: dict[int, str] = {}
-        self.expect(homes, len({device.node for device in self._devices}))
+        self.expect(preferred, len({device.node for device in self._devices}))
 
-    def expect(self, homes: Mapping[Coordinate, DeviceId], nodes: int) -> None:
+    def expect(self, preferred: Mapping[Coordinate, DeviceId], nodes: int) -> None:
         """Set the GPU that each rank should run on, and the number of nodes that the job needs."""
-        self.homes, self._nodes = homes, nodes
-        self._preferred = frozenset(homes.values())
+        self.preferred, self._nodes = preferred, nodes
+        self._preferred = frozenset(preferred.values())
         self._missing = set(self._preferred).difference(self._ready)
 
     def add_record(self, record: AgentRecord) -> set[Member]:

@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from everstep.elastic.controller.events import Effect, Send
-from everstep.elastic.planning.job_shape import ReplicaRange, home_devices
+from everstep.elastic.planning.job_shape import ReplicaRange, preferred_devices
 from everstep.elastic.planning.sizes import (
     nodes_to_keep,
     range_of,
@@ -100,7 +100,7 @@ class Scaling:
         job.shape = dataclasses.replace(job.shape, replicas=self._planned_size)
         first = devices[: self._needed_devices]
         self.nodes_at_start = len({device.node for device in first})
-        job.members.expect(home_devices(job.shape, first), self.nodes_at_start)
+        job.members.expect(preferred_devices(job.shape, first), self.nodes_at_start)
 
     def take_over(
         self, state: ScaleState | None, request: ScaleRequested | None, now: float
@@ -280,7 +280,9 @@ class Scaling:
         members, size = self._job.members, self._job.shape.replicas
         kept = self._choose_nodes(now)
         others = (agent for node, agent in members.agents.items() if node not in kept)
-        gives_back = self._state.wanted == size and self._usable(now).total() >= len(members.homes)
+        gives_back = self._state.wanted == size and self._usable(now).total() >= len(
+            members.preferred
+        )
         self.vacated = frozenset(d for agent in others for d in agent.devices if gives_back)
         self._packed_for = self._state.request, size
         members.changes += 1
@@ -291,7 +293,7 @@ class Scaling:
         kept = set(nodes_to_keep(self._usable(now), self._needed_devices))
         devices = sorted(self._devices, key=lambda device: device.node not in kept)
         nodes = {device.node for device in devices[: self._needed_devices]}
-        job.members.expect(home_devices(job.shape, devices), len(nodes))
+        job.members.expect(preferred_devices(job.shape, devices), len(nodes))
         return kept
 
     def _change(self, before: int, after: int) -> str:

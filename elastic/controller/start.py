@@ -26,7 +26,7 @@ def can_start(job: Job) -> bool:
     if job.members.may_grow:
         has_workers = job.members.complete and not job.pending_reruns.devices
     else:
-        has_workers = _staying(job) >= len(job.members.homes)
+        has_workers = _staying(job) >= len(job.members.preferred)
     return has_workers and job.saves.is_listed
 
 
@@ -46,8 +46,8 @@ def start_without_late_workers(job: Job, now: float) -> list[Effect]:
     waited = duration(job.start_seconds)
     late = f"workers on {missing} were not ready {waited} after the start"
     staying = _staying(job)
-    there = f"{staying} of the {len(job.members.homes)} required workers"
-    if staying >= len(job.members.homes):
+    there = f"{staying} of the {len(job.members.preferred)} required workers"
+    if staying >= len(job.members.preferred):
         remedy = "spares replace them"
     elif staying and job.tiers.newest() not in (None, INITIAL):
         remedy = f"the job resumes with {there}"

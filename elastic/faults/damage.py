@@ -24,7 +24,7 @@ def find(folder: str, fault: Fault) -> tuple[str, int] | None:
     if name is not None:
         names = {MANIFEST, *(file.name for file in manifest.files)}
         return (name, len(read_file(join(folder, name))) // 2) if name in names else None
-    for shard in manifest.shares():
+    for shard in manifest.shard_names():
         for chunk in decode(read_file(join(folder, index_file(shard))), ShardIndex).chunks:
             if chunk.tensor == tensor:
                 return shard, chunk.begin + chunk.length // 2

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.protocol.topology import Assignment, changed_places
+from everstep.elastic.protocol.topology import Assignment, changed_coordinates
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
@@ -65,7 +65,7 @@ def explain_change(
     before: Mapping[int, Row],
     rows: Mapping[int, Row],
     movers: Sequence[Assignment],
-    homes: Mapping[Coordinate, DeviceId],
+    preferred: Mapping[Coordinate, DeviceId],
     stages: int,
     idle: int,
 ) -> tuple[Action, str]:
@@ -75,7 +75,7 @@ def explain_change(
     their position in the parallel layout, with their old positions. `idle` is the number of workers
     without a position.
     """
-    old, new = changed_places(before, rows)
+    old, new = changed_coordinates(before, rows)
     # A slot is active in all stages or in none, so one of its positions represents all of them.
     lost = sorted({place.slot_ref for place in old if place not in new})
     gained = sorted({place.slot_ref for place in new if place not in old})
@@ -94,8 +94,10 @@ def explain_change(
             f"{counted(len(new), 'worker')} replaced in place" if new else "no worker was lost"
         )
     came_from = {member: place for place, member in movers}
-    home = {place.slot_ref for place, member in new.items() if member.device == homes.get(place)}
-    away = [p for p in sorted(new) if new[p].device != homes.get(p) or p in swapped]
+    home = {
+        place.slot_ref for place, member in new.items() if member.device == preferred.get(place)
+    }
+    away = [p for p in sorted(new) if new[p].device != preferred.get(p) or p in swapped]
     resized = sorted({ref.replica for ref in (*lost, *gained)} & rows.keys())
     parts = [
         *few(f"{slot_name(ref)} is vacant" for ref in lost if ref.replica not in dropped),

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.planning.batch_split import apportion
 from everstep.elastic.planning.ep_group_pace import by_group, by_replica
-from everstep.elastic.planning.job_shape import ElementBytes, JobShape, home_devices
+from everstep.elastic.planning.job_shape import ElementBytes, JobShape, preferred_devices
 from everstep.elastic.planning.memory import fullest_stage
 from everstep.elastic.planning.pace import slot_work
 from everstep.elastic.planning.planner import gain_of_consolidation, plan_generation
@@ -33,7 +33,7 @@ from everstep.elastic.protocol.kept_gradients import count
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.session import Session, step_progress
-from everstep.elastic.protocol.shard_moves import parts_by_replica, share_of
+from everstep.elastic.protocol.shard_moves import parts_by_replica, shard_fraction
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomSizes
@@ -161,7 +161,7 @@ class Forecast:
         return _totals((transfer.target, transfer.elements) for transfer in self.transfers)
 
 
-def failed_places(
+def failed_coordinates(
     names: Sequence[str], shape: JobShape, devices: Sequence[DeviceId]
 ) -> tuple[Coordinate, ...]:
     """Return the sorted positions (replica, pipeline stage, TP slot) that `names` refer to.
@@ -169,12 +169,12 @@ def failed_places(
     A name is either REPLICA.SLOT, which means that slot in all stages, or a device such as node0/3.
     Raises ValueError for a malformed name and for a position that does not exist.
     """
-    homes = {device: place for place, device in home_devices(shape, devices).items()}
+    preferred = {device: place for place, device in preferred_devices(shape, devices).items()}
     found: set[Coordinate] = set()
     for name in names:
         if match := re.fullmatch(r"(\d+)\.(\d+)", name):
             replica, slot = int(match[1]), int(match[2])
-            places = {p for p in homes.values() if (p.replica, p.slot) == (replica, slot)}
+            places = {p for p in preferred.values() if (p.replica, p.slot) == (replica, slot)}
             if not places:
                 raise ValueError(
                     f"{name}: There is no such slot. The replicas are 0..{shape.replicas - 1}, and "
@@ -183,13 +183,13 @@ def failed_places(
             found |= places
         elif match := re.fullmatch(r"node(\d+)/(\d+)", name):
             device = DeviceId(int(match[1]), int(match[2]))
-            if device not in homes:
+            if device not in preferred:
                 what = "is a spare, which has no rank" if device in devices else "does not exist"
                 raise ValueError(
-                    f"{name}: This device {what}. The job's ranks are on {next(iter(homes))} to "
-                    f"{list(homes)[-1]}."
+                    f"{name}: This device {what}. The job's ranks are on {next(iter(preferred))} "
+                    f"to {list(preferred)[-1]}."
                 )
-            found.add(homes[device])
+            found.add(preferred[device])
         else:
             raise ValueError(
                 f"{name}: Write the failure as REPLICA.SLOT, such as 1.2, or as a device, such as "
@@ -227,17 +227,17 @@ def plans_after(
 ) -> Plans | NoPlan:
     """Return the plans before and after the workers at the `failed` coordinates are lost."""
     shape = dataclasses.replace(shape, ramp=(0, 0))
-    homes = home_devices(shape, devices)
+    preferred = preferred_devices(shape, devices)
     workers = {device: Member(device, 1) for device in devices}
-    before = plan_generation(shape, Situation(1, workers, Answers(), {}, "", homes))
+    before = plan_generation(shape, Situation(1, workers, Answers(), {}, "", preferred))
     if isinstance(before, NoPlan):
         return before
     for place in failed:
-        del workers[homes[place]]
-    after = _next_plan(shape, stopped(before, workers, homes))
+        del workers[preferred[place]]
+    after = _next_plan(shape, stopped(before, workers, preferred))
     if isinstance(after, NoPlan):
         return after
-    later = stopped(after, workers, homes)
+    later = stopped(after, workers, preferred)
     if not gain_of_consolidation(shape, later, after):
         return Plans(before, after, after)
     consolidated = _next_plan(shape, dataclasses.replace(later, consolidates=True))
@@ -246,7 +246,7 @@ def plans_after(
 
 
 def stopped(
-    plan: Plan, workers: Mapping[DeviceId, Member], homes: Mapping[Coordinate, DeviceId]
+    plan: Plan, workers: Mapping[DeviceId, Member], preferred: Mapping[Coordinate, DeviceId]
 ) -> Situation:
     """Build the planner's input as if `workers` had run one step of `plan` and then stopped."""
     now, session = plan.generation, Session(plan.resume_step)
@@ -255,7 +255,7 @@ def stopped(
         for place, member in plan.placement
         if member.device in workers
     )
-    return Situation(now + 1, workers, answers, {now: plan}, "", homes)
+    return Situation(now + 1, workers, answers, {now: plan}, "", preferred)
 
 
 def _next_plan(shape: JobShape, situation: Situation) -> Plan | NoPlan:
@@ -357,7 +357,7 @@ def _least(sizes: Sequence[AtomSizes], before: Plan, after: Plan) -> int:
         if place.replica in kept and now.get(place) != member:
             own = sizes[place.stage]
             work = slot_work(before.layout.replica(place.replica).shards, place.slot, own)
-            least += int(work * share_of(before.part_of(place.replica)))
+            least += int(work * shard_fraction(before.part_of(place.replica)))
             # A replacement worker also needs the tensors that are replicated across TP ranks.
             least += own.replicated if place in now else 0
     return least
@@ -380,7 +380,7 @@ def slot_bytes(shape: JobShape, plan: Plan, element: ElementBytes) -> dict[SlotR
         return own + (atoms * sizes.of(experts.axis) * of.expert if experts else 0)
 
     for replica in plan.layout.replicas:
-        share = None if (part := parts[replica.replica]) is None else share_of(part)
+        share = None if (part := parts[replica.replica]) is None else shard_fraction(part)
         for slot in replica.active:
             ref = SlotRef(replica.replica, slot)
             # The slot's own experts and its mirrors are all counted at the size of the largest.

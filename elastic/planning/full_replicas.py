@@ -51,12 +51,12 @@ class Regrouping:
         shape: JobShape,
         before: Mapping[int, Row],
         workers: Workers,
-        homes: Devices,
+        preferred: Devices,
         intact_first: bool,
     ) -> None:
-        self._shape, self._workers, self._homes = shape, workers, homes
+        self._shape, self._workers, self._preferred = shape, workers, preferred
         self._together = together = rules_of(shape).replicas_together
-        self._rows = dict(_survivors(shape, before, workers, homes))
+        self._rows = dict(_survivors(shape, before, workers, preferred))
         placed = map(itemgetter(1), chain.from_iterable(self._rows.values()))
         self._spares = set(workers.values()).difference(placed)
         present, ran = Counter[int](), Counter[int]()
@@ -87,7 +87,7 @@ class Regrouping:
 
         Returns None if the placement rules leave a rank without a worker.
         """
-        shape, together, homes = self._shape, self._together, self._homes
+        shape, together, preferred = self._shape, self._together, self._preferred
         kept = {g * together + offset for g in self._groups[:count] for offset in range(together)}
         size = shape.tensor * shape.stages
         # Nearly all replicas of a large job are complete, so their workers need no inspection.
@@ -104,13 +104,13 @@ class Regrouping:
         staying = {place: member for place, member in others if place.replica in kept}
         if not shape.rules.tensor_across_nodes:
             # A TP group that must leave its node must not return to its preferred GPUs there.
-            staying, homes = _without_stranded_groups(shape, staying, loose), {}
+            staying, preferred = _without_stranded_groups(shape, staying, loose), {}
         for replica in kept - rows.keys():
             rows[replica] = tuple(
                 assignment for assignment in self._rows[replica] if assignment[0] in staying
             )
         free = sorted(loose.difference(staying.values()))
-        available = available_workers(shape, rows, {}, free, homes)
+        available = available_workers(shape, rows, {}, free, preferred)
         degrees = {replica: shape.tensor * (replica in kept) for replica in available.incomplete}
         unlimited = MemoryFit((), 0)
         placement = place_workers(shape, unlimited, available, degrees)
@@ -144,7 +144,7 @@ class Regrouping:
 
 
 def _survivors(
-    shape: JobShape, before: Mapping[int, Row], workers: Workers, homes: Devices
+    shape: JobShape, before: Mapping[int, Row], workers: Workers, preferred: Devices
 ) -> Iterator[tuple[int, Row]]:
     """Yield each replica's index with the workers that are still available on its previous GPUs.
 
@@ -158,7 +158,11 @@ def _survivors(
         is_complete = len(row) == shape.tensor * shape.stages
         if not (is_complete and ready.issuperset(map(itemgetter(1), row))):
             devices = {place: member.device for place, member in row}
-            vacant = () if is_complete else list(_vacant_homes(shape, replica, devices, homes))
+            vacant = (
+                ()
+                if is_complete
+                else list(_vacant_preferred_devices(shape, replica, devices, preferred))
+            )
             devices |= {place: device for place, device in vacant if device not in taken}
             row = tuple(
                 sorted(Assignment(p, workers[d]) for p, d in devices.items() if d in workers)
@@ -166,8 +170,8 @@ def _survivors(
         yield replica, row
 
 
-def _vacant_homes(
-    shape: JobShape, replica: int, devices: Devices, homes: Devices
+def _vacant_preferred_devices(
+    shape: JobShape, replica: int, devices: Devices, preferred: Devices
 ) -> Iterator[tuple[Coordinate, DeviceId]]:
     """Yield each vacant rank of a replica, with the GPU that the rank has when nothing has failed.
 
@@ -176,7 +180,7 @@ def _vacant_homes(
     """
     for stage in range(shape.stages):
         places = [Coordinate(replica, stage, slot) for slot in range(shape.tensor)]
-        own = {place: homes[place] for place in places if place in homes}
+        own = {place: preferred[place] for place in places if place in preferred}
         nodes = {devices[place].node for place in places if place in devices}
         if shape.rules.tensor_across_nodes or nodes <= {home.node for home in own.values()}:
             yield from ((place, home) for place, home in own.items() if place not in devices)

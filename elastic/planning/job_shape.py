@@ -1,7 +1,7 @@
 """The description of a job and its cluster that the planner works with. Pure.
 
-`JobShape` describes the job, and `home_devices` gives the preferred GPU of each position (replica,
-pipeline stage, TP rank). Failures change neither of them.
+`JobShape` describes the job, and `preferred_devices` gives the preferred GPU of each position
+(replica, pipeline stage, TP rank). Failures change neither of them.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class PlacementRules:
     expert_bytes: int = 0
     """The GPU memory per expert parameter with expert parallelism, including backup copies."""
     packs_ep_groups: bool = False
-    """Whether each pipeline stage of an EP group is on adjacent GPUs (see `home_devices`)."""
+    """Whether each pipeline stage of an EP group is on adjacent GPUs (see `preferred_devices`)."""
     frozen_bytes: ElementBytes | None = None
     """The GPU memory per frozen parameter."""
 
@@ -341,7 +341,7 @@ def cluster_devices(nodes: int, devices_per_node: int) -> tuple[DeviceId, ...]:
     )
 
 
-def home_devices(shape: JobShape, devices: Sequence[DeviceId]) -> dict[Coordinate, DeviceId]:
+def preferred_devices(shape: JobShape, devices: Sequence[DeviceId]) -> dict[Coordinate, DeviceId]:
     """Return the preferred device of each position (replica, pipeline stage, TP slot).
 
     `devices` are assigned in order, replica by replica and stage by stage, so that the slots of a

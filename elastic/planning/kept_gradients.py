@@ -113,7 +113,7 @@ def _samples(plan: Plan, step: int) -> dict[int, tuple[Range, ...]]:
     """Return the samples of each replica in a step."""
     return {
         number: merged(share.kept + share.fresh) if share.kept else share.fresh
-        for number, share in plan.shares(step)
+        for number, share in plan.local_batches(step)
     }
 
 

@@ -73,7 +73,11 @@ class _Option:
 
 
 def choose_replicas(
-    shape: JobShape, before: Mapping[int, Row], workers: Workers, homes: Devices, refused: str = ""
+    shape: JobShape,
+    before: Mapping[int, Row],
+    workers: Workers,
+    preferred: Devices,
+    refused: str = "",
 ) -> MegatronChoice | NoPlan:
     """Choose which replicas run at full TP and which at reduced TP, with these `workers`.
 
@@ -82,10 +86,10 @@ def choose_replicas(
     """
     rules = rules_of(shape)
     if rules.modules:
-        return _choose_modules(shape, workers, homes)
+        return _choose_modules(shape, workers, preferred)
     why_no_guests = rules.why_no_guests or refused
     has_guests = rules.guests is not None and not why_no_guests
-    regrouping = Regrouping(shape, before, workers, homes, intact_first=has_guests)
+    regrouping = Regrouping(shape, before, workers, preferred, intact_first=has_guests)
     whole = regrouping.place_most()
     if whole is None:
         return _no_plan(shape, fewest_replicas(shape), len(workers))
@@ -134,9 +138,11 @@ def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -
     return gain > 0 or (gain == 0 and bool(present.guests))
 
 
-def _choose_modules(shape: JobShape, workers: Workers, homes: Devices) -> MegatronChoice | NoPlan:
+def _choose_modules(
+    shape: JobShape, workers: Workers, preferred: Devices
+) -> MegatronChoice | NoPlan:
     """Choose the placement of a MIMO job whose modules have their own GPUs, all at full TP."""
-    rows = module_choice.place_modules(shape, workers, homes)
+    rows = module_choice.place_modules(shape, workers, preferred)
     if rows is None:
         return _no_plan(shape, module_choice.smallest_job(shape), len(workers))
     lack = shortage(shape, shape.replicas, len(workers))

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.guest_costs import GuestSize
-from everstep.elastic.planning.job_shape import JobShape, home_devices
+from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.megatron_choice import choose_replicas
 from everstep.elastic.planning.module_choice import describe_modules
 from everstep.elastic.protocol.plan import Action, NoPlan
@@ -46,12 +46,15 @@ def outcome_of_loss(
     shape: JobShape, devices: Sequence[DeviceId], lost: Collection[DeviceId]
 ) -> Outcome | NoPlan:
     """Return the planner's decision after the cluster of `devices` loses the `lost` GPUs."""
-    homes, workers = home_devices(shape, devices), {device: Member(device, 1) for device in devices}
-    first = choose_replicas(shape, {}, workers, homes)
+    preferred, workers = (
+        preferred_devices(shape, devices),
+        {device: Member(device, 1) for device in devices},
+    )
+    first = choose_replicas(shape, {}, workers, preferred)
     if isinstance(first, NoPlan):
         return first
     left = {device: workers[device] for device in workers.keys() - lost}
-    after = choose_replicas(shape, first.placement.rows, left, homes)
+    after = choose_replicas(shape, first.placement.rows, left, preferred)
     if isinstance(after, NoPlan):
         return after
     active = after.placement.active

@@ -185,7 +185,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
     paused = "the ranks only save a checkpoint" if restart.saves_first else situation.guests_paused
     # After a resize, all ranks are placed again, so that the ranks of a group are adjacent.
     staying = before if previous and previous.full_replicas == shape.full_replicas else {}
-    choice = choose_replicas(shape, staying, workers, situation.homes, refused or paused)
+    choice = choose_replicas(shape, staying, workers, situation.preferred, refused or paused)
     if isinstance(choice, NoPlan):
         return choice
     rows, layout = choice.placement.rows, layout_of(shape, None, choice.placement)
@@ -194,7 +194,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
         action, words = Action.CONTINUE, explain_first_plan(layout, len(workers), shape.workers)
     else:
         idle = len(workers) - len(placement)
-        action, words = explain_change(before, rows, (), situation.homes, shape.stages, idle)
+        action, words = explain_change(before, rows, (), situation.preferred, shape.stages, idle)
     if state.is_on_disk or state.step < restart.committed:
         action = Action.RESTORE
     changes = [] if situation.is_resized and len(placement) == shape.workers else [words]

@@ -26,7 +26,7 @@ from everstep.elastic.planning.job_shape import ElementBytes, JobShape
 from everstep.elastic.planning.pace import fullest_slot
 from everstep.elastic.planning.shard_holders import shard_count
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.shard_moves import parts_by_replica, share_of
+from everstep.elastic.protocol.shard_moves import parts_by_replica, shard_fraction
 from everstep.ntp.layout.atoms import AtomSizes
 
 
@@ -194,18 +194,23 @@ def _needs(shape: JobShape, plan: Plan) -> Iterator[tuple[int, float, int, int]]
     for ep_group in plan.by_ep_group.values():
         slots = sum(replica.degree for replica in ep_group)
         for replica in ep_group:
-            number, share = replica.replica, share_of(has[replica.replica])
+            number, share = replica.replica, shard_fraction(has[replica.replica])
             held, extra = role(replica.degree, slots, share), 0
             if (
                 plan.recuts
                 and number in old
                 and (old[number], had[number]) != (replica, has[number])
             ):
-                extra = shard(old[number].degree, share_of(had[number]))
+                extra = shard(old[number].degree, shard_fraction(had[number]))
             yield number, share, held, extra
             for _, member in plan.rows[number] if movers else ():
                 if (left := movers.get(member)) is not None:
-                    yield number, share, held, role(old[left].degree, slots, share_of(had[left]))
+                    yield (
+                        number,
+                        share,
+                        held,
+                        role(old[left].degree, slots, shard_fraction(had[left])),
+                    )
 
 
 def _excess(shape: JobShape, who: str, share: float, held: int, extra: int) -> str | None:

@@ -39,14 +39,16 @@ Counts = Mapping[ModuleGrid, int]
 """The number of replicas of each module of a MIMO model."""
 
 
-def place_modules(shape: JobShape, workers: Workers, homes: Devices) -> Mapping[int, Row] | None:
+def place_modules(
+    shape: JobShape, workers: Workers, preferred: Devices
+) -> Mapping[int, Row] | None:
     """Choose which ranks of a multimodal (MIMO) job keep running, and assign a worker to each.
 
     Each rank keeps the number that it has when no GPU is missing. Returns None if there are too few
     workers.
     """
     modules = rules_of(shape).modules
-    at_home = {place.replica: device for place, device in homes.items() if device in workers}
+    at_home = {place.replica: device for place, device in preferred.items() if device in workers}
     own = {module: sum(rank in at_home for rank in module.ranks) for module in modules}
     # These GPUs form full replicas of their own module, so no other module gets them.
     reserved = {

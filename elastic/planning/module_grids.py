@@ -60,7 +60,7 @@ def replicas_in(modules: Sequence[ModuleGrid], ranks: Collection[int]) -> tuple[
     )
 
 
-class Piece(NamedTuple):
+class BatchSegment(NamedTuple):
     """A segment of the output of one encoder batch. `start` and `stop` are fractions of it."""
 
     batch: int
@@ -92,7 +92,7 @@ class Bridge:
         share = Fraction(self.languages * self.full_encoders, self.encoders * self.full_languages)
         return ceil(share + 1 - Fraction(1, share.denominator))
 
-    def deliveries(self, encoder: int, round_: int, microbatches: int) -> list[list[Piece]]:
+    def deliveries(self, encoder: int, round_: int, microbatches: int) -> list[list[BatchSegment]]:
         """Return the outputs that one encoder replica sends to each language model replica.
 
         The outputs are for round `round_`. In each round, every replica of the language model runs
@@ -109,7 +109,7 @@ class Bridge:
         return found
 
 
-def _cut(start: Fraction, stop: Fraction) -> Iterator[Piece]:
+def _cut(start: Fraction, stop: Fraction) -> Iterator[BatchSegment]:
     """Split the interval from `start` to `stop` at every integer, and yield the segments."""
     for whole in range(floor(start), ceil(stop)):
-        yield Piece(whole, max(start - whole, Fraction(0)), min(stop - whole, Fraction(1)))
+        yield BatchSegment(whole, max(start - whole, Fraction(0)), min(stop - whole, Fraction(1)))

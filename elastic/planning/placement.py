@@ -103,21 +103,21 @@ class Placement:
     departures: Sequence[Assignment]
 
 
-def workers_at_home(
-    shape: JobShape, workers: Mapping[DeviceId, Member], homes: Mapping[Coordinate, DeviceId]
+def workers_on_preferred_devices(
+    shape: JobShape, workers: Mapping[DeviceId, Member], preferred: Mapping[Coordinate, DeviceId]
 ) -> AvailableWorkers:
     """Assign each worker the rank that its GPU has by default, at the start of training."""
     rows: defaultdict[int, list[Assignment]] = defaultdict(list)
-    for place, device in homes.items():
+    for place, device in preferred.items():
         if device in workers:
             rows[place.replica].append(Assignment(place, workers[device]))
-    idle = workers.keys() - set(homes.values())
+    idle = workers.keys() - set(preferred.values())
     return available_workers(
         shape,
         {replica: tuple(row) for replica, row in rows.items()},
         {},
         [workers[device] for device in idle],
-        homes,
+        preferred,
     )
 
 
@@ -126,7 +126,7 @@ def survivors_in_place(
     source: Mapping[int, Row],
     lost: Sequence[Assignment],
     free: Collection[Member],
-    homes: Mapping[Coordinate, DeviceId],
+    preferred: Mapping[Coordinate, DeviceId],
 ) -> AvailableWorkers:
     """Put each surviving worker at the replica, stage and TP rank whose shards it holds.
 
@@ -139,7 +139,7 @@ def survivors_in_place(
         rows[replica] = tuple(
             assignment for assignment in source[replica] if assignment not in gone
         )
-    return available_workers(shape, rows, source, free, homes)
+    return available_workers(shape, rows, source, free, preferred)
 
 
 def available_workers(
@@ -147,7 +147,7 @@ def available_workers(
     rows: Mapping[int, Row],
     source: Mapping[int, Row],
     free: Iterable[Member],
-    homes: Mapping[Coordinate, DeviceId],
+    preferred: Mapping[Coordinate, DeviceId],
 ) -> AvailableWorkers:
     """Sort the replicas into those that have all their workers and those that lack some.
 
@@ -172,7 +172,8 @@ def available_workers(
         returned = tuple(
             Assignment(place, at_home.pop(device))
             for place in (_vacancies(shape, replica, row, holding) if at_home else ())
-            if (device := homes.get(place)) in at_home and _may_return(shape, place, row, homes)
+            if (device := preferred.get(place)) in at_home
+            and _may_return(shape, place, row, preferred)
         )
         present = holding.copy()
         present.update(_slots(returned))
@@ -228,7 +229,7 @@ def _ep_groups_at_risk(
 
 
 def _may_return(
-    shape: JobShape, place: Coordinate, row: Row, homes: Mapping[Coordinate, DeviceId]
+    shape: JobShape, place: Coordinate, row: Row, preferred: Mapping[Coordinate, DeviceId]
 ) -> bool:
     """Return whether a vacant rank may run again on the GPU that it has when nothing has failed.
 
@@ -242,10 +243,12 @@ def _may_return(
     # Usually the row lacks no worker, and this one belongs to the TP group and is on that node.
     if degree:
         (_, its_stage, _), member = row[stage * degree]
-        if its_stage == stage and member.device.node == homes[place].node:
+        if its_stage == stage and member.device.node == preferred[place].node:
             return True
     nodes = {member.device.node for position, member in row if position.stage == stage}
-    return nodes <= {homes[Coordinate(replica, stage, slot)].node for slot in range(shape.tensor)}
+    return nodes <= {
+        preferred[Coordinate(replica, stage, slot)].node for slot in range(shape.tensor)
+    }
 
 
 def _slots(row: Row) -> tuple[int, ...]:

@@ -46,7 +46,12 @@ from everstep.elastic.planning.megatron_choice import (
     is_worth_a_restart,
 )
 from everstep.elastic.planning.memory import plan_warning
-from everstep.elastic.planning.placement import Placement, Row, survivors_in_place, workers_at_home
+from everstep.elastic.planning.placement import (
+    Placement,
+    Row,
+    survivors_in_place,
+    workers_on_preferred_devices,
+)
 from everstep.elastic.planning.plan_choice import Choice, choose
 from everstep.elastic.planning.recoverable_state import (
     RecoverableState,
@@ -243,7 +248,7 @@ def gain_of_consolidation(shape: JobShape, situation: Situation, present: Plan) 
     if situation.leaving and any(m.device in situation.leaving for _, m in present.placement):
         return 0.0
     idle, shape = _idle(situation, present), shape.from_step(present.resume_step)
-    available = survivors_in_place(shape, present.rows, (), idle, situation.homes)
+    available = survivors_in_place(shape, present.rows, (), idle, situation.preferred)
     found = consolidate(shape, available, relative_slowness(shape, situation.replica_speeds))
     return found.gain if found else 0.0
 
@@ -268,8 +273,8 @@ def _choose_now(
         staying = present.members.difference(map(itemgetter(1), leaving))
         workers = {member.device: member for member in chain(staying, idle)}
         refused = situation.guests_refused or situation.guests_paused
-        return choose_replicas(shape, present.rows, workers, situation.homes, refused)
-    available = survivors_in_place(shape, present.rows, leaving, idle, situation.homes)
+        return choose_replicas(shape, present.rows, workers, situation.preferred, refused)
+    available = survivors_in_place(shape, present.rows, leaving, idle, situation.preferred)
     shape = shape.from_step(present.resume_step)
     return choose(shape, available, relative_slowness(shape, situation.replica_speeds))
 
@@ -278,7 +283,7 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
     """Make the plan that continues from `state`. Raises NoHolder if no survivor has some shard."""
     shape = shape.from_step(state.resume.resume_step)
     workers = situation.admitted
-    source, homes, previous = state.source, situation.homes, situation.previous
+    source, preferred, previous = state.source, situation.preferred, situation.previous
     speeds = situation.replica_speeds
     slowness = relative_slowness(shape, speeds)
     choice = _choice(shape, situation, state, slowness)
@@ -301,7 +306,7 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
         action, words = Action.CONTINUE, explain_first_plan(layout, len(workers), shape.workers)
     else:
         idle = len(workers) - len(placement)
-        action, words = explain_change(before, rows, movers, homes, shape.stages, idle)
+        action, words = explain_change(before, rows, movers, preferred, shape.stages, idle)
     if state.rolls_back:
         action = Action.RESTORE
     division = split_reason(shape, batch_split, speeds)
@@ -363,11 +368,11 @@ def _choice(
     shape: JobShape, situation: Situation, state: RecoverableState, slowness: Mapping[int, int]
 ) -> Choice | NoPlan:
     """Choose each worker's rank, and concentrate the lost GPUs in fewer replicas if requested."""
-    workers, homes = situation.admitted, situation.homes
+    workers, preferred = situation.admitted, situation.preferred
     if state.source is None:
-        return choose(shape, workers_at_home(shape, workers, homes), slowness)
+        return choose(shape, workers_on_preferred_devices(shape, workers, preferred), slowness)
     given_up, free = state.lost + state.leaving, free_workers(workers, situation, state)
-    available = survivors_in_place(shape, state.source.rows, given_up, free, homes)
+    available = survivors_in_place(shape, state.source.rows, given_up, free, preferred)
     consolidates = situation.consolidates and not given_up and not available.surplus
     consolidated = consolidate(shape, available, slowness) if consolidates else None
     return consolidated.choice if consolidated else choose(shape, available, slowness)

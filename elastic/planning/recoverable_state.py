@@ -332,8 +332,8 @@ def _missing_in_stage(source: Plan, held: Collection[Coordinate], stage: int) ->
         return "anything"
     shards = {replica.replica: replica.shards for replica in source.layout.replicas}
     names: list[str] = []
-    for axis, homes in source.layout.homes:
+    for axis, base_shards in source.layout.base_shards:
         known = chain.from_iterable(shards[p.replica].owned(axis, p.slot) for p in places)
-        lacking = subtract(Range(0, homes[-1].stop), known)
+        lacking = subtract(Range(0, base_shards[-1].stop), known)
         names += [atoms_name(axis, atoms) for atoms in lacking]
     return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.shard_moves import Recut, parts_by_replica, share_of
+from everstep.elastic.protocol.shard_moves import Recut, parts_by_replica, shard_fraction
 from everstep.ntp.layout.atoms import AtomSizes
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
@@ -49,8 +49,8 @@ def recut_elements(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
     arrived = {place for place, member in plan.placement if member in new} if new else set()
     changed = {place.replica for place in arrived}
     whole = sum(
-        stage_sizes.of(axis) * homes[-1].stop
-        for axis, homes in plan.layout.homes
+        stage_sizes.of(axis) * base_shards[-1].stop
+        for axis, base_shards in plan.layout.base_shards
         for stage_sizes in sizes
     )
     moved = float(sum(sizes[place.stage].replicated for place in arrived))
@@ -65,7 +65,7 @@ def recut_elements(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
                 for axis in replica.shards.axes
                 for run in common(axis.owned[place.slot], old[number].owned(axis.axis, place.slot))
             )
-        moved += share_of(has[number]) * whole - overlap * kept
+        moved += shard_fraction(has[number]) * whole - overlap * kept
     return round(moved)
 
 

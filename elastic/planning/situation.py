@@ -48,7 +48,7 @@ class Situation:
     history: Mapping[int, Plan]
     """The plans of this run, by generation number."""
     rendezvous: str
-    homes: Mapping[Coordinate, DeviceId]
+    preferred: Mapping[Coordinate, DeviceId]
     """The preferred device of each position (replica, pipeline stage, TP rank)."""
     replica_speeds: Mapping[int, ReplicaSpeed] = field(default_factory=dict)
     """The speeds of the replicas that have been measured."""

@@ -487,7 +487,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     def ep_group_batches(self, step: int, ep_group: int) -> list[LocalBatch]:
         """Return the local batches of `step` in an expert-parallel group, one per CP group."""
         first = self.by_ep_group[ep_group][0].replica
-        shares = dropwhile(lambda entry: entry[0] < first, self.shares(step))
+        shares = dropwhile(lambda entry: entry[0] < first, self.local_batches(step))
         own = dict(islice(shares, len(self.by_ep_group[ep_group])))
         groups = self.context_groups(ep_group)
         return [LocalBatch.of_all([own[layout.replica] for layout in group]) for group in groups]
@@ -522,7 +522,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         between = (step - self.resume_step - 1) * sum(self.batch_split)
         return self.first_sample + self.size_of(self.resume_step) + between
 
-    def shares(self, step: int) -> Iterator[tuple[int, LocalBatch]]:
+    def local_batches(self, step: int) -> Iterator[tuple[int, LocalBatch]]:
         """Yield each replica's number and its local batch of `step`."""
         numbers = [replica.replica for replica in self.layout.replicas]
         if self.kept_gradients is None or step != self.resume_step:
@@ -579,7 +579,7 @@ def _brief(layout: ParallelLayout | None, known: ParallelLayout | None = None) -
         )
         for replica_layout in layout.replicas
     ]
-    return layout.tp_base, layout.homes, replicas
+    return layout.tp_base, layout.base_shards, replicas
 
 
 def _adopted(shards: AxisShards) -> list[tuple[Range, ...]]:

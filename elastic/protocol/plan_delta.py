@@ -200,7 +200,7 @@ def _kept_of_base(base: Plan, step: int) -> dict[int, Kept]:
     """Return the samples of `step` that the previous plan (`base`) assigned to each replica."""
     return {
         number: Kept(number, base.generation, merged(share.kept + share.fresh))
-        for number, share in base.shares(step)
+        for number, share in base.local_batches(step)
     }
 
 

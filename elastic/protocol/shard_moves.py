@@ -75,7 +75,7 @@ def parts_by_replica(layout: ParallelLayout, holders: Holders) -> dict[int, Opti
     }
 
 
-def share_of(part: OptimizerShard | None) -> float:
+def shard_fraction(part: OptimizerShard | None) -> float:
     """Return the fraction of the optimizer state that a replica holds, given its shard `part`.
 
     The fraction is 0 for a replica without optimizer state. It is 1 if `part` is None, which means
@@ -118,7 +118,7 @@ class Recut:
         if (own := self.before.get(rank)) is not None:
             for other in self.after:
                 if other != rank:
-                    moves = self.moves_to(other, [_number(own)] if share_of(own.part) else [])
+                    moves = self.moves_to(other, [_number(own)] if shard_fraction(own.part) else [])
                     yield from (move for move in moves if move.source.rank == rank)
 
     def moves_to(self, rank: int, among: Iterable[int] | None = None) -> Iterator[ShardMove]:
@@ -137,7 +137,7 @@ class Recut:
         keeper = own or self._survivors[turn % len(self._survivors)]
         taken: dict[int, Atoms] = {keeper.rank: {None: ()}}
         numbers = range(self._count) if among is None else among
-        for number in numbers if share_of(target.part) else ():
+        for number in numbers if shard_fraction(target.part) else ():
             for source, atoms in self._sources(target, number, turn):
                 taken[source.rank] = {**taken.get(source.rank, {}), **atoms}
         yield from (

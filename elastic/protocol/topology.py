@@ -51,7 +51,7 @@ Places = Mapping[Coordinate, Member]
 """The worker at each position (replica, pipeline stage, TP rank)."""
 
 
-def changed_places(
+def changed_coordinates(
     before: Mapping[int, Sequence[Assignment]], after: Mapping[int, Sequence[Assignment]]
 ) -> tuple[Places, Places]:
     """Compare two worker placements, and return the old and the new workers where they differ.

@@ -14,10 +14,14 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.batch_split import split_batch
 from everstep.elastic.planning.consolidation import consolidate
-from everstep.elastic.planning.job_shape import JobShape, home_devices
+from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.megatron_choice import choose_replicas
 from everstep.elastic.planning.memory import whole_problem
-from everstep.elastic.planning.placement import Placement, survivors_in_place, workers_at_home
+from everstep.elastic.planning.placement import (
+    Placement,
+    survivors_in_place,
+    workers_on_preferred_devices,
+)
 from everstep.elastic.planning.plan_choice import Choice, choose
 from everstep.elastic.planning.planner import layout_of
 from everstep.elastic.planning.throughput import throughput_model
@@ -74,8 +78,8 @@ class Planner:
         self._shape, self._model = shape, throughput_model(shape, {})
         self._devices = [DeviceId(*divmod(gpu, domain)) for gpu in range(gpus)]
         self._workers = {device: Member(device, 1) for device in self._devices}
-        self.homes = home_devices(shape, self._devices)
-        at_home = workers_at_home(shape, self._workers, self.homes)
+        self.preferred = preferred_devices(shape, self._devices)
+        at_home = workers_on_preferred_devices(shape, self._workers, self.preferred)
         self._full, self._spares = Placement(at_home.whole, {}, (), ()), at_home.idle
         self._ranks = {
             entry.member.device: entry for row in at_home.whole.values() for entry in row
@@ -92,28 +96,30 @@ class Planner:
         return workers
 
     def _on_megatron(self, lost: frozenset[int]) -> Layouts:
-        found = choose_replicas(self._shape, self._full.rows, self.workers(lost), self.homes)
+        found = choose_replicas(self._shape, self._full.rows, self.workers(lost), self.preferred)
         if isinstance(found, NoPlan):
             return Layouts()
         degrees = Counter(map(len, found.placement.active.values()))
         return Layouts(layout := Layout.of(self._shape, degrees, found.throughput), layout)
 
     def _on_everstep(self, lost: frozenset[int]) -> Layouts:
-        shape, homes, workers = self._shape, self.homes, self.workers(lost)
+        shape, preferred, workers = self._shape, self.preferred, self.workers(lost)
         healthy, gone = set(workers.values()), (self._devices[gpu] for gpu in lost)
         ranks = [self._ranks[device] for device in gone if device in self._ranks]
         spares = healthy.intersection(self._spares)
-        first = choose(shape, survivors_in_place(shape, self._full.rows, ranks, spares, homes), {})
+        first = choose(
+            shape, survivors_in_place(shape, self._full.rows, ranks, spares, preferred), {}
+        )
         if isinstance(first, NoPlan):
             return Layouts()
         final, idle = first, healthy - _placed(first)
-        available = survivors_in_place(shape, first.placement.rows, (), idle, homes)
+        available = survivors_in_place(shape, first.placement.rows, (), idle, preferred)
         # Idle workers hold no state, so a second plan may place them where the first could not.
         if len(first.placement.rows) < shape.replicas or shape.rules.tensor_across_nodes:
             second = choose(shape, available, {})
             if isinstance(second, Choice) and idle & _placed(second):
                 final, idle = second, healthy - _placed(second)
-                available = survivors_in_place(shape, second.placement.rows, (), idle, homes)
+                available = survivors_in_place(shape, second.placement.rows, (), idle, preferred)
         if consolidated := consolidate(shape, available, {}):
             final = consolidated.choice
         at_once = self._layout(first)

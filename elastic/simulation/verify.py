@@ -79,16 +79,16 @@ def _last_plan(shape: JobShape, planner: Planner, lost: frozenset[int]) -> Layou
     The controller makes up to three plans. The first handles the failures, the second uses the
     workers that are then idle, and the third concentrates the missing GPUs in fewer replicas.
     """
-    everyone, workers, homes = planner.workers(), planner.workers(lost), planner.homes
-    full = plan_generation(shape, Situation(1, everyone, Answers(), {}, "", homes))
+    everyone, workers, preferred = planner.workers(), planner.workers(lost), planner.preferred
+    full = plan_generation(shape, Situation(1, everyone, Answers(), {}, "", preferred))
     assert isinstance(full, Plan), full.reason
     # The lost GPUs hand their state over, as failures that come one at a time destroy no shard.
     leaving = frozenset(everyone.keys() - workers.keys())
-    plan = plan_generation(shape, replace(stopped(full, everyone, homes), leaving=leaving))
+    plan = plan_generation(shape, replace(stopped(full, everyone, preferred), leaving=leaving))
     if isinstance(plan, NoPlan) or any(member.device in leaving for _, member in plan.placement):
         return Layout()
     for consolidates, is_wanted in ((False, newcomers), (True, gain_of_consolidation)):
-        situation = replace(stopped(plan, workers, homes), consolidates=consolidates)
+        situation = replace(stopped(plan, workers, preferred), consolidates=consolidates)
         if is_wanted(shape, situation, plan):
             plan = plan_generation(shape, situation)
             assert isinstance(plan, Plan), plan.reason

@@ -103,7 +103,7 @@ class TensorSpec:
             return self.shape
         return (*self.shape[: self.atom_dim], atoms, *self.shape[self.atom_dim + 1 :])
 
-    def in_pieces(self, axis: Axis, pieces: int) -> TensorSpec:
+    def split_by(self, axis: Axis, pieces: int) -> TensorSpec:
         """Return a spec of this tensor with each KV group or expert split into `pieces` parts.
 
         The parts are equal, and different TP ranks may own them. They form the sharding axis

@@ -92,7 +92,7 @@ def owned_atoms(spec: TensorSpec, shards: ShardMap, slot: int) -> tuple[Range, .
     return () if spec.axis is None else shards.owned(spec.axis, slot)
 
 
-def bucket_places(bucket: Bucket, shards: ShardMap, slot: int) -> Mapping[str, range]:
+def bucket_ranges(bucket: Bucket, shards: ShardMap, slot: int) -> Mapping[str, range]:
     """Return the index range of each tensor in a TP rank's buffer for a bucket."""
     places, start = {}, 0
     for blocks in reversed(parameters_of(bucket)):
@@ -110,7 +110,7 @@ def part_elements(
 
     The ranges index the TP rank's flattened local tensors.
     """
-    places = bucket_places(bucket, shards, slot)
+    places = bucket_ranges(bucket, shards, slot)
     size = max(span.stop for span in places.values())
     length = (size + -size % lcm(part.count, BUCKET_ALIGNMENT)) // part.count
     start, stop = part.number * length, (part.number + 1) * length

@@ -29,7 +29,9 @@ def checkpoint_shard(
     for all TP ranks. Raises ValueError if the writer's replica is not in the layout.
     """
     position = layout.replicas.index(layout.replica(writer.replica))
-    within = atoms_of_part(specs, layout.homes, OptimizerShard(position, len(layout.replicas)))
+    within = atoms_of_part(
+        specs, layout.base_shards, OptimizerShard(position, len(layout.replicas))
+    )
     boxes = {e.name: [atom_box(e, run) for run in merged(within.get(e.name, ()))] for e in specs}
     slots = layout.slots()
     replicated = [spec for spec in specs if spec.axis is None]

@@ -37,7 +37,7 @@ class SlotRef(NamedTuple):
     slot: int
 
 
-AxisHomes = tuple[Axis, tuple[Range, ...]]
+AxisBaseShards = tuple[Axis, tuple[Range, ...]]
 """A sharded axis, and the range of it that each TP rank owns at full TP (its base shard)."""
 
 
@@ -131,7 +131,7 @@ class ShardMap:
                 )
 
     @property
-    def homes(self) -> tuple[AxisHomes, ...]:
+    def base_shards(self) -> tuple[AxisBaseShards, ...]:
         """Each sharding axis with its base shards, the ranges that the slots own at full TP."""
         return tuple((shards.axis, shards.home) for shards in self.axes)
 
@@ -205,19 +205,21 @@ class ParallelLayout:
             raise ValueError(
                 f"The replicas {numbers} must be one or more non-negative numbers, ascending."
             )
-        homes = self.homes
+        base_shards = self.base_shards
         # Most replicas share one map: only the others need a comparison.
         first = self.replicas[0].shards
         others = [r.shards for r in self.replicas if r.shards is not first]
-        if first.tp_base != self.tp_base or any(shards.homes != homes for shards in others):
+        if first.tp_base != self.tp_base or any(
+            shards.base_shards != base_shards for shards in others
+        ):
             raise ValueError(
                 f"All replicas must have the same base shards for tp_base {self.tp_base}."
             )
 
     @property
-    def homes(self) -> tuple[AxisHomes, ...]:
+    def base_shards(self) -> tuple[AxisBaseShards, ...]:
         """Each sharding axis with its base shards (those at full TP), which all replicas share."""
-        return self.replicas[0].shards.homes
+        return self.replicas[0].shards.base_shards
 
     def replica(self, number: int) -> ReplicaLayout:
         """Return the layout of replica `number`. Raises ValueError if there is no such replica."""

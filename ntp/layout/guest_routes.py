@@ -57,13 +57,13 @@ class Block(NamedTuple):
     name: str
     box: Box
     whole: Shape
-    is_further: bool = False
+    is_duplicate: bool = False
     """Whether another block has the same elements, so that the values of both must be added. This
     applies to the gradients of keys and values that a reduced-TP guest replica has several copies
     of."""
 
 
-class Piece(NamedTuple):
+class Overlap(NamedTuple):
     """A tensor slice, `box`, that one rank sends to another.
 
     Each rank has a list of the slices (`Block`s) that it sends or receives. `box` lies within entry
@@ -93,22 +93,22 @@ def boxes_of(shape: Shape, elements: range) -> Iterator[Box]:
             start = (index + 1) * row
 
 
-def pieces(gives: Sequence[Block], takes: Sequence[Block]) -> list[Piece]:
+def overlaps(gives: Sequence[Block], takes: Sequence[Block]) -> list[Overlap]:
     """Return the overlaps of a sender's tensor slices with a receiver's, in the sender's order."""
     by_name: defaultdict[str, list[int]] = defaultdict(list)
     for number, block in enumerate(takes):
         by_name[block.name].append(number)
     return [
-        Piece(given, taken, box)
+        Overlap(given, taken, box)
         for given, block in enumerate(gives)
         for taken in by_name.get(block.name, ())
         if (box := block.box.common(takes[taken].box)).size
     ]
 
 
-def in_messages(all_pieces: Iterable[Piece], most: int) -> list[list[Piece]]:
+def in_messages(all_pieces: Iterable[Overlap], most: int) -> list[list[Overlap]]:
     """Pack tensor slices into messages of at most `most` elements, unless one row is larger."""
-    messages: list[list[Piece]] = []
+    messages: list[list[Overlap]] = []
     free = 0
     for piece in all_pieces:
         (first, *at), (rows, *row) = piece.box
@@ -132,8 +132,8 @@ def coverage_error(
     """
     arriving = [0] * len(takes)
     for gives in givers:
-        for piece in pieces(gives, takes):
-            arriving[piece.taken] += 0 if gives[piece.given].is_further else piece.box.size
+        for piece in overlaps(gives, takes):
+            arriving[piece.taken] += 0 if gives[piece.given].is_duplicate else piece.box.size
     wholes = {block.name: block.whole for gives in givers for block in gives}
     for (name, box, _, _), count in zip(takes, arriving, strict=True):
         origin = (0,) * len(box.shape)

@@ -104,10 +104,10 @@ class ModelMetadata:
     def most_blocks(self) -> int:
         """The largest number of blocks into which an expert can be split, or 0 without experts."""
         experts = (spec for spec in self.tensors if spec.axis == EXPERT)
-        return gcd(*(t.shape[t.in_pieces(EXPERT_BLOCK, 1).cut_dim] for t in experts))
+        return gcd(*(t.shape[t.split_by(EXPERT_BLOCK, 1).cut_dim] for t in experts))
 
     def _cut(self, axis: Axis, pieces: int) -> ModelMetadata:
-        tensors = (t.in_pieces(axis, pieces) if t.axis == WHOLE[axis] else t for t in self.tensors)
+        tensors = (t.split_by(axis, pieces) if t.axis == WHOLE[axis] else t for t in self.tensors)
         fields = {axis if a == WHOLE[axis] else a: names for a, names in self.fields.items()}
         return replace(self, tensors=tuple(tensors), fields=fields)
 

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from everstep.ntp.layout.atoms import Axis, TensorSpec
-from everstep.ntp.layout.geometry import AxisHomes
+from everstep.ntp.layout.geometry import AxisBaseShards
 from everstep.ntp.layout.ranges import EvenParts, Range, intersect
 
 
@@ -31,7 +31,7 @@ class OptimizerShard:
 
 
 def atoms_of_part(
-    specs: Iterable[TensorSpec], homes: Iterable[AxisHomes], part: OptimizerShard
+    specs: Iterable[TensorSpec], base_shards: Iterable[AxisBaseShards], part: OptimizerShard
 ) -> Mapping[str, tuple[Range, ...]]:
     """Return, by name, the ranges of each tensor-parallel tensor that one replica checkpoints.
 
@@ -43,7 +43,7 @@ def atoms_of_part(
     for spec in specs:
         if spec.axis is not None:
             lines[spec.axis, spec.shape].append(spec.name)
-    of_axis = dict(homes)
+    of_axis = dict(base_shards)
     found: dict[str, list[Range]] = {name: [] for names in lines.values() for name in names}
     for turn, ((axis, _), names) in enumerate(lines.items()):
         for slot, home in enumerate(of_axis[axis]):

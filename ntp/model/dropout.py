@@ -27,7 +27,7 @@ _STRIDE: Final = 0x9E3779B9
 """2**32 divided by the golden ratio. Its multiples are spread evenly."""
 
 
-class Place(IntEnum):
+class DropoutSite(IntEnum):
     """The points in a layer at which dropout is applied."""
 
     EMBEDDING = 0
@@ -37,7 +37,7 @@ class Place(IntEnum):
 
     def of(self, layer: int) -> int:
         """Return a model-wide ID for this dropout in `layer`, a global layer number from 0."""
-        return layer * len(Place) + self
+        return layer * len(DropoutSite) + self
 
 
 def hidden_dropout(slot: Slot, config: Any, site: int, hidden: Tensor) -> Tensor:
@@ -93,7 +93,10 @@ def drop_in_layer(layer: Any, slot: Slot, config: Any, number: int) -> None:
 
     # These subclasses of megatron-core 0.21 drop inside their connections.
     is_usual = not type(layer).__name__.startswith(("HyperConnection", "WideResidual"))
-    for name, place in ("self_attn_bda", Place.AFTER_ATTENTION), ("mlp_bda", Place.AFTER_MLP):
+    for name, place in (
+        ("self_attn_bda", DropoutSite.AFTER_ATTENTION),
+        ("mlp_bda", DropoutSite.AFTER_MLP),
+    ):
         given = getattr(layer, name, None)
         if is_usual and given is get_bias_dropout_add:
             add = partial(_bias_dropout_add, slot, config, place.of(number))

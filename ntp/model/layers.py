@@ -25,7 +25,12 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.layout.stages import Chunk
 from everstep.ntp.model.attention import CausalAttention
 from everstep.ntp.model.definition import GPT_OPTIONS, Definition, ModelNumerics, slot_config
-from everstep.ntp.model.dropout import Place, drop_in_layer, hidden_dropout, refuse_other_dropout
+from everstep.ntp.model.dropout import (
+    DropoutSite,
+    drop_in_layer,
+    hidden_dropout,
+    refuse_other_dropout,
+)
 from everstep.ntp.model.global_state import use_tensor_group
 from everstep.ntp.model.head_norms import normalize_across_heads
 from everstep.ntp.model.latent import sum_shared_keys
@@ -156,7 +161,7 @@ def _layer(
     if config.hidden_dropout:
         drop_in_layer(layer, slot, config, number + mtp_depth)
     if isinstance(core, CausalAttention):
-        core.site = Place.SCORES.of(number + mtp_depth)
+        core.site = DropoutSite.SCORES.of(number + mtp_depth)
     elif core is not None and config.attention_dropout:
         raise ModelRefused(
             f"attention_dropout is {config.attention_dropout}, but layer {number + 1} has "
@@ -271,7 +276,7 @@ def _gpt_model_class() -> Any:
                 position_ids = positions.clamp(max=self.max_sequence_length - 1).unsqueeze(0)
             hidden, *others = super()._preprocess(input_ids, position_ids, **more)
             if self.chunk.has_embedding:
-                hidden = hidden_dropout(self.slot, self.config, Place.EMBEDDING.of(0), hidden)
+                hidden = hidden_dropout(self.slot, self.config, DropoutSite.EMBEDDING.of(0), hidden)
             return hidden, *others
 
         def _postprocess(self, hidden_states: Tensor, **more: Any) -> Any:

@@ -65,11 +65,11 @@ class StateBlock(NamedTuple):
     values: torch.Tensor
 
 
-BlockPlace = tuple[TensorSpec, Box, list[int], int]
+BlockOffset = tuple[TensorSpec, Box, list[int], int]
 """A rectangular slice of a global tensor, with its strides and its offset in a flat buffer."""
 
 
-def block_places(placement: BufferPlacement, owned: Sequence[Range]) -> Iterator[BlockPlace]:
+def block_offsets(placement: BufferPlacement, owned: Sequence[Range]) -> Iterator[BlockOffset]:
     """Yield where each of a rank's slices of a tensor lies in a flat buffer: strides and offset.
 
     `placement` locates the rank's whole shard in the buffer. `owned` has the ranges that the rank
@@ -82,7 +82,7 @@ def block_places(placement: BufferPlacement, owned: Sequence[Range]) -> Iterator
         yield placement.spec, box, strides, origin + sum(map(mul, start, strides))
 
 
-def blocks_at(flat: torch.Tensor, places: Iterable[BlockPlace]) -> list[StateBlock]:
+def blocks_at(flat: torch.Tensor, places: Iterable[BlockOffset]) -> list[StateBlock]:
     """Return tensor views into the buffer `flat`, at the offsets and strides listed in `places`."""
     origin = int(flat.storage_offset())
     return [
@@ -100,13 +100,13 @@ def common_views(kinds: Sequence[Sequence[StateBlock]], theirs: Boxes) -> list[t
     it may omit all frozen tensors.
     """
     by_count = {len(blocks): blocks for blocks in kinds}
-    places = {count: _common_places(blocks, theirs) for count, blocks in by_count.items()}
+    places = {count: _common_offsets(blocks, theirs) for count, blocks in by_count.items()}
     return [
         blocks[number].values[slices] for blocks in kinds for number, slices in places[len(blocks)]
     ]
 
 
-def _common_places(
+def _common_offsets(
     blocks: Sequence[StateBlock], theirs: Boxes
 ) -> list[tuple[int, tuple[slice, ...]]]:
     found = {
@@ -189,12 +189,12 @@ class LocalShards:
 
     def blocks(self, flat: torch.Tensor) -> list[StateBlock]:
         """Split the buffer `flat` into views, each labeled with its slice of a global tensor."""
-        return blocks_at(flat, self._places)
+        return blocks_at(flat, self._offsets)
 
     @cached_property
-    def _places(self) -> list[BlockPlace]:
+    def _offsets(self) -> list[BlockOffset]:
         return [
-            location for p in self.placements for location in block_places(p, self.atoms(p.spec))
+            location for p in self.placements for location in block_offsets(p, self.atoms(p.spec))
         ]
 
     def tensor(self, flat: torch.Tensor, placement: BufferPlacement) -> torch.Tensor:

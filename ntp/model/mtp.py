@@ -15,7 +15,7 @@ import torch
 import torch.nn.functional as functional
 from torch import Tensor, nn
 
-from everstep.ntp.model.dropout import Place, hidden_dropout
+from everstep.ntp.model.dropout import DropoutSite, hidden_dropout
 from everstep.ntp.model.latent import WholeLinear
 from everstep.ntp.model.megatron_layers import Norm
 from everstep.ntp.model.slot import Slot
@@ -78,7 +78,9 @@ class MultiTokenPrediction(nn.Module):
             if same_document is not None:
                 tokens, mask = tokens * same_document, mask * same_document
             embedded = self.embedding(own(tokens), None)
-            embedded = hidden_dropout(self._slot, config, Place.EMBEDDING.of(number), embedded)
+            embedded = hidden_dropout(
+                self._slot, config, DropoutSite.EMBEDDING.of(number), embedded
+            )
             both = [layer.enorm(embedded), layer.hnorm(hidden)]
             hidden, _ = layer.eh_proj(torch.cat(both, dim=-1))
             hidden, _ = layer.mtp_model_layer(hidden, rotary_pos_emb=rotary)

@@ -62,7 +62,7 @@ class TransferLimits:
 
 
 @dataclass(frozen=True, slots=True)
-class Piece(Generic[T]):
+class TensorSlice(Generic[T]):
     """A part of one tensor to transfer, of `nbytes` bytes. `item` is the caller's handle to it."""
 
     item: T
@@ -87,7 +87,7 @@ StateChunk = tuple[Segment[T], ...]
 """The segments of tensors that one resharding message carries, back to back."""
 
 
-def cut(pieces: Iterable[Piece[T]], limits: TransferLimits) -> Iterator[StateChunk[T]]:
+def cut(pieces: Iterable[TensorSlice[T]], limits: TransferLimits) -> Iterator[StateChunk[T]]:
     """Split the tensor pieces that one rank sends to another into messages (chunks).
 
     Every byte of every piece is in exactly one chunk. Pieces are consumed lazily, so they are never

@@ -149,7 +149,8 @@ class ReshardPlanner:
 def _check_living(source: ParallelLayout, target: ParallelLayout, living: Living) -> None:
     """Raise ValueError unless both layouts are of one model and `living` matches the source."""
     old, new = (
-        {axis: homes[-1].stop for axis, homes in layout.homes} for layout in (source, target)
+        {axis: base_shards[-1].stop for axis, base_shards in layout.base_shards}
+        for layout in (source, target)
     )
     if old != new:
         raise ValueError(

@@ -28,10 +28,10 @@ from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.buckets import Boxes
 from everstep.ntp.model.local_shards import StateBlock, common_views
 from everstep.ntp.reshard.chunks import (
-    Piece,
     Post,
     Route,
     StateChunk,
+    TensorSlice,
     TransferLimits,
     Wait,
     cut,
@@ -73,7 +73,7 @@ def reshard(
     same `limits` and dtypes. Raises RuntimeError if a peer is lost. `targets` are then undefined
     and `sources` are unchanged, and neither is read or written afterwards.
     """
-    me, pieces = group.rank(), defaultdict[Route, list[Piece[torch.Tensor]]](list)
+    me, pieces = group.rank(), defaultdict[Route, list[TensorSlice[torch.Tensor]]](list)
     for (sender, old), (receiver, new), boxes in moves:
         given = common_views(sources[old], boxes) if sender == me else []
         taken = common_views(targets[new], boxes) if receiver == me else []
@@ -82,7 +82,7 @@ def reshard(
                 view.copy_(values)
         else:
             as_bytes = (view.view(torch.uint8) for view in given or taken)
-            pieces[Route(sender, receiver)] += [Piece(view, view.nbytes) for view in as_bytes]
+            pieces[Route(sender, receiver)] += [TensorSlice(view, view.nbytes) for view in as_bytes]
     if not (streams := {route: cut(some, limits) for route, some in pieces.items() if some}):
         return
     timeout = timedelta(seconds=limits.timeout_seconds)

@@ -24,14 +24,14 @@ from torch import Tensor, nn
 from everstep.ntp.layout.atoms import Update
 from everstep.ntp.layout.buckets import (
     Bucket,
-    bucket_places,
+    bucket_ranges,
     owned_atoms,
     parameters_of,
     part_elements,
 )
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
-from everstep.ntp.model.local_shards import BufferPlacement, StateBlock, block_places, blocks_at
+from everstep.ntp.model.local_shards import BufferPlacement, StateBlock, block_offsets, blocks_at
 from everstep.ntp.reshard.layout_change import free
 
 
@@ -59,7 +59,7 @@ class DdpBucket:
         self.specs, self.shards, self.slot, self.part = specs, shards, slot, part
         self.is_replicated, self.update = specs[0].axis is None, specs[0].update
         self.is_frozen = specs[0].is_frozen
-        self.places = bucket_places(specs, shards, slot)
+        self.places = bucket_ranges(specs, shards, slot)
         self.tensors: dict[str, Tensor] = {}
         wrapped = []
         for blocks in parameters_of(specs):
@@ -112,7 +112,7 @@ class DdpBucket:
             shape = spec.local_shape(sum(map(len, owned)))
             offset = self.places[spec.name].start + elements.start
             yield from blocks_at(
-                buffer, block_places(BufferPlacement(spec, offset, shape, elements), owned)
+                buffer, block_offsets(BufferPlacement(spec, offset, shape, elements), owned)
             )
 
     def begin(self, passes: int, ready: Callable[[], None]) -> None:

@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from everstep.ntp.comm.exchange import Message, post_batch
-from everstep.ntp.layout.guest_routes import Block, in_messages, pieces
+from everstep.ntp.layout.guest_routes import Block, in_messages, overlaps
 
 MESSAGE_ELEMENTS: Final = 1 << 26
 ALIGNMENT: Final = 16
@@ -91,7 +91,7 @@ def routes(
     """
     blocks, found = [held.block for held in own], []
     for peer, theirs in peers.items():
-        shared = pieces(blocks, theirs) if gives else pieces(theirs, blocks)
+        shared = overlaps(blocks, theirs) if gives else overlaps(theirs, blocks)
         for message in in_messages(shared, MESSAGE_ELEMENTS):
             held_boxes = ((own[part.given if gives else part.taken], part.box) for part in message)
             views = [held.values[box.slices_in(held.block.box)] for held, box in held_boxes]

@@ -286,7 +286,7 @@ def histories(draw: st.DrawFn) -> list[ParallelLayout]:
 
 def axes(layout: ParallelLayout) -> tuple[Axis, ...]:
     """The axes of the model."""
-    return tuple(axis for axis, _ in layout.homes)
+    return tuple(axis for axis, _ in layout.base_shards)
 
 
 def atoms_of(replica: ReplicaLayout, axis: Axis, slot: int) -> list[int]:

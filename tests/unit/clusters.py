@@ -8,7 +8,7 @@ from typing import Any
 
 from builders import answer, devices_of
 
-from everstep.elastic.planning.job_shape import JobShape, home_devices
+from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.plan import NoPlan, Plan
@@ -29,8 +29,8 @@ class Cluster:
     settings: Mapping[str, Any] = field(default_factory=dict)
 
     @property
-    def homes(self) -> dict[Coordinate, DeviceId]:
-        return home_devices(self.shape, self.devices)
+    def preferred(self) -> dict[Coordinate, DeviceId]:
+        return preferred_devices(self.shape, self.devices)
 
     @property
     def plan(self) -> Plan:
@@ -51,7 +51,13 @@ class Cluster:
                     answer(generation, member, place.slot_ref, session, generation - 1)
                 )
         return Situation(
-            generation, self.workers, answers, self.history, "node0:7", self.homes, **self.settings
+            generation,
+            self.workers,
+            answers,
+            self.history,
+            "node0:7",
+            self.preferred,
+            **self.settings,
         )
 
     def next_plan(self) -> Plan | NoPlan:

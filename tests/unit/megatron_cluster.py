@@ -2,7 +2,7 @@
 
 from builders import devices_of
 
-from everstep.elastic.planning.job_shape import home_devices
+from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.elastic.planning.megatron_planner import Restart, State, plan_restart
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.messages import AgentRecord
@@ -20,8 +20,10 @@ class Cluster:
 
     def situation(self, *without, **changes):
         workers = {d: Member(d, 1) for n, d in enumerate(self.devices) if n not in without}
-        homes = home_devices(self.shape, self.devices)
-        return Situation(len(self.plans) + 1, workers, Answers(), self.plans, "", homes, **changes)
+        preferred = preferred_devices(self.shape, self.devices)
+        return Situation(
+            len(self.plans) + 1, workers, Answers(), self.plans, "", preferred, **changes
+        )
 
     def plan(self, *without, saves_first=False, **changes):
         """The next plan, without the devices that have these numbers."""

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.schema import Fault, SlotTarget
-from everstep.elastic.planning.job_shape import home_devices
+from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.burn_in.checks import LONG, QUICK, Thoroughness, check_device
 from everstep.trainer.burn_in.findings import Outcome
@@ -65,7 +65,7 @@ def _corrupts_matmuls(fault: Fault, spec: WorkerSpec, config: RunConfig) -> bool
     if not fault.fails_burn_in or not isinstance(fault.target, SlotTarget):
         return False
     target = fault.target
-    preferred = home_devices(job_shape(config), cluster_devices(config))
+    preferred = preferred_devices(job_shape(config), cluster_devices(config))
     coordinate = Coordinate(target.replica, target.stage, target.slot)
     return preferred[coordinate] == spec.member.device
 

@@ -221,7 +221,7 @@ def _needed(
     names = {chunk.spec.name for chunks in wanted.values() for chunk in chunks}
     manifest = checkpoint.manifest
     stages = {tensor.stage for tensor in manifest.tensors if tensor.name in names}
-    for shard in manifest.shares(stages):
+    for shard in manifest.shard_names(stages):
         records = [
             record
             for record in read_index(checkpoint, shard).chunks

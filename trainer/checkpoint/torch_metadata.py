@@ -55,7 +55,7 @@ def finalize(folder: str, manifest: Manifest) -> Manifest:
     """
     files: list[FileRecord] = []
     indexes: dict[str, ShardIndex] = {}
-    for shard in manifest.shares():
+    for shard in manifest.shard_names():
         written = written_shard(folder, shard)
         indexes[shard] = written.contents
         files += written.files

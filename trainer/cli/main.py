@@ -104,9 +104,9 @@ def compare(
     A run that started from a checkpoint is compared from its first step. Megatron's loop records no
     digests of the weights, so they are compared only on everstep's loop.
 
-    With train.batch_tolerance, each step is compared with the other run's step that contains its
-    middle sample, and the samples are checked for gaps. Different batches need a larger
-    `--tolerance`.
+    With train.batch_tolerance, the runs' batches can differ in size. Each step is then compared
+    with the other run's step that trained on the sample in the middle of its batch, and the samples
+    are checked for gaps. Different batches need a larger `--tolerance`.
 
     The exit code is 1 if losses differ by more than `--tolerance`, or if the samples or the numbers
     of steps differ.
@@ -156,12 +156,12 @@ def status(
     Given a run directory, the command reads the job's history from its files. Given a job file, it
     asks etcd, which also knows the leading and the standby controllers.
 
-    Rates are averaged over up to 50 steps since the last recovery, without validation. The gradient
-    norm is measured before clipping, and the remaining time assumes no further failures. On
-    everstep's loop, a replica is named as the slowest if it was so in at least 80% of those steps,
-    among replicas with the same TP degree and local batch. Waiting for data is shown from 1% of the
-    step time. After `everstep scale`, the status shows the requested size, and a job that has all
-    GPUs of its current size is healthy.
+    Rates are averaged over up to 50 steps since the last recovery, and exclude validation time. The
+    gradient norm is measured before clipping, and the remaining time assumes no further failures.
+    On everstep's loop, a replica is named as the slowest if it was so in at least 80% of those
+    steps, among replicas with the same TP degree and local batch. Waiting for data is shown once it
+    takes 1% of the step time. After `everstep scale`, the status shows the requested size, and a
+    job that has all GPUs of its current size is healthy.
 
     The exit code is 0 if the job is training, completed or saved, and 1 if it is starting,
     recovering or missing GPUs. It is 2 if the command was refused, 3 if the job halted, failed or

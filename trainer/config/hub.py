@@ -32,7 +32,7 @@ def local_path(model: str) -> Path | None:
     return path if path.exists() else None
 
 
-def model_place(model: str) -> str:
+def model_location(model: str) -> str:
     """Return the model's directory or hub name, for from_pretrained. Raises ModelRefused."""
     if path := local_path(model):
         return str(path if path.is_dir() else path.parent)
@@ -52,7 +52,7 @@ def main_file(model: str, name: str) -> Path | None:
 
 def model_file(model: str, name: str) -> Path | None:
     """Return a model's file, downloaded if needed, or None if it has none. Raises ModelRefused."""
-    place = model_place(model)
+    place = model_location(model)
     if local_path(model):
         return path if (path := Path(place, name)).is_file() else None
     try:

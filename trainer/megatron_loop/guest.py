@@ -121,7 +121,7 @@ class GuestRank:
         sums.clear()
         loss_scale, added_tokens = self._buffers.distribute(), self._padded.added_tokens
         reports = self._loop.compute(loss_scale, added_tokens, sums.keep_counts)
-        sums.keep_losses(reports, len(self._replicas().share(full_count)))
+        sums.keep_losses(reports, len(self._replicas().microbatch_range(full_count)))
         self._watch.show(Activity.GRADIENT_SYNC)
         self._gradients.send()
         self._times[progress.step] = clock.now() - began, self._watch.own_seconds()

@@ -170,7 +170,9 @@ class GuestExchange(GuestCheck):
         """
         self._gradients.add(GRADIENTS, factor)
         replicas = self._replicas()
-        self._sums.add_losses(reports, len(replicas.share(full_count)), full_count * replicas.full)
+        self._sums.add_losses(
+            reports, len(replicas.microbatch_range(full_count)), full_count * replicas.full
+        )
 
     def steps_reported(self, steps: Sequence[StepDone]) -> None:
         """Queue the committed steps for the reduced-TP guest replicas, which report them too.

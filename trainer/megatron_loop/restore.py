@@ -36,7 +36,7 @@ class Reader(Protocol):
         """Fill each view with the bytes of a rank's snapshot shard, from the view's offset."""
 
 
-class _Piece(NamedTuple):
+class _Segment(NamedTuple):
     offset: int
     into: Tensor
 
@@ -94,9 +94,9 @@ class Restore:
 
     def read(self, regions: Sequence[Region]) -> None:
         """Load the given slices of weights and optimizer state from the snapshot, in place."""
-        pieces: defaultdict[int, list[_Piece]] = defaultdict(list)
+        pieces: defaultdict[int, list[_Segment]] = defaultdict(list)
         for region in regions:
-            for rank, piece in self._pieces_of(region):
+            for rank, piece in self._segments_of(region):
                 pieces[rank].append(piece)
         for rank, some in pieces.items():
             for batch in _batches(some):
@@ -106,7 +106,7 @@ class Restore:
                 for piece, buffer in zip(batch, landed, strict=True):
                     piece.into.copy_(buffer.view(piece.into.dtype))
 
-    def _pieces_of(self, region: Region) -> Iterator[tuple[int, _Piece]]:
+    def _segments_of(self, region: Region) -> Iterator[tuple[int, _Segment]]:
         whole = Range(region.start, region.start + region.values.numel())
         missing, seen = [whole] if whole.stop > whole.start else [], 0
         entries = self._entries[region.parameter]
@@ -124,7 +124,7 @@ class Restore:
                 if start < stop:
                     offset = entry.offset + (start - held.start) * region.values.itemsize
                     into = region.values[start - whole.start : stop - whole.start]
-                    yield rank, _Piece(offset, into)
+                    yield rank, _Segment(offset, into)
             missing = [rest for gap in missing for rest in subtract(gap, [held])]
 
     def _open_next(self, wanted: str) -> None:
@@ -140,8 +140,8 @@ class Restore:
             self._entries[entry.parameter].append((rank, entry))
 
 
-def _batches(pieces: Sequence[_Piece]) -> Iterator[list[_Piece]]:
-    batch: list[_Piece] = []
+def _batches(pieces: Sequence[_Segment]) -> Iterator[list[_Segment]]:
+    batch: list[_Segment] = []
     size = 0
     for offset, into in pieces:
         elements = BATCH_BYTES // into.itemsize
@@ -149,6 +149,6 @@ def _batches(pieces: Sequence[_Piece]) -> Iterator[list[_Piece]]:
             if size + part.nbytes > BATCH_BYTES:
                 yield batch
                 batch, size = [], 0
-            batch.append(_Piece(offset + number * BATCH_BYTES, part))
+            batch.append(_Segment(offset + number * BATCH_BYTES, part))
             size += part.nbytes
     yield batch

@@ -17,7 +17,7 @@ from torch import Tensor
 from everstep.elastic.protocol.messages import StepDone
 
 ALIGNMENT = 64
-PIECE_BYTES = 16 << 20
+SEGMENT_BYTES = 16 << 20
 WEIGHT = "weight"
 """The kind of state that the optimizer updates. In mixed precision, that is the master weight."""
 
@@ -97,15 +97,15 @@ def view_of(entry: Entry, memory: Tensor) -> Tensor:
     return memory[entry.offset : entry.offset + entry.count * dtype.itemsize].view(dtype)
 
 
-def in_pieces(tensors: Iterable[Tensor]) -> list[list[Tensor]]:
-    """Split and group flat tensors into lists of at most 16 MiB (`PIECE_BYTES`) each."""
+def in_segments(tensors: Iterable[Tensor]) -> list[list[Tensor]]:
+    """Split and group flat tensors into lists of at most 16 MiB (`SEGMENT_BYTES`) each."""
     pieces: list[list[Tensor]] = []
     free_bytes = -1
     for tensor in tensors:
-        for part in tensor.split(PIECE_BYTES // tensor.itemsize):
+        for part in tensor.split(SEGMENT_BYTES // tensor.itemsize):
             if part.nbytes > free_bytes:
                 pieces.append([])
-                free_bytes = PIECE_BYTES
+                free_bytes = SEGMENT_BYTES
             pieces[-1].append(part)
             free_bytes -= part.nbytes
     return pieces

@@ -33,7 +33,7 @@ from everstep.trainer.megatron_loop.snapshot_layout import (
     Entry,
     Index,
     Region,
-    in_pieces,
+    in_segments,
     lay_out,
     view_of,
 )
@@ -221,7 +221,7 @@ class Snapshots:
 
     def _update_layout(self) -> None:
         regions, size_before = self._state.regions(), self._size
-        self._pieces = in_pieces(region.values for region in regions)
+        self._pieces = in_segments(region.values for region in regions)
         self._entries, self._size = lay_out(regions)
         self._encoded = msgspec.msgpack.encode(self._entries)
         if self._size != size_before:
@@ -242,7 +242,7 @@ class Snapshots:
 
     def _laid_out(self, whole: Tensor) -> _Slot:
         views = [view_of(entry, whole) for entry in self._entries]
-        return _Slot(whole, views, in_pieces(views))
+        return _Slot(whole, views, in_segments(views))
 
     def _unpin(self) -> None:
         while self._slots:

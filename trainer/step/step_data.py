@@ -169,7 +169,7 @@ class StepData:
         """Prefetch this replica's samples for the steps after `step`, under the current plan."""
         requests = []
         for later in range(step + 1, min(step + 1 + self._steps_ahead, current.train.steps)):
-            local_batch = current.samples_in(current.share(later), later)
+            local_batch = current.samples_in(current.local_batch(later), later)
             requests += samples.requests(later, indices_of(local_batch))
         self.train.ahead.expect(requests)
 

@@ -91,7 +91,7 @@ class TrainState:
         """Whether this is the one rank that reports the loss, of those that share its samples."""
         return self.leads and self.place.stage == self.plan.stages - 1
 
-    def share(self, step: int) -> LocalBatch:
+    def local_batch(self, step: int) -> LocalBatch:
         """Return this replica's local batch in `step`."""
         return self.plan.ep_group_batches(step, self.ep_group)[self.group]
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.forecast import Forecast, plans_after
-from everstep.elastic.planning.job_shape import JobShape, home_devices
+from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.memory import adoption_problem
 from everstep.elastic.planning.mirror_ring import on_one_node, with_best_mirror_ring
 from everstep.elastic.protocol.plan import NoPlan, Plan
@@ -62,15 +62,17 @@ def _placed(shape: JobShape, devices: Sequence[DeviceId]) -> str:
     """Describe how many nodes an EP group spans, and the effect of losing the first node."""
     shape = with_best_mirror_ring(shape, devices)
     assert shape.ep_groups is not None
-    homes, size = home_devices(shape, devices), shape.ep_groups.size
+    preferred, size = preferred_devices(shape, devices), shape.ep_groups.size
     nodes: defaultdict[tuple[int, int], set[int]] = defaultdict(set)
-    for place, device in homes.items():
+    for place, device in preferred.items():
         nodes[place.replica // size, place.stage].add(device.node)
     spans = f"each stage of an EP group spans {counted(max(map(len, nodes.values())), 'node')}"
-    if shape.ep_groups.mirrors and (near := on_one_node(shape.ep_groups, homes)[0]):
+    if shape.ep_groups.mirrors and (near := on_one_node(shape.ep_groups, preferred)[0]):
         spans += f", {counted(near, 'mirror')} on the owner's node"
-    left = [device for device in devices if device.node or device in homes.values()]
-    plans = plans_after(shape, left, [place for place, device in homes.items() if not device.node])
+    left = [device for device in devices if device.node or device in preferred.values()]
+    plans = plans_after(
+        shape, left, [place for place, device in preferred.items() if not device.node]
+    )
     if isinstance(plans, NoPlan):
         return f"{spans}; without node0, the job needs a checkpoint or ends"
     return f"{spans}; without node0, throughput is {plans.after.throughput:.1%}"

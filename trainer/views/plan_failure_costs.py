@@ -28,7 +28,7 @@ Row = tuple[str, str]
 TOLERANCE = 0.01
 
 
-def random_places(shape: JobShape, lost: int, seed: int) -> list[Coordinate]:
+def random_coordinates(shape: JobShape, lost: int, seed: int) -> list[Coordinate]:
     """Return the replica, pipeline stage and TP rank of `lost` randomly chosen workers."""
     slots = (divmod(n, shape.tensor) for n in Random(seed).sample(range(shape.workers), lost))
     return sorted(Coordinate(*divmod(group, shape.stages), slot) for group, slot in slots)
@@ -42,7 +42,7 @@ def random_losses(config: RunConfig, lost: int, seeds: int) -> Group:
     progress = Console(stderr=True)
     for seed in track(range(seeds), "planning", console=progress, transient=True):
         for name, variant in shapes.items():
-            plans = plans_after(variant, devices, random_places(shape, lost, seed))
+            plans = plans_after(variant, devices, random_coordinates(shape, lost, seed))
             found[name] += [] if isinstance(plans, NoPlan) else [plans]
     own = found.pop("")
     rows = [("ideal", f"{1 - lost / shape.workers:.1%} of full speed")]

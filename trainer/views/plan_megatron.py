@@ -10,7 +10,7 @@ from rich.text import Text
 
 from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.guest_costs import guest_bytes, whole_bytes
-from everstep.elastic.planning.job_shape import JobShape, home_devices
+from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss, single_losses
 from everstep.elastic.planning.module_grids import ModuleGrid
 from everstep.elastic.protocol.plan import NoPlan
@@ -19,7 +19,7 @@ from everstep.health.formatting import counted, duration
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
-from everstep.trainer.views.plan_failure_costs import random_places
+from everstep.trainer.views.plan_failure_costs import random_coordinates
 from everstep.trainer.views.plan_formatting import amount, loss_outcome
 from everstep.trainer.views.plan_text import row_table
 
@@ -47,12 +47,14 @@ def forecast_losses(
     trials. If `lose` is also None, the report covers the loss of a single GPU and of a single node.
     """
     shape, devices, saves = job_shape(config), cluster_devices(config), config.checkpoint.is_on
-    homes = home_devices(shape, devices)
+    preferred = preferred_devices(shape, devices)
     if failed:
-        lost = [homes[place] for place in failed]
+        lost = [preferred[place] for place in failed]
         losses = {f"without {counted(len(lost), 'GPU')}": [lost]}
     elif lose is not None:
-        draws = [[homes[p] for p in random_places(shape, lose, seed)] for seed in range(seeds)]
+        draws = [
+            [preferred[p] for p in random_coordinates(shape, lose, seed)] for seed in range(seeds)
+        ]
         losses = {f"without {counted(lose, 'random GPU')}": draws}
     else:
         losses = {f"if {gpu} is lost": [[it]] for gpu, it in single_losses(shape, devices).items()}

@@ -225,7 +225,7 @@ def _arrows(forecast: Forecast) -> dict[_Arrow, int]:
     cards = {
         replica: card for card, alike in enumerate(forecast.alike) for replica in alike.replicas
     }
-    homes = dict(forecast.before.layout.homes)
+    base_shards = dict(forecast.before.layout.base_shards)
     arrows: defaultdict[_Arrow, int] = defaultdict(int)
     for sizes, moves in zip(forecast.shape.sizes, stage_moves(forecast.after), strict=True):
         for move in moves:
@@ -233,7 +233,7 @@ def _arrows(forecast: Forecast) -> dict[_Arrow, int]:
             to_ends = cards[move.target.replica], move.target.slot
             if move.axis is None or move.atoms is None:
                 continue  # The move is of no base shard. The amounts next to the slots include it.
-            for home, atoms in cut(homes[move.axis], move.atoms):
+            for home, atoms in cut(base_shards[move.axis], move.atoms):
                 arrows[_Arrow(*ends, *to_ends, home)] += sizes.of(move.axis) * len(atoms)
     return dict(arrows)
 
@@ -271,7 +271,7 @@ def _legend(sheet: _Sheet, forecast: Forecast) -> Iterator[tuple[float, int, str
 
 
 def _notes(forecast: Forecast, traced: bool) -> Iterator[str]:
-    names = ", ".join(axis_name(axis) for axis, _ in forecast.before.layout.homes)
+    names = ", ".join(axis_name(axis) for axis, _ in forecast.before.layout.base_shards)
     yield (
         f"The bars of a slot (TP rank) show, from left to right: {names}. A bar's height is the "
         "shard size, and the dashed line is the size with all GPUs."

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.forecast import Forecast, failed_places, forecast
+from everstep.elastic.planning.forecast import Forecast, failed_coordinates, forecast
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import HangEntry
@@ -460,7 +460,7 @@ def _drawings(run_dir: Path, plans: Sequence[PlanEntry]) -> str:
     for places, numbers in list(generations.items())[-MOST_DRAWINGS:]:
         names = sorted({".".join(re.findall(r"(?:replica|slot) (\d+)", name)) for name in places})
         try:
-            ahead = forecast(shape, devices, failed_places(names, shape, devices))
+            ahead = forecast(shape, devices, failed_coordinates(names, shape, devices))
         except ValueError:
             continue  # The job had a different shape at that time.
         if (

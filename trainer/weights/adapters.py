@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import has_bridge
-from everstep.trainer.config.hub import model_place
+from everstep.trainer.config.hub import model_location
 from everstep.trainer.megatron_loop.adapter import bridge_export
 from everstep.trainer.weights.megatron_model import read_run_config
 
@@ -52,7 +52,7 @@ class Adapters:
                 "Exporting adapters needs Megatron Bridge, which is not installed. Run this "
                 "command in the job's environment."
             )
-        bridge_export.write_adapters(self.folder, kind, str(model_place(base)), out)
+        bridge_export.write_adapters(self.folder, kind, str(model_location(base)), out)
 
     def _check_dora(self) -> None:
         model, targets = self.config.get("model") or {}, self.config["peft"].get("target_modules")

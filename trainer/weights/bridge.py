@@ -15,7 +15,7 @@ from torch import Tensor
 from everstep.ntp.layout.atoms import EXPERT, VOCAB_ROW, TensorSpec, Update
 from everstep.ntp.layout.model_metadata import OUTPUT, ModelRefused
 from everstep.trainer.config.bridged import has_bridge
-from everstep.trainer.config.hub import model_place
+from everstep.trainer.config.hub import model_location
 from everstep.trainer.config.model import ModelConfig, is_for_speed
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.megatron_loop.adapter import bridge_export
@@ -174,4 +174,4 @@ def write_bridges_checkpoint(folder: Path, base: str | None, out: Path) -> None:
             "Give a model of the same architecture with --base."
         )
     print(f"Exporting with Megatron Bridge, in the architecture of {base}.", file=sys.stderr)
-    bridge_export.write_model(folder, str(model_place(base)), out)
+    bridge_export.write_model(folder, str(model_location(base)), out)

@@ -102,7 +102,7 @@ class Saved(WeightSource):
         self.token_ids = manifest.settings.get(UNPADDED)
         self.shapes = {tensor.name: tensor.shape for tensor in manifest.tensors}
         self._chunks: dict[str, list[tuple[str, ChunkRecord]]] = defaultdict(list)
-        for shard in manifest.shares():
+        for shard in manifest.shard_names():
             for chunk in read_index(self._checkpoint, shard).chunks:
                 self._chunks[chunk.tensor].append((shard, chunk))
                 self.dtype = getattr(torch, chunk.dtype)

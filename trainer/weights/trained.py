@@ -65,7 +65,7 @@ def open_weights(place: FoundCheckpoint, *, as_hf: bool = False) -> Weights:
     if place.is_megatrons:
         return _of_megatron(Path(place.folder))
     manifest = read_manifest(place.folder)
-    if absent := len(manifest.shares()) - len(manifest.present_shards):
+    if absent := len(manifest.shard_names()) - len(manifest.present_shards):
         raise ModelRefused(
             f"{absent} of the shards of {place.folder} are on other nodes. Use a checkpoint in the "
             "run's checkpoint.location."

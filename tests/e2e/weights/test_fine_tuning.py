@@ -84,7 +84,7 @@ def test_a_script_fine_tunes_through_a_kill_and_a_resume_as_transformers_does(tm
 
     saved = list_checkpoints(str(run.directory / "checkpoints"))[0]
     assert (saved.manifest.step, saved.manifest.format) == (STEPS - 1, 5)
-    names = {r.tensor for e in saved.manifest.shares() for r in read_index(saved, e).chunks}
+    names = {r.tensor for e in saved.manifest.shard_names() for r in read_index(saved, e).chunks}
     assert {name for name in names if "layers.0.mlp.linear_fc2" in name} == {
         "master.decoder.layers.0.mlp.linear_fc2.weight"
     }

@@ -136,10 +136,12 @@ def story_of(
             for place, member in workers.items()
         ]
         ready = {member.device: member for member in workers.values()}
-        homes = {place: DeviceId(0, number) for number, place in enumerate(grid)}
+        preferred = {place: DeviceId(0, number) for number, place in enumerate(grid)}
         plan = plan_generation(
             job,
-            Situation(generation, ready, Answers(answers if history else ()), history, "", homes),
+            Situation(
+                generation, ready, Answers(answers if history else ()), history, "", preferred
+            ),
         )
         assert isinstance(plan, Plan), plan
         assert plan.resume_step == step

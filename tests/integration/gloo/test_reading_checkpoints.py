@@ -23,7 +23,7 @@ from benchmarks.lib.layouts import vacate
 from everstep.elastic.checkpoint.folder import Checkpoint, read_manifest
 from everstep.elastic.checkpoint.manifest import MANIFEST, StateKind, encode
 from everstep.elastic.checkpoint.node_local import CheckpointSource
-from everstep.elastic.planning.job_shape import home_devices
+from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.plan import Plan
@@ -67,10 +67,12 @@ def saved_by(
 def restoring_plan(config: RunConfig, checkpoint: Checkpoint, *absent: Coordinate) -> Plan:
     """The first plan of a job that is started again, without the workers of these places."""
     shape, devices = job_shape(config), cluster_devices(config)
-    homes = home_devices(shape, devices)
-    missing = {homes[place] for place in absent}
+    preferred = preferred_devices(shape, devices)
+    missing = {preferred[place] for place in absent}
     workers = {device: Member(device, 1) for device in devices if device not in missing}
-    situation = Situation(1, workers, Answers(), {}, "", homes, checkpoint=checkpoint.manifest.id)
+    situation = Situation(
+        1, workers, Answers(), {}, "", preferred, checkpoint=checkpoint.manifest.id
+    )
     plan = plan_generation(shape, situation)
     assert isinstance(plan, Plan) and plan.rolls_back, plan
     return plan
@@ -184,11 +186,11 @@ def refusal(rank: Rank, config: RunConfig, plan: Plan) -> str:
 
 
 def remove_share(checkpoint: Checkpoint) -> None:
-    Path(checkpoint.folder, checkpoint.manifest.shares()[0]).unlink()
+    Path(checkpoint.folder, checkpoint.manifest.shard_names()[0]).unlink()
 
 
 def flip_a_bit(checkpoint: Checkpoint) -> None:
-    share = Path(checkpoint.folder, checkpoint.manifest.shares()[0])
+    share = Path(checkpoint.folder, checkpoint.manifest.shard_names()[0])
     content = bytearray(share.read_bytes())
     content[len(content) // 2] ^= 1
     share.write_bytes(content)

@@ -143,7 +143,7 @@ def weights(spec: TensorSpec) -> Tensor:
 
 
 def micro_batches(variant: Variant) -> list[MicroBatch]:
-    """Tokens that touch the edges of all homes, whatever was drawn."""
+    """Tokens that touch the edges of all base shards, whatever was drawn."""
     vocabulary = variant.shape.vocab
     found = []
     for number, samples in enumerate(variant.micro_batches):

@@ -56,7 +56,7 @@ def write_parts(root: Path, step: int = ID.step) -> list[Path]:
     for node, disk in enumerate(disks):
         folder = disk / node_folder(node) / whole.name
         folder.mkdir(parents=True)
-        for share in saved.manifest.shares():
+        for share in saved.manifest.shard_names():
             if f"-r{node}-" in share:
                 shutil.copy(whole / share, folder)
                 shutil.copy(whole / index_file(share), folder)

@@ -23,7 +23,7 @@ class Gradient:
     def begin(self, clock: Clock, plan: Plan, replica: int, step: int, again: bool = False) -> None:
         """A run of a step begins, with what the plan keeps of it or, if it runs `again`, with
         nothing."""
-        local_batch = next(each for number, each in plan.shares(step) if number == replica)
+        local_batch = next(each for number, each in plan.local_batches(step) if number == replica)
         local_batch = local_batch.all_fresh if again else local_batch
         self.goes_on = bool(local_batch.kept)
         if local_batch.kept:

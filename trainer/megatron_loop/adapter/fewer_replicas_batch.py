@@ -28,7 +28,7 @@ class Guests:
     own: int | None = None
     """The number of this rank's reduced-TP guest, or None if the rank's replica runs at full TP."""
 
-    def share(self, microbatches: int) -> range:
+    def microbatch_range(self, microbatches: int) -> range:
         """Return the range of a step's microbatches that this rank and its DP peers run.
 
         The replicas that have all their GPUs share the first range. Each reduced-TP replica gets
@@ -64,13 +64,13 @@ class Replicas:
         """The division of microbatches in an evaluation, which reduced-TP replicas skip."""
         return replace(self, guests=Guests())
 
-    def share(self, full_count: int) -> range:
+    def microbatch_range(self, full_count: int) -> range:
         """Return the range of a step's microbatches that this rank and its DP peers run."""
-        return self.guests.share(full_count * self.full)
+        return self.guests.microbatch_range(full_count * self.full)
 
     def own_count(self, full_count: int) -> int:
         """Return the number of real microbatches that this replica runs in a step."""
-        return len(self.share(full_count)[self.own :: self.remaining])
+        return len(self.microbatch_range(full_count)[self.own :: self.remaining])
 
     def padded_count(self, full_count: int) -> int:
         """Return the number of microbatches that every replica runs, including dummy microbatches.
@@ -78,7 +78,9 @@ class Replicas:
         Replicas take part in each other's collectives, so a replica with fewer real microbatches
         runs dummy microbatches after them.
         """
-        needed = max(1, self.interleaved, -(-len(self.share(full_count)) // self.remaining))
+        needed = max(
+            1, self.interleaved, -(-len(self.microbatch_range(full_count)) // self.remaining)
+        )
         # Megatron's interleaved schedule refuses a last group that is shorter than the pipeline.
         if self.interleaved and 0 < (last := needed % self.interleaved) < self.stages:
             return needed + self.stages - last
@@ -98,7 +100,10 @@ class Replicas:
                 step = [next(loader) for _ in range(full_count) for loader in loaders]
             except StopIteration:
                 return
-            own = [step[index] for index in self.share(full_count)[self.own :: self.remaining]]
+            own = [
+                step[index]
+                for index in self.microbatch_range(full_count)[self.own :: self.remaining]
+            ]
             yield from own
             yield from (own or step)[-1:] * (self.padded_count(full_count) - len(own))
 

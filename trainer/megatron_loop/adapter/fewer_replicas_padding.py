@@ -64,7 +64,7 @@ class _Step:
         The corrected loss is a mean over the real microbatches, without those that ran on
         reduced-TP replicas.
         """
-        share = max(1, len(self.replicas.share(self.full_count)))
+        share = max(1, len(self.replicas.microbatch_range(self.full_count)))
         return self.replicas.remaining * self.full_count / share
 
     @property

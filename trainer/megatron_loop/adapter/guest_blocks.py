@@ -166,7 +166,7 @@ def _copied_groups(block: Block, config: Any, copies: int) -> Iterator[_Rows]:
             box = Box((group * there + (kind * copies + copy) * queries, *at), (queries, *row))
             yield _Rows(first + kind * queries, block._replace(box=box))
         box = Box(((group + 1) * there - shared, *at), (shared, *row))
-        yield _Rows(first + here - shared, block._replace(box=box, is_further=copy > 0))
+        yield _Rows(first + here - shared, block._replace(box=box, is_duplicate=copy > 0))
 
 
 def _is_expert(parameter: Tensor) -> bool:

@@ -94,7 +94,7 @@ class Sums:
         """
         tensor, data, _ = _ranks()
         blocks = [(self._experts, tensor or data), *[(self._losses, data)] * (tensor == 0)]
-        return [Held(it.block._replace(is_further=bool(rank)), it.values) for it, rank in blocks]
+        return [Held(it.block._replace(is_duplicate=bool(rank)), it.values) for it, rank in blocks]
 
     def taken(self) -> list[Held]:
         """Return the tensors in which a full-TP rank receives reduced-TP replicas' metrics.

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from everstep.elastic.planning.module_grids import Bridge, Piece
+from everstep.elastic.planning.module_grids import BatchSegment, Bridge
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 PRIVATE = (
@@ -31,7 +31,7 @@ _SPLIT_SIZES = "_mimo_bridge_split_sizes"
 """The attribute of a tensor that tells Megatron's bridge communicator between MIMO modules how many
 rows each peer gets."""
 
-Deliveries = Sequence[Sequence[Piece]]
+Deliveries = Sequence[Sequence[BatchSegment]]
 
 
 def batches_of(deliveries: Deliveries) -> list[int]:
@@ -71,7 +71,7 @@ def _join(outputs: Mapping[int, Tensor], deliveries: Deliveries, parts: int, bri
     """
     axis = bridge._batch_dim
 
-    def rows(piece: Piece) -> Tensor:
+    def rows(piece: BatchSegment) -> Tensor:
         output = outputs[piece.batch]
         with torch.no_grad():
             sizes = [part.shape[axis] for part in bridge._split_tensor_at_batch_dim(output, parts)]

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 from everstep.elastic.planning.forecast import plans_after, stopped
-from everstep.elastic.planning.job_shape import PlacementRules, cluster_devices, home_devices
+from everstep.elastic.planning.job_shape import PlacementRules, cluster_devices, preferred_devices
 from everstep.elastic.planning.memory import adoption_problem
 from everstep.elastic.planning.mirror_ring import with_best_mirror_ring
 from everstep.elastic.planning.planner import plan_generation
@@ -82,9 +82,9 @@ def test_mirrors_are_on_other_nodes_also_after_a_loss(tmp_path, placement, tenso
     (tmp_path / "job.yaml").write_text(json.dumps(job | {"cluster": cluster, "train": train}))
     shape = shape_of_config(load(tmp_path / "job.yaml"))
     devices = cluster_devices(cluster["nodes"], 4)
-    homes = home_devices(shape, devices)
-    of_nodes = [[p for p, d in homes.items() if d.node == n] for n in range(cluster["nodes"])]
-    for lost in (*([place] for place in homes), *of_nodes):
+    preferred = preferred_devices(shape, devices)
+    of_nodes = [[p for p, d in preferred.items() if d.node == n] for n in range(cluster["nodes"])]
+    for lost in (*([place] for place in preferred), *of_nodes):
         for plan in plans_after(shape, devices, lost)[:2]:
             copies = [
                 (place.stage, each, member.device.node)
@@ -111,9 +111,9 @@ def test_a_node_takes_no_owner_with_its_mirror_where_replicas_straddle_nodes(
         ep_groups=EpGroups(replicas, replicas, 1, EXPERT, 72, 1, (0, 1, 2)),
     )
     devices = cluster_devices(6, 8)[: shape.workers]
-    shape, homes = with_best_mirror_ring(shape, devices), home_devices(shape, devices)
+    shape, preferred = with_best_mirror_ring(shape, devices), preferred_devices(shape, devices)
     for node in {device.node for device in devices}:
-        lost = [place for place, device in homes.items() if device.node == node]
+        lost = [place for place, device in preferred.items() if device.node == node]
         assert not isinstance(plans_after(shape, devices, lost), NoPlan)
 
 
@@ -149,7 +149,7 @@ def test_a_ep_group_that_was_left_out_comes_back_with_its_device():
     shape, devices = shape_of(8, 4, 650), cluster_devices(1, 8)
     out = plans_after(shape, devices, FIRST).after
     workers = {device: Member(device, 1) for device in devices}
-    back = plan_generation(shape, stopped(out, workers, home_devices(shape, devices)))
+    back = plan_generation(shape, stopped(out, workers, preferred_devices(shape, devices)))
     assert back.throughput == 1 and sum(atoms for _, _, atoms in moved_atoms(back, 0)) == 16
 
 
@@ -179,7 +179,7 @@ def test_a_stage_without_experts_loses_none():
 def test_a_quarantined_device_is_used_rather_than_leave_one_copy_of_the_experts():
     shape, devices = shape_of(8, 4, 650), cluster_devices(1, 8)
     out = plans_after(shape, devices, FIRST).after
-    back = stopped(out, {d: Member(d, 1) for d in devices}, home_devices(shape, devices))
+    back = stopped(out, {d: Member(d, 1) for d in devices}, preferred_devices(shape, devices))
     assert (
         len(plan_generation(shape, replace(back, quarantined=frozenset(devices[:1]))).by_ep_group)
         == 2
@@ -199,8 +199,8 @@ def test_a_hang_can_be_placed_in_every_kind_of_group():
 
 def test_a_packed_ep_group_has_a_stage_on_one_node():
     shape = replace(shape_of(4, 2), stages=2, rules=PlacementRules(packs_ep_groups=True))
-    homes = home_devices(shape, cluster_devices(4, 2))
-    assert all(device.node == p.replica // 2 * 2 + p.stage for p, device in homes.items())
+    preferred = preferred_devices(shape, cluster_devices(4, 2))
+    assert all(device.node == p.replica // 2 * 2 + p.stage for p, device in preferred.items())
 
 
 def command(tmp_path, name, model, parallel, *more):

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from everstep.elastic.planning.forecast import (
     Forecast,
-    failed_places,
+    failed_coordinates,
     forecast,
     imbalance,
     plans_after,
@@ -40,7 +40,7 @@ ONE = ElementBytes(1, 1, 1)
 
 def ahead(shape: JobShape, *names: str) -> Forecast:
     devices = devices_of(shape)
-    found = forecast(shape, devices, failed_places(names, shape, devices))
+    found = forecast(shape, devices, failed_coordinates(names, shape, devices))
     assert isinstance(found, Forecast), found
     return found
 
@@ -99,7 +99,7 @@ def test_a_replica_that_is_dropped_moves_nothing_and_shows_as_empty() -> None:
 def test_a_job_that_would_halt_says_why() -> None:
     shape = four_slots()
     devices = devices_of(shape)
-    found = forecast(shape, devices, failed_places(("0.3", "1.3"), shape, devices))
+    found = forecast(shape, devices, failed_coordinates(("0.3", "1.3"), shape, devices))
     assert isinstance(found, NoPlan) and found.reason == (
         "no surviving worker holds KV groups 6-7, MLP columns 9-11 and vocabulary "
         "rows 12-15, and there "
@@ -130,7 +130,7 @@ def test_figures_agree_with_the_plan(
     shape = replace(four_slots(4), counts=AtomCounts(kv, 12, rows), global_batch_size=batch)
     devices = devices_of(shape)
     names = [f"{replica}.{slot}" for replica, slot in sorted(losses)]
-    found = forecast(shape, devices, failed_places(names, shape, devices))
+    found = forecast(shape, devices, failed_coordinates(names, shape, devices))
     if isinstance(found, NoPlan):
         return
     ranks = found.after.reshard_ranks(0)
@@ -178,13 +178,13 @@ def test_a_slot_that_is_not_there_is_refused(name: str, message: str) -> None:
     shape = job_shape()
     devices = (*devices_of(shape), DeviceId(0, 2))
     with pytest.raises(ValueError, match=message):
-        failed_places((name,), shape, devices)
+        failed_coordinates((name,), shape, devices)
 
 
 def test_a_slot_named_twice_fails_once() -> None:
     shape = job_shape()
     devices = devices_of(shape)
-    assert failed_places(("1.1", "node1/1", "1.1"), shape, devices) == (Coordinate(1, 0, 1),)
+    assert failed_coordinates(("1.1", "node1/1", "1.1"), shape, devices) == (Coordinate(1, 0, 1),)
 
 
 def kept_bytes(config: RunConfig, plan: Plan, slot: SlotRef) -> tuple[int, int]:

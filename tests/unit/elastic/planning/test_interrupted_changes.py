@@ -27,7 +27,7 @@ from held_shards import Process, everything, received
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
-from everstep.elastic.planning.job_shape import home_devices
+from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.plan import NoPlan, Plan
@@ -143,7 +143,7 @@ class World:
         self.shape = job_shape(tensor=tensor, stages=stages, replicas=replicas)
         self.everything = everything(self.shape.counts, stages)
         devices = devices_of(self.shape, NODE, story.spares)
-        self.homes = home_devices(self.shape, devices)
+        self.preferred = preferred_devices(self.shape, devices)
         self.numbers = {device: number for number, device in enumerate(devices)}
         self.seen = {device: Member(device, 1) for device in devices}
         self.alive = {member: Process(member) for member in self.seen.values()}
@@ -206,7 +206,7 @@ class World:
             Answers(process.answer(generation) for process in answering),
             self.history,
             "node0:7",
-            self.homes,
+            self.preferred,
             leaving=self.leaving,
             silent=self.involved - alive.keys(),
             idle=alive.keys() - self.involved,

@@ -122,7 +122,7 @@ class Chain:
 
     def compute(self, replica: int, *, mixed: bool = False, stuck: int = 0) -> None:
         """A replica attempts the step, and is stopped; its first `stuck` workers do not get far."""
-        share = dict(self.plan.shares(STEP))[replica]
+        share = dict(self.plan.local_batches(STEP))[replica]
         kept = self.plan.kept_from(replica)
         for number, (_, member) in enumerate(self.places(replica)):
             process = self.processes[member]
@@ -154,9 +154,9 @@ class Chain:
             for member, each in self.processes.items()
         )
         ready = {member.device: member for member in self.processes}
-        homes = self.cluster.homes
+        preferred = self.cluster.preferred
         plan = plan_generation(
-            self.shape, Situation(generation, ready, answers, self.history, "node0:7", homes)
+            self.shape, Situation(generation, ready, answers, self.history, "node0:7", preferred)
         )
         if isinstance(plan, NoPlan):
             return False
@@ -176,7 +176,7 @@ class Chain:
     def check(self) -> None:
         """Every sample of the resumed step is behind one gradient, once."""
         batch: Counter[int] = Counter()
-        for replica, share in self.plan.shares(STEP):
+        for replica, share in self.plan.local_batches(STEP):
             kept = indices(share.kept)
             batch.update([*kept, *indices(share.fresh)])
             for _, member in self.places(replica):
@@ -216,7 +216,10 @@ def test_every_sample_counts_once_whatever_fails(data: st.DataObject) -> None:
         rows = chain.plan.rows
         for replica in whole:
             if rows.get(replica) == before.rows[replica]:
-                empty = not (share := dict(before.shares(STEP))[replica]).kept and not share.fresh
+                empty = (
+                    not (share := dict(before.local_batches(STEP))[replica]).kept
+                    and not share.fresh
+                )
                 assert empty or chain.plan.kept_from(replica) == before.generation
 
 

@@ -15,7 +15,7 @@ from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import full_layout, with_active
 from everstep.trainer.model.job_shape import cluster_devices
 from everstep.trainer.model.job_shape import job_shape as shape_of
-from everstep.trainer.views.plan_failure_costs import random_places
+from everstep.trainer.views.plan_failure_costs import random_coordinates
 
 WORK = AtomSizes(kv_group=100, mlp_column=10, vocab_row=1, replicated=7)
 SHAPE = job_shape(tensor=4, counts=AtomCounts(8, 12, 16), stage_sizes=WORK)
@@ -68,7 +68,9 @@ def test_a_large_job_keeps_what_is_forecast(settings, kept):
     config = Job("70B's layers", 8, 8192, 28672, 8, 16, 32).config(*settings)
     shape, devices = shape_of(config), cluster_devices(config)
     for lost, least in zip((1, 4), kept, strict=True):
-        before, after, consolidated = plans_after(shape, devices, random_places(shape, lost, 1))
+        before, after, consolidated = plans_after(
+            shape, devices, random_coordinates(shape, lost, 1)
+        )
         for plan in (after, consolidated):
             true = played_rate(config, plan) / played_rate(config, before)
             assert plan.throughput == pytest.approx(true, rel=0.01)

@@ -16,7 +16,7 @@ from everstep.elastic.controller.journal_entries import plan_entries
 from everstep.elastic.planning import planner
 from everstep.elastic.planning.batch_split import split_batch
 from everstep.elastic.planning.forecast import stage_moves
-from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, home_devices
+from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, preferred_devices
 from everstep.elastic.planning.placement import AvailableWorkers, Placement
 from everstep.elastic.planning.plan_choice import Choice
 from everstep.elastic.planning.planner import plan_generation
@@ -35,8 +35,8 @@ SHAPE = job_shape()
 
 
 def workers(shape: JobShape = SHAPE) -> dict[Coordinate, Member]:
-    homes = home_devices(shape, devices_of(shape))
-    return {place: Member(device, 1) for place, device in homes.items()}
+    preferred = preferred_devices(shape, devices_of(shape))
+    return {place: Member(device, 1) for place, device in preferred.items()}
 
 
 def answer(
@@ -62,9 +62,9 @@ def situation(
 ) -> Situation:
     past = {plan.generation: plan for plan in history}
     ready = {member.device: member for member in alive.values()}
-    homes = home_devices(SHAPE, devices_of(SHAPE))
+    preferred = preferred_devices(SHAPE, devices_of(SHAPE))
     return Situation(
-        max(past, default=0) + 1, ready, Answers(answers.values()), past, "node0:7", homes
+        max(past, default=0) + 1, ready, Answers(answers.values()), past, "node0:7", preferred
     )
 
 
@@ -87,9 +87,9 @@ def next_plan(alive: Mapping[Coordinate, Member], session: Session) -> Plan | No
 
 def test_home_devices_fill_replica_by_replica_and_spares_have_no_place() -> None:
     devices = (*devices_of(SHAPE), DeviceId(9, 0))
-    homes = home_devices(SHAPE, devices)
-    assert list(homes) == [Coordinate(r, 0, s) for r in (0, 1) for s in (0, 1)]
-    assert list(homes.values()) == list(devices_of(SHAPE))
+    preferred = preferred_devices(SHAPE, devices)
+    assert list(preferred) == [Coordinate(r, 0, s) for r in (0, 1) for s in (0, 1)]
+    assert list(preferred.values()) == list(devices_of(SHAPE))
 
 
 def test_the_first_plan_initialises_everybody() -> None:

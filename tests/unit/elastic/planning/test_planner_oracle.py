@@ -95,7 +95,7 @@ def choices_of_slots(case: Case) -> Iterator[dict[int, tuple[int, ...]]]:
     free = set(workers.values()) - set(held.values())
     there = Counter(
         place.slot_ref
-        for place, device in case.after.homes.items()
+        for place, device in case.after.preferred.items()
         if place in held or workers.get(device) in free
     )
 
@@ -127,7 +127,7 @@ def can_be_filled(case: Case, active: Mapping[int, Sequence[int]]) -> bool:
     # Who is at home comes first: the others then go to where these are.
     vacant = sorted(
         (place for place in places if place not in held),
-        key=lambda place: case.after.homes[place] not in home,
+        key=lambda place: case.after.preferred[place] not in home,
     )
     free = sorted(set(case.after.workers.values()) - set(kept.values()))
     if len(vacant) > len(free):
@@ -148,11 +148,11 @@ def _assign(
     settled = {
         node
         for p, node in mates.items()
-        if p in holders(case) or case.after.homes[p] == kept[p].device
+        if p in holders(case) or case.after.preferred[p] == kept[p].device
     }
     nodes = settled or set(mates.values())
-    at_home = [member for member in free if member.device == case.after.homes[place]]
-    if not nodes <= {d.node for p, d in case.after.homes.items() if p[:2] == group}:
+    at_home = [member for member in free if member.device == case.after.preferred[place]]
+    if not nodes <= {d.node for p, d in case.after.preferred.items() if p[:2] == group}:
         at_home = []
     able = at_home or [m for m in free if not nodes or m.device.node in nodes]
     return any(

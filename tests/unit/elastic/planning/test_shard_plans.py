@@ -16,7 +16,12 @@ from typer.testing import CliRunner
 
 from everstep.elastic.controller.journal_entries import plan_entry
 from everstep.elastic.planning.forecast import forecast, plans_after, stopped
-from everstep.elastic.planning.job_shape import ElementBytes, JobShape, PlacementRules, home_devices
+from everstep.elastic.planning.job_shape import (
+    ElementBytes,
+    JobShape,
+    PlacementRules,
+    preferred_devices,
+)
 from everstep.elastic.planning.memory import sharding_problem
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.shard_holders import choose_holders
@@ -138,7 +143,7 @@ def check_moves(before: Plan, plan: Plan) -> None:
 def test_losses_and_returns_give_each_worker_its_shard_once(data, copies, stages, replicas):
     shape = job_shape(3, replicas, stages=stages, optimizer_copies=copies, global_batch_size=48)
     devices = devices_of(shape, spares=data.draw(st.integers(0, 1)))
-    homes, plan = home_devices(shape, devices), plans_after(shape, devices, ()).before
+    preferred, plan = preferred_devices(shape, devices), plans_after(shape, devices, ()).before
     lives = dict.fromkeys(devices, 1)
     for _ in range(3):
         gone = data.draw(st.sets(st.sampled_from(devices), max_size=2))
@@ -146,7 +151,7 @@ def test_losses_and_returns_give_each_worker_its_shard_once(data, copies, stages
         workers = {
             device: Member(device, lives[device]) for device in devices if device not in gone
         }
-        before, plan = plan, plan_generation(shape, stopped(plan, workers, homes))
+        before, plan = plan, plan_generation(shape, stopped(plan, workers, preferred))
         if isinstance(plan, NoPlan):
             assert len(gone) >= min(copies, replicas) and "no surviving worker holds" in plan.reason
             assert ("of optimizer shard" in plan.reason) == bool(before.holders)

@@ -17,7 +17,7 @@ SOME = settings(derandomize=True, deadline=None, max_examples=25)
 
 def specs_of(layout: ParallelLayout, layers: int = 3) -> tuple[TensorSpec, ...]:
     """A tensor of each axis, and a replicated one, for each layer."""
-    atoms = {axis: homes[-1].stop for axis, homes in layout.homes}
+    atoms = {axis: base_shards[-1].stop for axis, base_shards in layout.base_shards}
     return tuple(
         spec
         for layer in range(layers)

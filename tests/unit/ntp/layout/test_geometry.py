@@ -146,8 +146,8 @@ def test_layouts_survive_json(history: list[ParallelLayout]) -> None:
 
 def test_homes_and_first_loss() -> None:
     layout = full_layout(AtomCounts(4, 10, 11), 4, 2)
-    homes = layout.replicas[0].shards.axis(MLP_COLUMN).home
-    assert homes == (Range(0, 3), Range(3, 6), Range(6, 8), Range(8, 10))
+    base_shards = layout.replicas[0].shards.axis(MLP_COLUMN).home
+    assert base_shards == (Range(0, 3), Range(3, 6), Range(6, 8), Range(8, 10))
     shards = vacate(layout, SlotRef(1, 1)).replica(1).shards
     assert shards.owned(MLP_COLUMN, 0) == (Range(0, 3), Range(3, 4))
     assert shards.owned(MLP_COLUMN, 1) == ()
@@ -184,7 +184,7 @@ def test_a_model_has_the_axes_on_which_it_has_atoms() -> None:
     sparse = full_layout(AtomCounts(4, 0, 11, 8), 4, 2).replicas[0].shards
     assert [shards.axis for shards in dense.axes] == [*USUAL_AXES][:3]
     assert [shards.axis for shards in sparse.axes] == [KV_GROUP, VOCAB_ROW, EXPERT]
-    assert sparse.homes[2] == (EXPERT, tuple(Range(i, i + 2) for i in (0, 2, 4, 6)))
+    assert sparse.base_shards[2] == (EXPERT, tuple(Range(i, i + 2) for i in (0, 2, 4, 6)))
     assert sparse.owned(MLP_COLUMN, 3) == ()
     assert sparse.local_atoms(MLP_COLUMN, 3) == 0
     with pytest.raises(ValueError, match="has no mlp_column atoms"):

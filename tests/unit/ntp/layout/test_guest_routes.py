@@ -13,7 +13,7 @@ from everstep.ntp.layout.guest_routes import (
     boxes_of,
     coverage_error,
     in_messages,
-    pieces,
+    overlaps,
 )
 from everstep.ntp.layout.padding import Sizes, key_copies, padded
 
@@ -46,7 +46,7 @@ def test_a_padded_tensor_gets_each_real_element_once_and_keeps_its_zeros(shape, 
     wholes, guests = ranks_of(data, shape), ranks_of(data, wider)
     arrived = np.zeros(wider, int)
     for gives, takes in ((gives, takes) for gives in wholes for takes in guests):
-        for message in in_messages(pieces(gives, takes), most):
+        for message in in_messages(overlaps(gives, takes), most):
             assert sum(each.box.size for each in message) <= max(most, prod(shape[1:]))
             for each in message:
                 assert each.box.common(gives[each.given].box) == each.box
@@ -69,7 +69,9 @@ def test_elements_that_come_twice_or_never_are_a_misfit():
     assert coverage_error([whole], [[whole._replace(name="fc2")]], is_padded=False).startswith(
         "0 values"
     )
-    assert not coverage_error([whole], [[whole], [half._replace(is_further=True)]], is_padded=False)
+    assert not coverage_error(
+        [whole], [[whole], [half._replace(is_duplicate=True)]], is_padded=False
+    )
 
 
 def test_llama_70b_on_seven_of_eight_gpus_splits_its_query_groups():

@@ -118,12 +118,12 @@ def lacking(source: ParallelLayout, target: ParallelLayout, living: frozenset[Sl
 
 def check_layout(layout: ParallelLayout, full: ParallelLayout) -> None:
     for replica, whole in zip(layout.replicas, full.replicas, strict=True):
-        for axis, homes in full.homes:
+        for axis, base_shards in full.base_shards:
             dense = owners(replica, axis)  # each atom once
             sizes = [dense.count(slot) for slot in replica.active]
             assert max(sizes) - min(sizes) <= 1
             for slot in replica.active:
-                assert replica.shards.owned(axis, slot)[0] == homes[slot]
+                assert replica.shards.owned(axis, slot)[0] == base_shards[slot]
         if replica.active == whole.active:
             assert replica.shards == whole.shards
 

@@ -15,8 +15,8 @@ def layers_of(layout: ParallelLayout, layers: int) -> list[TensorSpec]:
     """Two tensors of each axis, and a replicated one, for each layer."""
     specs = []
     for layer in range(layers):
-        for axis, homes in layout.homes:
-            atoms = homes[-1].stop
+        for axis, base_shards in layout.base_shards:
+            atoms = base_shards[-1].stop
             specs += [
                 TensorSpec(f"{layer}.{axis}.in", axis, (atoms, 3), 0),
                 TensorSpec(f"{layer}.{axis}.out", axis, (2, atoms), 1),
@@ -29,7 +29,8 @@ def layers_of(layout: ParallelLayout, layers: int) -> list[TensorSpec]:
 def test_every_atom_is_in_one_part(layout: ParallelLayout, layers: int, count: int) -> None:
     specs = layers_of(layout, layers)
     parts = [
-        atoms_of_part(specs, layout.homes, OptimizerShard(number, count)) for number in range(count)
+        atoms_of_part(specs, layout.base_shards, OptimizerShard(number, count))
+        for number in range(count)
     ]
     for spec in specs:
         if spec.axis is None:
@@ -47,7 +48,7 @@ def test_parts_are_of_the_same_size_and_have_whole_layers() -> None:
     for count in (2, 3, 7, 16):
         sizes, pieces = [], []
         for number in range(count):
-            part = atoms_of_part(specs, layout.homes, OptimizerShard(number, count))
+            part = atoms_of_part(specs, layout.base_shards, OptimizerShard(number, count))
             ranges = [r for found in part.values() for r in found]
             sizes.append(sum(map(len, ranges)))
             pieces.append(len(ranges))

@@ -14,7 +14,7 @@ import torch.nn.functional as functional
 from torch import Tensor
 
 from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
-from everstep.elastic.planning.job_shape import JobShape, home_devices
+from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.plan import Action, Plan
@@ -304,9 +304,9 @@ def test_a_loss_moves_the_lost_slots_experts_and_a_return_brings_them_back() -> 
     job: JobShape = job_shape(configured("model.num_moe_experts=10"))
     assert job.counts.axes == (KV_GROUP, VOCAB_ROW, EXPERT)
     size = job.replicas * job.stages * job.tensor
-    homes = home_devices(job, [DeviceId(0, number) for number in range(size)])
-    workers = {device: Member(device, 1) for device in homes.values()}
-    first = plan_generation(job, Situation(1, workers, Answers(), {}, "node0:7", homes))
+    preferred = preferred_devices(job, [DeviceId(0, number) for number in range(size)])
+    workers = {device: Member(device, 1) for device in preferred.values()}
+    first = plan_generation(job, Situation(1, workers, Answers(), {}, "node0:7", preferred))
     assert isinstance(first, Plan)
     lost = SlotRef(1, 2)
     session = Session(committed=3)
@@ -316,7 +316,7 @@ def test_a_loss_moves_the_lost_slots_experts_and_a_return_brings_them_back() -> 
         if place.slot_ref != lost
     )
     left = {member.device: member for member in answers.by_member}
-    second = plan_generation(job, Situation(2, left, answers, {1: first}, "node0:7", homes))
+    second = plan_generation(job, Situation(2, left, answers, {1: first}, "node0:7", preferred))
     assert isinstance(second, Plan) and second.action is Action.REDUCE_TP
     home = first.layout.replica(1).shards.axis(EXPERT).home[lost.slot]
     moved = [move for move in second.moves_of(0).moves if move.axis == EXPERT]

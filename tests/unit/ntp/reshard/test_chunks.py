@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 
 from everstep.ntp.reshard.chunks import (
     MIB,
-    Piece,
     Post,
     Route,
     Segment,
     StateChunk,
+    TensorSlice,
     TransferLimits,
     Wait,
     cut,
@@ -41,17 +41,17 @@ class Deadlock(AssertionError):
 
 
 @st.composite
-def pieces(draw: st.DrawFn) -> list[Piece[int]]:
+def pieces(draw: st.DrawFn) -> list[TensorSlice[int]]:
     """A stream of pieces that are numbered."""
     shapes = draw(st.lists(st.tuples(st.integers(1, 4), st.integers(1, 30)), max_size=6))
-    return [Piece(item, rows * run) for item, (rows, run) in enumerate(shapes)]
+    return [TensorSlice(item, rows * run) for item, (rows, run) in enumerate(shapes)]
 
 
 limits = st.builds(TransferLimits, st.integers(1, 40), st.integers(1, 6), st.integers(1, 40))
 
 
 @st.composite
-def traffic(draw: st.DrawFn) -> tuple[int, dict[Route, list[Piece[int]]]]:
+def traffic(draw: st.DrawFn) -> tuple[int, dict[Route, list[TensorSlice[int]]]]:
     """A number of ranks and any streams between them."""
     size = draw(st.integers(2, 6))
     routes = [Route(a, b) for a in range(size) for b in range(size) if a != b]
@@ -65,7 +65,7 @@ def size_of(chunk: Iterable[Segment[int]]) -> int:
 
 @PROPERTY
 @given(pieces(), limits)
-def test_every_byte_is_in_one_chunk(stream: list[Piece[int]], limit: TransferLimits) -> None:
+def test_every_byte_is_in_one_chunk(stream: list[TensorSlice[int]], limit: TransferLimits) -> None:
     chunks = list(cut(stream, limit))
     carried = [
         (segment.item, byte)
@@ -80,7 +80,7 @@ def test_every_byte_is_in_one_chunk(stream: list[Piece[int]], limit: TransferLim
 @PROPERTY
 @given(pieces(), limits)
 def test_long_pieces_stay_alone_and_short_ones_fill_chunks(
-    stream: list[Piece[int]], limit: TransferLimits
+    stream: list[TensorSlice[int]], limit: TransferLimits
 ) -> None:
     def is_long(item: int) -> bool:
         return stream[item].nbytes >= limit.direct_bytes
@@ -95,10 +95,10 @@ def test_long_pieces_stay_alone_and_short_ones_fill_chunks(
 
 
 def test_a_small_stream_is_one_chunk() -> None:
-    stream = [Piece(item, 4000) for item in range(200)]
+    stream = [TensorSlice(item, 4000) for item in range(200)]
     assert len(list(cut(stream, TransferLimits()))) == 1
     # A long run leaves the packed chunk open.
-    stream.insert(100, Piece(-1, 2 * MIB))
+    stream.insert(100, TensorSlice(-1, 2 * MIB))
     first, second = cut(stream, TransferLimits())
     assert first == (Segment(-1, 0, 2 * MIB),)
     assert size_of(second) == 200 * 4000
@@ -107,11 +107,11 @@ def test_a_small_stream_is_one_chunk() -> None:
 def test_pieces_are_drawn_as_needed() -> None:
     drawn = 0
 
-    def endless() -> Iterable[Piece[int]]:
+    def endless() -> Iterable[TensorSlice[int]]:
         nonlocal drawn
         while True:
             drawn += 1
-            yield Piece(drawn, 10)
+            yield TensorSlice(drawn, 10)
 
     chunks = cut(endless(), TransferLimits(chunk_bytes=25))
     next(iter(chunks))
@@ -119,7 +119,7 @@ def test_pieces_are_drawn_as_needed() -> None:
 
 
 def walk(
-    size: int, rank: int, streams: Mapping[Route, Sequence[Piece[int]]], limit: TransferLimits
+    size: int, rank: int, streams: Mapping[Route, Sequence[TensorSlice[int]]], limit: TransferLimits
 ) -> Program:
     """What a rank does, derived from its own streams alone."""
     own = {
@@ -219,7 +219,7 @@ def simulate(programs: Sequence[Program], mode: Mode) -> None:
 @PROPERTY
 @given(traffic(), st.data(), st.sampled_from(Mode))
 def test_no_deadlock(
-    case: tuple[int, dict[Route, list[Piece[int]]]], data: st.DataObject, mode: Mode
+    case: tuple[int, dict[Route, list[TensorSlice[int]]]], data: st.DataObject, mode: Mode
 ) -> None:
     size, streams = case
     limit = data.draw(limits)
@@ -232,7 +232,7 @@ def test_no_deadlock(
 @PROPERTY
 @given(traffic(), limits)
 def test_every_chunk_is_posted_and_waited_for_within_the_limits(
-    case: tuple[int, dict[Route, list[Piece[int]]]], limit: TransferLimits
+    case: tuple[int, dict[Route, list[TensorSlice[int]]]], limit: TransferLimits
 ) -> None:
     size, streams = case
     for rank in range(size):

@@ -181,7 +181,7 @@ def test_adopters_serve_only_what_no_home_has() -> None:
     victim = SlotRef(0, 1)
     target = vacate(source, victim)
     holders = frozenset(source.slots()) - {victim}
-    home = {axis: homes[2] for axis, homes in full.homes}
+    home = {axis: base_shards[2] for axis, base_shards in full.base_shards}
 
     def of_home_2(living: frozenset[SlotRef]) -> list[Move]:
         plan = plan_reshard(source, target, living, SIZES)

@@ -20,7 +20,7 @@ from everstep.trainer.checkpoint.chunk_digest import chunk_digest, chunk_keys
 )
 def test_pieces_add_up_to_the_whole_and_heads_take_one_pass(name, shape, dim, axes, tables, dtype):
     whole = TensorSpec(name=name, shape=shape, axis=axes[0], atom_dim=dim)
-    spec, values = whole.in_pieces(axes[1], 4), torch.randn(shape, dtype=dtype)
+    spec, values = whole.split_by(axes[1], 4), torch.randn(shape, dtype=dtype)
     atoms = [each for one in values.split(1, dim) for each in one.chunk(4, spec.cut_dim)]
     total = 0
     for owned in ((Range(5, 8), Range(0, 1)), (Range(1, 5),)):

@@ -64,7 +64,7 @@ def test_each_slot_of_any_layout_gets_its_values_from_the_regions_that_have_them
         checkpoint = save(location, shape, *saved_by)
         written = [
             chunk
-            for share in checkpoint.manifest.shares()
+            for share in checkpoint.manifest.shard_names()
             for chunk in read_index(checkpoint, share).chunks
         ]
         for _, _, state, _ in slots(shape, *read_by):
@@ -130,7 +130,7 @@ def _first_target(checkpoint: Checkpoint) -> tuple[StateChunk, str]:
     _, _, state, _ = next(slots(shape, checkpoint.manifest.layout, 1, 1))
     chunks = held_chunks(state.shards, state.persistent)
     target = next(each for each in chunks if each.box == ((0, 0), (25, 16)))
-    for share in checkpoint.manifest.shares():
+    for share in checkpoint.manifest.shard_names():
         for chunk in read_index(checkpoint, share).chunks:
             if chunk.tensor == target.name and chunk.offsets[0] == 0:
                 return target, f"{checkpoint.folder}/{share}"

@@ -82,7 +82,7 @@ def test_what_other_nodes_have_of_a_checkpoint_is_said(
     folder = Path(saved[0].folder)
     for share in folder.glob("*-r0-*"):
         share.unlink()
-    total = len(saved[0].manifest.shares())
+    total = len(saved[0].manifest.shard_names())
     left = len(finalize_local_checkpoint(str(folder), saved[0].manifest).present_shards)
     said = f"{total - left} of {total} shards are on other nodes"
     assert 0 < left < total

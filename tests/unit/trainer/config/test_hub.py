@@ -50,7 +50,7 @@ def test_a_file_with_a_name_of_its_own_replaces_only_one_of_its_kind(folder):
         (folder / each).touch()
     assert hub.main_file(f"{folder}/small.json", "config.json").name == "small.json"
     assert hub.main_file(f"{folder}/mine.safetensors", "config.json").name == "config.json"
-    assert hub.model_place(f"{folder}/small.json") == str(folder)
+    assert hub.model_location(f"{folder}/small.json") == str(folder)
 
 
 @pytest.mark.parametrize("name", ["./tiny", "a/b/c", "config.json", "base/model.safetensors"])

@@ -32,8 +32,8 @@ class Written:
         for rank in range(world_size):
             entries, size = lay_out(own := share_of(tensors, rank, world_size))
             memory = torch.zeros(size, dtype=torch.uint8)
-            views = snapshot_layout.in_pieces(view_of(entry, memory) for entry in entries)
-            pieces = snapshot_layout.in_pieces(each.values for each in own)
+            views = snapshot_layout.in_segments(view_of(entry, memory) for entry in entries)
+            pieces = snapshot_layout.in_segments(each.values for each in own)
             for view, piece in zip(chain(*views), chain(*pieces), strict=True):
                 view.copy_(piece)
             self.shares.append((entries, memory.numpy().tobytes()))
@@ -61,7 +61,7 @@ def test_each_element_is_saved_once_and_read_by_its_new_owner(sizes, writers, re
     saved = torch.arange(float(sum(sizes))).split(sizes)
     loaded = torch.full((sum(sizes),), -1.0)
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(snapshot_layout, "PIECE_BYTES", 24)
+        patched.setattr(snapshot_layout, "SEGMENT_BYTES", 24)
         patched.setattr(restore, "BATCH_BYTES", 36)
         written = Written(saved, writers)
         for rank in range(readers):

@@ -30,12 +30,14 @@ class Job:
         }
         self.digests: dict[Coordinate, Digests] = {}
         for stage in range(self.stages):
-            homes = [[self.number() for _ in range(BASE)] for _ in range(KINDS)]
+            base_shards = [[self.number() for _ in range(BASE)] for _ in range(KINDS)]
             copies = [self.number() for _ in range(KINDS)]
             # What a vacant slot had is divided in the same way wherever the same slots are left.
             divided: dict[tuple[int, ...], list[dict[int, int]]] = {}
             for number, active in enumerate(self.active):
-                parts = divided.setdefault(active, [self.divide(each, active) for each in homes])
+                parts = divided.setdefault(
+                    active, [self.divide(each, active) for each in base_shards]
+                )
                 for slot in active:
                     self.digests[Coordinate(number, stage, slot)] = tuple(
                         (own[slot], copy) for own, copy in zip(parts, copies, strict=True)
@@ -44,11 +46,11 @@ class Job:
     def number(self) -> int:
         return self.rng.randrange(MODULUS)
 
-    def divide(self, homes: list[int], active: tuple[int, ...]) -> dict[int, int]:
-        """The digests of the slots: of their homes, and of parts of the vacant ones."""
-        own = {slot: homes[slot] for slot in active}
+    def divide(self, base_shards: list[int], active: tuple[int, ...]) -> dict[int, int]:
+        """The digests of the slots: of their base shards, and of parts of the vacant ones."""
+        own = {slot: base_shards[slot] for slot in active}
         for slot in set(range(BASE)) - set(active):
-            rest = homes[slot]
+            rest = base_shards[slot]
             for taker in active[1:]:
                 part = self.number()
                 own[taker] = (own[taker] + part) % MODULUS

@@ -15,7 +15,7 @@ from builders import DEMO
 from rich.console import Console
 from typer.testing import CliRunner, Result
 
-from everstep.elastic.planning.forecast import Forecast, failed_places, forecast
+from everstep.elastic.planning.forecast import Forecast, failed_coordinates, forecast
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
@@ -41,7 +41,7 @@ BIG = (
 def ahead(names: tuple[str, ...], *overrides: str) -> tuple[RunConfig, Forecast]:
     config = load(DEMO, overrides)
     shape, devices = job_shape(config), cluster_devices(config)
-    found = forecast(shape, devices, failed_places(names, shape, devices))
+    found = forecast(shape, devices, failed_coordinates(names, shape, devices))
     assert isinstance(found, Forecast)
     return config, found
 
