@@ -70,10 +70,11 @@ class BatchSegment(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Bridge:
-    """The data-parallel sizes of a MIMO encoder and language model, before and after failures.
+    """The routing of an encoder's outputs to the language model of a multimodal (MIMO) job.
 
-    The methods number a step's encoder batches and language model microbatches in the order in
-    which the job runs them when no GPU is missing.
+    `encoders` and `languages` are the current data-parallel sizes of the two modules, and the
+    `full_` fields are their sizes before any failure. Batches and microbatches keep the indexes
+    that they would have without a failure.
     """
 
     full_encoders: int

@@ -334,7 +334,8 @@ class JobStats:
     def _add_steps(self, lines: Sequence[StepLine]) -> None:
         """Add lines of steps.jsonl to the statistics.
 
-        Once a minute, the time spent on each activity is also saved, and kept for an hour.
+        Once a minute, this also remembers how the job has spent its time so far, such as on
+        training or on recovery. The last hour of those totals gives the recent goodput.
         """
         self.line, at = lines[-1], lines[-1]["at"]
         self.last_at = max(self.last_at, at)

@@ -119,11 +119,12 @@ class SplitKvGroups:
         return torch.cat(found, dim=-1)
 
     def places(self, computed: Tensor, pool: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield the pairs of views for copying this rank's QKV output to and from `pool`.
+        """Yield a pair of views for each KV group that this rank shares with other TP ranks.
 
-        `pool` is the all-reduce buffer for the KV groups that span several TP ranks, with the shape
-        ``[sequence, batch, groups, pieces, rows]``. Each pair has this rank's part of one such
-        group, first in the QKV output `computed` and then in `pool`.
+        One view is this rank's part of the group in its QKV output, `computed`. The other is the
+        same part in `pool`, the buffer that the TP ranks all-reduce to gather whole KV groups. The
+        shape of `pool` is ``[sequence, batch, shared KV groups, parts per group, features per
+        part]``.
         """
         parts = computed.unflatten(-1, (self.atoms, -1)).split([len(r) for _, r in self.runs], 2)
         for (group, run), part in zip(self.runs, parts, strict=True):
