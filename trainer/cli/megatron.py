@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from enum import StrEnum
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -21,11 +20,13 @@ from everstep.trainer.cli.options import (
     own_allocation,
     refusing,
 )
-from everstep.trainer.cli.run import run
+from everstep.trainer.cli.run import run_and_exit
 from everstep.trainer.cli.torchrun_options import GIVEN, TorchrunOptions
 
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
+    from everstep.elastic.faults.schema import Fault
+    from everstep.trainer.config.run import RunConfig
     from everstep.trainer.launch.script_command import Launch
 
 OWN_OPTIONS = {"--set", "--faults", "--run-dir", "--loop", "--nproc-per-node", "--nnodes"}
@@ -150,22 +151,31 @@ def megatron(
 def _run_node(launch: Launch, allocation: Allocation) -> int:
     """Run one node of a multi-node job, and return the exit code."""
     from everstep.trainer.launch.allocation_node import run_node
-    from everstep.trainer.launch.script_job_file import read_fitted
+    from everstep.trainer.launch.script_job_file import job_notes, job_to_run
 
     run_dir = launch.run_dir or Path("runs", launch.path.stem)
     launch = replace(launch, per_node=launch.per_node or allocation.devices or 0, run_dir=run_dir)
-    return run_node(allocation, partial(read_fitted, launch, allocation), run_dir)
+
+    def read_job() -> tuple[RunConfig, tuple[Fault, ...]]:
+        job = launch.job()
+        print(job_notes(job, launch), end="")
+        return job_to_run(job, launch, allocation)
+
+    return run_node(allocation, read_job, run_dir)
 
 
 def _run_here(launch: Launch) -> None:
-    from everstep.trainer.launch.script_job_file import job_file
+    from everstep.trainer.launch.script_job_file import job_file, job_notes, job_to_run
 
-    with refusing(ValueError), _hinting_at_order(launch.arguments), job_file(launch) as job:
+    with refusing(ValueError):
+        with _hinting_at_order(launch.arguments):
+            job = launch.job()
         if launch.is_dry_run:
-            typer.echo(job.notes + job.path.read_text(), nl=False)
+            typer.echo(job_file(job, launch), nl=False)
             return
-        typer.echo(job.notes, nl=False)
-        run(job.path, faults=launch.faults, run_dir=launch.run_dir or job.run_dir)
+        typer.echo(job_notes(job, launch), nl=False)
+        config, faults = job_to_run(job, launch)
+        run_and_exit(config, faults, launch.run_dir or job.default_run_dir)
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
@@ -18,6 +18,10 @@ from everstep.trainer.cli.options import (
     with_new_stage,
 )
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
+
+if TYPE_CHECKING:
+    from everstep.elastic.faults.schema import Fault
+    from everstep.trainer.config.run import RunConfig
 
 
 def run(
@@ -66,14 +70,22 @@ def run(
     failed. A job that was stopped early exits with 18 if it saved a checkpoint, and with 130
     otherwise.
     """
-    from everstep.trainer.launch.local import run_job
-    from everstep.trainer.launch.prepare import Existing, RunRefused
-    from everstep.trainer.launch.script_job_file import with_arguments
     from everstep.trainer.launch.written_job import Use
 
     back = [] if from_step is None else [f"checkpoint.from_step={from_step}"]
     use = Use(trains=True, run_dir=run_dir)
     loaded, injected = load_job(config, [*with_new_stage(overrides, new_stage), *back], faults, use)
+    run_and_exit(loaded, injected, run_dir, new=new)
+
+
+def run_and_exit(
+    loaded: RunConfig, injected: tuple[Fault, ...], run_dir: Path | None, *, new: bool = False
+) -> NoReturn:
+    """Run a job on this machine, print how it ended, and exit with the outcome's exit code."""
+    from everstep.trainer.launch.local import run_job
+    from everstep.trainer.launch.prepare import Existing, RunRefused
+    from everstep.trainer.launch.script_job_file import with_arguments
+
     existing = Existing.REFUSE if new else Existing.RESUME
     try:
         with run_dir_or_new(run_dir, loaded.job) as target:

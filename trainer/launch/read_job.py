@@ -26,11 +26,21 @@ def read_job(
     If `use` is given, a job file that --dry-run wrote may fall back from Megatron's loop to
     everstep's.
     """
-
     if use is None:
         loaded = load(config, overrides, allocation)
     else:
         loaded = load_for(use, config, overrides, faults, allocation)
+    return with_faults(loaded, faults, allocation)
+
+
+def with_faults(
+    loaded: RunConfig, faults: Path | None, allocation: Allocation | None = None
+) -> tuple[RunConfig, tuple[Fault, ...]]:
+    """Return a job's settings with the faults that the file `faults` injects into it.
+
+    This also selects the Megatron checkout of the job's script. Raises ValueError if the job does
+    not accept the faults.
+    """
     if loaded.script.path:
         use_checkout(loaded.script.path, any_version=loaded.on_megatron_loop)
     injected = load_faults(faults) if faults is not None else ()

@@ -1,21 +1,19 @@
-"""Writes the job file for a command line of ``everstep megatron``."""
+"""Turns the job of ``everstep megatron`` into a run's settings, or into a job file's text."""
 
 from __future__ import annotations
 
 import re
-import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
-from typing import NamedTuple
+from typing import Any
 
 import yaml
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.faults.schema import Fault
+from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loop_choice import NO_GPUS, ScriptJob
-from everstep.trainer.launch.read_job import read_job
+from everstep.trainer.launch.read_job import with_faults
 from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.views.plan_formatting import after_a_loss
@@ -33,31 +31,37 @@ ARGUMENTS = {
 """Megatron's flags for the settings that error messages mention."""
 
 
-class JobFile(NamedTuple):
-    """A generated job file.
-
-    `notes` are YAML comments about the script's arguments. `run_dir` is the default run directory
-    next to the checkpoints, if the job saves any.
-    """
-
-    path: Path
-    notes: str
-    run_dir: Path | None
-
-
-@contextmanager
-def job_file(launch: Launch) -> Iterator[JobFile]:
-    """Write a script's job file to a temporary path for the `with` block. Raises ValueError."""
-    job = launch.job()
+def job_notes(job: ScriptJob, launch: Launch) -> str:
+    """Return YAML comments about the job's training loop and the script's flags."""
     notes = [*_about_the_loop(job, launch), *dict.fromkeys(job.notes)]
-    comments = "".join(f"# {line}\n" for note in notes for line in note.splitlines())
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "job.yaml")
-        settings = job.config.model_dump(mode="json", exclude_unset=True)
-        if job.is_default and launch.is_dry_run:
-            settings["script"].setdefault("fallback", True)
-        path.write_text(yaml.safe_dump(settings, sort_keys=False, default_flow_style=None))
-        yield JobFile(path, comments, job.default_run_dir)
+    return "".join(f"# {line}\n" for note in notes for line in note.splitlines())
+
+
+def job_file(job: ScriptJob, launch: Launch) -> str:
+    """Return the job file that --dry-run prints."""
+    settings = _settings(job)
+    if job.is_default:
+        settings["script"].setdefault("fallback", True)
+    text = yaml.safe_dump(settings, sort_keys=False, default_flow_style=None)
+    return job_notes(job, launch) + text
+
+
+def job_to_run(
+    job: ScriptJob, launch: Launch, allocation: Allocation | None = None
+) -> tuple[RunConfig, tuple[Fault, ...]]:
+    """Return the settings that a script's job runs with, and the faults to inject.
+
+    If a Slurm or torchrun `allocation` is given, the job is sized for it. Raises ValueError.
+    """
+    settings = _settings(job)
+    # The run's own files record its loop permanently.
+    settings["script"].pop("fallback", None)
+    config = load_settings(settings, f"the job of {launch.path}", allocation=allocation)
+    return with_faults(config, launch.faults, allocation)
+
+
+def _settings(job: ScriptJob) -> dict[str, Any]:
+    return job.config.model_dump(mode="json", exclude_unset=True)
 
 
 def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
@@ -70,16 +74,6 @@ def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
         # A running job prints this note itself.
         if why := config.megatron.without_snapshots:
             yield no_snapshots(why, config.checkpoint.is_on)
-
-
-def read_fitted(launch: Launch, allocation: Allocation) -> tuple[RunConfig, tuple[Fault, ...]]:
-    """Return a script's job, sized for a Slurm or torchrun allocation, and the faults to inject.
-
-    Raises ValueError.
-    """
-    with job_file(launch) as job:
-        print(job.notes, end="")
-        return read_job(job.path, [], launch.faults, allocation)
 
 
 def with_arguments(refusal: str) -> str:

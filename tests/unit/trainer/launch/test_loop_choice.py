@@ -58,8 +58,8 @@ class Machine:
         return self.launch(*overrides, **options).job().config.script.loop
 
     def written(self, *overrides, **options):
-        with job_file(self.launch(*overrides, is_dry_run=True, **options)) as job:
-            (path := self.folder / "job.yaml").write_text(job.notes + job.path.read_text())
+        launch = self.launch(*overrides, is_dry_run=True, **options)
+        (path := self.folder / "job.yaml").write_text(job_file(launch.job(), launch))
         return path
 
     def has_run(self, run_dir, settings):
