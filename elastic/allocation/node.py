@@ -37,7 +37,7 @@ from everstep.elastic.launch.job_end import END_SECONDS, cancel, wait_until_over
 from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessSpec
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.serve import joined_agent, reached, until_drained
-from everstep.elastic.launch.signals import StopSignals, stop_signals
+from everstep.elastic.launch.signals import StopSignals, on_stop_signals
 from everstep.elastic.launch.stored_job import (
     NoJob,
     Notify,
@@ -112,8 +112,7 @@ class _Node:
 
     async def run(self) -> JobOver | End | None:
         work, requests = self._work, StopSignals(self._asked)
-        for number in stop_signals():
-            self._loop.add_signal_handler(number, self._signalled, requests, number)
+        on_stop_signals(lambda number: self._signalled(requests, number))
         # This thread is never joined, because the file system may hang.
         threading.Thread(target=self._watch_folder, daemon=True).start()
         async with init_duties(), self._held:

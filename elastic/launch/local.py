@@ -25,7 +25,7 @@ from everstep.elastic.launch.injections import relayed
 from everstep.elastic.launch.local_nodes import LocalNode, follow_size
 from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec, record_restart
-from everstep.elastic.launch.signals import StopHandler, stop_signals
+from everstep.elastic.launch.signals import StopHandler, on_stop_signals, stop_signals
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.journal import Listener
@@ -60,8 +60,7 @@ def run_local(run: RunSpec, listener: Listener) -> RunResult:
 async def _run(run: RunSpec, listener: Listener) -> RunResult:
     # A signal before the candidate exists would end the run without an entry in its files.
     early: list[int] = []
-    heeded = stop_signals()
-    for number in heeded:
+    for number in stop_signals():
         signal.signal(number, lambda received, _frame: early.append(received))
     store = MemoryStore()
     spawner = Spawner(run.preload, run.logs / "fork_server.log")
@@ -76,10 +75,8 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
     ]
     metrics = ProcessMetrics(run, run.metrics.port)
     candidate = make_candidate(run, store, "launcher", metrics.wrap_listener(listener), clock)
-    loop = asyncio.get_running_loop()
     handler = StopHandler(candidate.stop, listener, saves=run.checkpoint.is_on)
-    for number in heeded:
-        loop.add_signal_handler(number, handler, number)
+    on_stop_signals(handler)
     for received in early:
         handler(received)
     served = metrics.served(clock.now, lambda: candidate.leads, agents)

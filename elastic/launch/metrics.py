@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.launch.run_spec import RunSpec
-from everstep.elastic.launch.signals import stop_signals
+from everstep.elastic.launch.signals import on_stop_signals
 from everstep.elastic.metrics.scalar_log import ScalarLog
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.notices import LauncherNotice
@@ -134,8 +134,7 @@ class ProcessMetrics:
         finally:
             if feed is not None:
                 await asyncio.to_thread(feed.finish)
-            for number in stop_signals():
-                asyncio.get_running_loop().add_signal_handler(number, server.stop_waiting)
+            on_stop_signals(lambda _number: server.stop_waiting())
             await asyncio.to_thread(server.close, waits=self.job_is_over)
             if asking is not None:
                 asking.cancel()

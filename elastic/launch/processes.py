@@ -35,7 +35,7 @@ from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.notices import pass_notices
 from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessRefused, ProcessSpec
 from everstep.elastic.launch.run_spec import RunSpec, record_restart
-from everstep.elastic.launch.signals import StopHandler, stop_signals
+from everstep.elastic.launch.signals import StopHandler, on_stop_signals
 from everstep.elastic.launch.stored_job import claimed
 from everstep.elastic.protocol.journal.job import FinishEntry
 from everstep.elastic.protocol.journal.notices import LauncherNotice
@@ -87,10 +87,9 @@ async def _run(
 ) -> RunResult:
     run.logs.mkdir(parents=True, exist_ok=True)
     tail = RunTail(run.run_dir, listener)
-    loop, starting = asyncio.get_running_loop(), asyncio.current_task()
+    starting = asyncio.current_task()
     assert starting is not None
-    for number in stop_signals():
-        loop.add_signal_handler(number, starting.cancel)
+    on_stop_signals(lambda _number: starting.cancel())
 
     def notify(text: str) -> None:
         listener(LauncherNotice(says=text))
@@ -107,9 +106,7 @@ async def _run(
         except asyncio.CancelledError:
             return RunResult("interrupted", "the launcher was stopped before the job began", {})
         end = JobEnd(store, run.job, endpoints)
-        handler = StopHandler(end.request, listener, saves=run.checkpoint.is_on)
-        for number in stop_signals():
-            loop.add_signal_handler(number, handler, number)
+        on_stop_signals(StopHandler(end.request, listener, saves=run.checkpoint.is_on))
         variables = {**os.environ, **environment, PARENT: str(os.getpid())}
         processes = {
             spec.name: ProcessKeeper(spec, run.logs, variables)

@@ -40,7 +40,11 @@ from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.notices import NoticeSender
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec
 from everstep.elastic.launch.same_job import check_code, check_folders, check_settings, owned
-from everstep.elastic.launch.signals import TOGETHER_SECONDS, StopSignals, stop_signals
+from everstep.elastic.launch.signals import (
+    TOGETHER_SECONDS,
+    StopSignals,
+    on_stop_signals,
+)
 from everstep.elastic.launch.stored_job import Notify, tell_if_over
 from everstep.elastic.launch.upgrade import await_own_protocol
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -242,9 +246,7 @@ async def _run_until_signal(
     function then waits for a signal before it returns.
     """
     received: asyncio.Queue[str] = asyncio.Queue()
-    signals = StopSignals(received.put_nowait)
-    for number in stop_signals():
-        asyncio.get_running_loop().add_signal_handler(number, signals, number)
+    on_stop_signals(StopSignals(received.put_nowait))
     working, first = asyncio.create_task(work), asyncio.create_task(received.get())
     later: list[asyncio.Task[Any]] = []
     try:

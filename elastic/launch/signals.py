@@ -10,6 +10,7 @@ signal a second time. Slurm's warning signals, SIGUSR1 and SIGUSR2, are treated 
 
 from __future__ import annotations
 
+import asyncio
 import math
 import signal
 from collections.abc import Callable
@@ -28,6 +29,15 @@ def stop_signals() -> tuple[signal.Signals, ...]:
     """Return the signals that ask this process to stop, except those that it ignores."""
     asking = (signal.SIGINT, *MANAGERS_SIGNALS)
     return tuple(number for number in asking if signal.getsignal(number) is not signal.SIG_IGN)
+
+
+def on_stop_signals(handle: Callable[[int], object]) -> None:
+    """Make the running event loop call `handle` with the number of each stop signal.
+
+    This replaces the previous handler.
+    """
+    for number in stop_signals():
+        asyncio.get_running_loop().add_signal_handler(number, handle, number)
 
 
 class StopSignals:
