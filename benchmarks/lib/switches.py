@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from everstep.ntp.comm.acked_exchange import SENTINEL_TAG
+from everstep.ntp.comm import tags
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.reshard.chunks import TransferLimits
@@ -32,13 +32,13 @@ class CountingGroup:
 
     def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> Any:
         """Count the message, and send it."""
-        if tag < SENTINEL_TAG:
+        if tag < tags.ACKED_SENTINEL_OFFSET:
             self.messages[peer] += 1
         return self._group.send(tensors, peer, tag)
 
     def recv(self, tensors: list[torch.Tensor], peer: int, tag: int) -> Any:
         """Count the bytes, and receive them."""
-        self.received += tensors[0].nbytes * (tag < SENTINEL_TAG)
+        self.received += tensors[0].nbytes * (tag < tags.ACKED_SENTINEL_OFFSET)
         return self._group.recv(tensors, peer, tag)
 
 

@@ -27,14 +27,9 @@ from typing import Any
 
 import torch
 
+from everstep.ntp.comm import tags
 from everstep.ntp.comm.exchange import Message, post
 from everstep.ntp.comm.stable_group import StableGroup
-
-SENTINEL_TAG = 1 << 18
-"""The offset from a message's tag to the tag of its sentinel, the small extra message that reveals
-a lost peer. Message tags must be smaller."""
-
-ACK_TAG = 1 << 19
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +52,7 @@ class AckedExchange:
     """
 
     def __init__(self, group: StableGroup, tag: int, timeout: timedelta) -> None:
-        assert 0 <= tag < SENTINEL_TAG, tag
+        assert 0 <= tag < tags.ACKED_SENTINEL_OFFSET, tag
         self._group = group
         self._tag = tag
         self._timeout = timeout
@@ -74,13 +69,13 @@ class AckedExchange:
             return
         for message in receives:
             arriving = self._receive(message)
-            sentinel = self._receive(Message(message.peer, self._byte), SENTINEL_TAG)
+            sentinel = self._receive(Message(message.peer, self._byte), tags.ACKED_SENTINEL_OFFSET)
             batch.arrivals.append((message.peer, sentinel, arriving))
         for message in sends:
             # The ack's receive is posted first, so the peer sees it before it has the message.
-            ack = self._receive(Message(message.peer, self._byte), ACK_TAG)
+            ack = self._receive(Message(message.peer, self._byte), tags.ACK_OFFSET)
             leaving = self._send(message)
-            sentinel = self._send(Message(message.peer, self._byte), SENTINEL_TAG)
+            sentinel = self._send(Message(message.peer, self._byte), tags.ACKED_SENTINEL_OFFSET)
             batch.departures.extend((ack, leaving, sentinel))
 
     def finish(self) -> None:
@@ -92,7 +87,7 @@ class AckedExchange:
         for peer, sentinel, message in batch.arrivals:
             sentinel.wait(self._timeout)
             message.wait(self._timeout)
-            self._acks.append(self._send(Message(peer, self._byte), ACK_TAG))
+            self._acks.append(self._send(Message(peer, self._byte), tags.ACK_OFFSET))
         for work in batch.departures:
             work.wait(self._timeout)
         for work in batch.grouped:

@@ -40,15 +40,10 @@ import torch
 from torch import Tensor
 from torch._C._distributed_c10d import AllgatherOptions, ReduceScatterOptions
 
-from everstep.ntp.comm import gloo
+from everstep.ntp.comm import gloo, tags
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
-
-PART_TAG = 4
-SUM_TAG = 5
-SCATTER_TAG = 7
-GATHER_TAG = 8
 
 
 def reduce_scatter(
@@ -67,7 +62,7 @@ def reduce_scatter(
         work.wait()
         return
     parts = [Message(other.peer, torch.empty_like(own)) for other in others]
-    sent.append(exchange := SentinelExchange(group, others, parts, SCATTER_TAG))
+    sent.append(exchange := SentinelExchange(group, others, parts, tags.REDUCE_SCATTER))
     yield
     exchange.receive()
     for part in parts:
@@ -82,7 +77,7 @@ def all_gather(
     if group.queues:
         return group.all_gather_single(tensor, own, AllgatherOptions()).wait  # type: ignore[no-any-return]
     sends = [Message(other.peer, own) for other in others]
-    sent.append(exchange := SentinelExchange(group, sends, others, GATHER_TAG))
+    sent.append(exchange := SentinelExchange(group, sends, others, tags.ALL_GATHER))
     return exchange.receive
 
 
@@ -119,14 +114,14 @@ def all_reduce(
     own = slices[me] if me < len(slices) else tensor[:0]
 
     parts = [Message(rank, torch.empty_like(own)) for rank in others if me < len(slices)]
-    given = SentinelExchange(group, of_others, parts, PART_TAG)
+    given = SentinelExchange(group, of_others, parts, tags.ALL_REDUCE_INPUT)
     yield
     given.receive()
     for part in parts:
         own += part.tensor
     # A sum arrives only after the whole contribution was sent, so it may overwrite that buffer.
     sums = [Message(part.peer, own) for part in parts]
-    answer = SentinelExchange(group, sums, of_others, SUM_TAG)
+    answer = SentinelExchange(group, sums, of_others, tags.ALL_REDUCE_RESULT)
     sent.append(answer)
     yield
     answer.receive()

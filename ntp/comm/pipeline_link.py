@@ -25,15 +25,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from everstep.ntp.comm import tags
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
-
-FORWARD_TAG = 8
-BACKWARD_TAG = 9
-TAGS = 16
-"""The number of message tags that a pipeline group reserves for each ordering of microbatches."""
 
 Pair = tuple[Tensor | None, Tensor | None]
 
@@ -66,7 +62,7 @@ class Neighbours:
         self._dtype = dtype
         self._arrivals = tuple(map(iter, arrivals))
         self._sent = sent
-        self._first_tag = order * TAGS
+        self._first_tag = order * tags.PER_MICROBATCH_ORDER
 
     def start(
         self, sends: Pair, wanted: tuple[bool, bool], shape: Sequence[int]
@@ -117,8 +113,8 @@ class Neighbours:
                 self._first_tag + tag,
             )
             for to, source, tag, sent, received in (
-                (self.next, self.previous, FORWARD_TAG, sends[0], receives[0]),
-                (self.previous, self.next, BACKWARD_TAG, sends[1], receives[1]),
+                (self.next, self.previous, tags.PIPELINE_FORWARD, sends[0], receives[0]),
+                (self.previous, self.next, tags.PIPELINE_BACKWARD, sends[1], receives[1]),
             )
         ]
 

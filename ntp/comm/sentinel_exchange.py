@@ -24,12 +24,9 @@ from typing import Any
 
 import torch
 
+from everstep.ntp.comm import tags
 from everstep.ntp.comm.exchange import Message, post
 from everstep.ntp.comm.stable_group import StableGroup
-
-SENTINEL_TAG = 1 << 17
-"""The offset from an exchange's tag to the tag of its sentinels, the small extra messages that
-reveal a lost peer. Exchange tags must be smaller."""
 
 WHOLE_BYTES = 16 * 1024
 """The size up to which a message is assumed to arrive completely or not at all. Guarding such
@@ -52,7 +49,7 @@ class SentinelExchange:
         receives: Sequence[Message],
         tag: int,
     ) -> None:
-        assert 0 <= tag < SENTINEL_TAG, tag
+        assert 0 <= tag < tags.SENTINEL_OFFSET, tag
         self._sentinels: list[Any] = []
         self._incoming: list[Any] = []
         self._outgoing: list[Any] = []
@@ -62,9 +59,9 @@ class SentinelExchange:
         byte = torch.zeros(1, dtype=torch.uint8)
         # A sentinel is posted after all messages of its connection, so it arrives after them.
         self._incoming += post(group, (), receives, tag)
-        self._sentinels += post(group, (), _sentinels(receives, byte), tag + SENTINEL_TAG)
+        self._sentinels += post(group, (), _sentinels(receives, byte), tag + tags.SENTINEL_OFFSET)
         self._outgoing += post(group, sends, (), tag)
-        self._outgoing += post(group, _sentinels(sends, byte), (), tag + SENTINEL_TAG)
+        self._outgoing += post(group, _sentinels(sends, byte), (), tag + tags.SENTINEL_OFFSET)
 
     def receive(self) -> None:
         """Wait until all incoming messages have arrived."""

@@ -22,11 +22,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from everstep.ntp.comm import tags
 from everstep.ntp.comm.sentinel_exchange import WHOLE_BYTES
 
-STAR_TAG = 1 << 20
-"""The message tag of the tensors that are sent to the first rank. The sums that it returns use the
-next tag, and all point-to-point exchanges use smaller tags."""
 SENTINEL_OFFSET = 2
 """The offset from a message's tag to that of the sentinel message that reveals a lost peer."""
 
@@ -42,9 +40,10 @@ def star_all_reduce(
     size, rank = group.size(), group.rank()
     if size == 1:
         return
+    # Sums use the tag after that of the contributions.
     # The tag depends on the size, so ranks that disagree on the size hang and get reported.
     # With equal tags, gloo would abort the receiving process.
-    tag = STAR_TAG + 2 * SENTINEL_OFFSET * (tensor.numel() % STAR_TAG)
+    tag = tags.STAR + 2 * SENTINEL_OFFSET * (tensor.numel() % tags.STAR)
     long = tensor.numel() * tensor.element_size() > WHOLE_BYTES
     if rank:
         given = _send(group, tensor, 0, tag, long)

@@ -24,13 +24,12 @@ import torch
 import torch.nn.functional as functional
 from torch import Tensor
 
+from everstep.ntp.comm import tags
 from everstep.ntp.comm.all_to_all import AllToAll
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.model.rows import take_rows
-
-KEYS_TAG = 11
 
 
 class CpRank(NamedTuple):
@@ -76,7 +75,7 @@ class ContextParallel:
         got = _wanted(cp_ranks, rank)
         given = {peer: _wanted(cp_ranks, peer).get(rank, []) for peer in cp_ranks}
         peers = sorted(peer for peer in cp_ranks if got.get(peer) or given[peer])
-        self.all_to_all = AllToAll(ep_group, peers, KEYS_TAG, sums)
+        self.all_to_all = AllToAll(ep_group, peers, tags.CONTEXT_PARALLEL, sums)
         self._heads = len(me.groups)
         self._given = torch.tensor([there for p in peers for _, there in given[p]], device=device)
         # If KV groups are split, several heads of a slot have the same keys.

@@ -17,12 +17,11 @@ from itertools import chain
 import torch
 from torch import Tensor
 
+from everstep.ntp.comm import tags
 from everstep.ntp.comm.all_to_all import AllToAll
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.ranges import Range, runs_of
-
-ROWS_TAG = 12
 
 
 def experts_of(owned: Sequence[Range], blocks: int) -> list[int]:
@@ -40,7 +39,7 @@ class Dispatch:
         device: torch.device,
         sums: PartialSums | None = None,
     ) -> None:
-        self.all_to_all = AllToAll(ep_group, range(len(experts)), ROWS_TAG, sums)
+        self.all_to_all = AllToAll(ep_group, range(len(experts)), tags.EXPERT_DISPATCH, sums)
         self._lengths = list(map(len, experts))
         self._all = list(chain.from_iterable(experts))
         self._on_device = torch.tensor(self._all, device=device)

@@ -22,6 +22,7 @@ import torch.distributed as dist
 import torch.nn.functional as functional
 from torch import Tensor, nn
 
+from everstep.ntp.comm import tags
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.pipeline_link import Neighbours, pipeline_link_class
@@ -31,8 +32,6 @@ from everstep.ntp.layout.micro_batches import arrivals, group_size
 from everstep.ntp.model.context_parallel import ContextParallel
 from everstep.ntp.model.sequences import Packing, Sequences
 from everstep.ntp.model.slot import Slot
-
-TIED_TAG = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +155,7 @@ class ForwardBackward:
         # Send a copy, because the sum overwrites the gradient while the send may be in flight.
         mine, theirs = gradient.clone(), torch.empty_like(gradient)
         exchange = SentinelExchange(
-            pipeline, [Message(peer, mine)], [Message(peer, theirs)], TIED_TAG
+            pipeline, [Message(peer, mine)], [Message(peer, theirs)], tags.TIED_EMBEDDINGS
         )
         exchange.receive()
         gradient += theirs

@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 import torch
 
+from everstep.ntp.comm import tags
 from everstep.ntp.comm.acked_exchange import AckedExchange
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.stable_group import StableGroup
@@ -38,8 +39,6 @@ from everstep.ntp.reshard.chunks import (
     in_turn,
     windows,
 )
-
-RESHARD_TAG = 1
 
 States = Mapping[int, Sequence[Sequence[StateBlock]]]
 """A rank's numbered sets of shards. Each set has a list of tensor blocks for every kind of state,
@@ -86,7 +85,7 @@ def reshard(
     if not (streams := {route: cut(some, limits) for route, some in pieces.items() if some}):
         return
     timeout = timedelta(seconds=limits.timeout_seconds)
-    exchange = AckedExchange(group, RESHARD_TAG, timeout)
+    exchange = AckedExchange(group, tags.RESHARD, timeout)
     transfers = _Transfers(exchange, me, device)
     try:
         for step in windows(in_turn(streams, group.size()), limits.in_flight):

@@ -24,15 +24,13 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from everstep.ntp.comm import tags
 from everstep.ntp.comm.collectives import all_reduce, reduce_scatter
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.sync.bundles import Bundle
 from everstep.ntp.sync.ddp import DdpBucket
-
-TO_HOST_TAG = 2
-SUMS_TAG = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +66,7 @@ class BucketSync:
             torch._foreach_zero_(list(self.zeroed))
         given = [bundle.packed() for bundle in self.hosts]
         taken = [bundle.empty() for bundle in self.guests]
-        sent.append(to_hosts := SentinelExchange(self.stage, given, taken, TO_HOST_TAG))
+        sent.append(to_hosts := SentinelExchange(self.stage, given, taken, tags.GUEST_GRADIENTS))
         scatter = reduce_scatter(self.instance, self.bucket.gradients, sent)
         reduction = all_reduce(self.copies, self.bucket.own_gradients, sent)
         next(scatter, None)
@@ -108,4 +106,4 @@ class BucketSync:
                 bundle.packed(buffer) for bundle, buffer in zip(self.guests, taken, strict=True)
             ]
             receives += given
-        return SentinelExchange(self.stage, sends, receives, SUMS_TAG)
+        return SentinelExchange(self.stage, sends, receives, tags.GRADIENT_SUMS)

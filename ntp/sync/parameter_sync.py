@@ -24,13 +24,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from everstep.ntp.comm import tags
 from everstep.ntp.comm.collectives import all_gather
 from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.sync.bundles import Bundle, Peers
 from everstep.ntp.sync.ddp import DdpBucket
-
-TO_GUEST_TAG = 6
 
 
 class ParameterSync:
@@ -111,11 +110,11 @@ class ParameterSync:
     def _gather(self, bundles: Sequence[Bundle], whole: Tensor, _own: Tensor) -> _Work:
         if not self._peers.is_guest:
             sends = [bundle.packed() for bundle in bundles]
-            self._sent.append(SentinelExchange(self._stage, sends, (), TO_GUEST_TAG))
+            self._sent.append(SentinelExchange(self._stage, sends, (), tags.GUEST_PARAMETERS))
             assert self._instance is not None
             return _Work(all_gather(self._instance, whole, self._sent))
         messages = [bundle.empty() for bundle in bundles]
-        exchange = SentinelExchange(self._stage, (), messages, TO_GUEST_TAG)
+        exchange = SentinelExchange(self._stage, (), messages, tags.GUEST_PARAMETERS)
 
         def store() -> None:
             exchange.receive()

@@ -20,6 +20,7 @@ import everstep.ntp.sync.bundles
 import everstep.trainer.step.data_parallel
 import everstep.trainer.step.layout_switch
 from everstep.elastic.protocol.plan import Plan
+from everstep.ntp.comm import tags
 from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.pipeline_link import Neighbours, Pair
 from everstep.ntp.comm.sentinel_exchange import SentinelExchange
@@ -27,7 +28,7 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.model.experts import ExpertShard
 from everstep.ntp.model.local_shards import common_views
 from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
-from everstep.ntp.sync.bucket_sync import SUMS_TAG, TO_HOST_TAG, BucketSync
+from everstep.ntp.sync.bucket_sync import BucketSync
 from everstep.ntp.sync.bundles import Bundle
 from everstep.ntp.sync.ddp import DdpBucket
 from everstep.ntp.sync.grad_sync import GradientSync
@@ -154,7 +155,7 @@ def added_before_arrival() -> None:
     class Hasty(SentinelExchange):
         def __init__(self, group: Any, sends: Any, receives: Any, tag: int) -> None:
             self.late = lambda: None
-            if tag == TO_HOST_TAG:
+            if tag == tags.GUEST_GRADIENTS:
                 pieces = receives
                 receives = ()
                 self.late = lambda: SentinelExchange(group, (), pieces, tag).receive()
@@ -173,7 +174,7 @@ def returned_to_another() -> None:
 
     def swapped(group: Any, sends: Sequence[Message], receives: Any, tag: int) -> SentinelExchange:
         sends = list(sends)
-        if tag == SUMS_TAG:
+        if tag == tags.GRADIENT_SUMS:
             for size in {message.tensor.numel() for message in sends}:
                 alike = [i for i, message in enumerate(sends) if message.tensor.numel() == size]
                 peers = [sends[i].peer for i in reversed(alike)]

@@ -20,12 +20,11 @@ from harness import SETTINGS, TIMEOUT_SECONDS, Cluster, Rank
 
 from benchmarks.lib.layouts import places
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.ntp.comm import gloo
+from everstep.ntp.comm import gloo, tags
 from everstep.ntp.comm.communicator import GroupAborted
 from everstep.ntp.comm.gloo import STAR_LIMIT_BYTES
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.comm.stable_group import StableGroup
-from everstep.ntp.comm.star import STAR_TAG
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec, groups_of
 
@@ -314,7 +313,7 @@ def star_with_one_that_dies(rank: Rank, dies: int) -> tuple[bool, str]:
     tensor = torch.zeros(64 * 1024 * 1024)
     if rank.rank == dies:
         inner = groups.world.inner
-        inner.send([tensor], 1 - dies, STAR_TAG + (dies == 0))
+        inner.send([tensor], 1 - dies, tags.STAR + (dies == 0))
         os.kill(os.getpid(), signal.SIGKILL)
     with pytest.MonkeyPatch.context() as patch, pytest.raises(RuntimeError) as caught:
         patch.setattr(gloo, "STAR_LIMIT_BYTES", tensor.nbytes)
