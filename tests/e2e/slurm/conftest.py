@@ -55,6 +55,10 @@ class Slurm:
                 command, env=self.environment, stdout=log, stderr=log, cwd=self.folder
             )
 
+    def answers(self):
+        """Whether slurmctld serves requests. While it starts, it may reset a connection."""
+        return subprocess.run(["sinfo"], env=self.environment, capture_output=True).returncode == 0
+
     def boot(self, *nodes):
         for node in nodes:
             self.start(f"n{node}", "slurmd", "-D", "-N", f"n{node}")
@@ -141,6 +145,7 @@ def slurm(tmp_path_factory):
         slurm.start("munged", "munged", "-Ff", *(f"--{n}={folder}/munge.{n}" for n in files))
         until((folder / "munge.socket").exists)
         slurm.start("slurmctld", "slurmctld", "-Dc")
+        until(slurm.answers, (folder / "slurmctld.log").read_text)
         slurm.boot(0, 1, 2)
         yield slurm
     finally:
