@@ -214,9 +214,10 @@ def _among_ranks(ranks: Sequence[StackSnapshot]) -> Hang:
 
 
 def _unless_ordered(guest: StackSnapshot, ordered: int) -> StackSnapshot:
-    """Decide whether an idle rank of a reduced-TP replica is waiting for rank 0, or is late.
+    """Decide whether an idle rank of a reduced-TP replica is rightly waiting, or is late.
 
-    The rank is late if rank 0 has already started the step that the rank should run next.
+    Such a rank starts a step only when global rank 0 tells it to. It is late if rank 0 has already
+    started that step.
     """
     if guest.next_step >= ordered:
         return replace(guest, is_waiting=True)

@@ -45,8 +45,8 @@ class Membership:
     def expect(self, preferred: Mapping[Coordinate, DeviceId], nodes: int) -> None:
         """Set the GPU that each rank should run on, and the number of nodes that the job needs."""
         self.preferred, self._nodes = preferred, nodes
-        self._preferred = frozenset(preferred.values())
-        self._missing = set(self._preferred).difference(self._ready)
+        self._needed = frozenset(preferred.values())
+        self._missing = set(self._needed).difference(self._ready)
 
     def add_record(self, record: AgentRecord) -> set[Member]:
         """Record an agent's status. If the agent has restarted, return the workers that died."""
@@ -80,7 +80,7 @@ class Membership:
         if self._ready.get(member.device) == member:
             del self._ready[member.device]
             self.idle.discard(member)
-            if member.device in self._preferred:
+            if member.device in self._needed:
                 self._missing.add(member.device)
             self.changes += 1
 
@@ -195,11 +195,11 @@ class Membership:
     @property
     def complete(self) -> bool:
         """Whether all of the job's non-spare GPUs have a ready worker and are not draining."""
-        return not self._missing and not self._preferred & self.leaving()
+        return not self._missing and not self._needed & self.leaving()
 
     def missing(self) -> list[DeviceId]:
         """Return the job's preferred (non-spare) GPUs that have no ready worker or are draining."""
-        return sorted(self._missing | (self._preferred & self.leaving()))
+        return sorted(self._missing | (self._needed & self.leaving()))
 
     @property
     def parts(self) -> Mapping[str, tuple[LocalCheckpoint, ...]]:

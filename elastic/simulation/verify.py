@@ -25,10 +25,10 @@ InfiniteHBD trace is 2.3%."""
 
 
 class Check(NamedTuple):
-    """Three predictions of a job's layout after it loses the `lost` GPUs, for comparison.
+    """The TP degrees and throughput of a job without the `lost` GPUs, computed in three ways.
 
-    `planned` comes from the real planner, and `estimated` from the fast approximation. `simulated`
-    is the layout that this job's simulation uses. All three are for the training loop `loop`.
+    `planned` is what the real planner would do on the training loop `loop`. `simulated` is the
+    simulator's result, and `estimated` is its result when it uses only its fast approximation.
     """
 
     loop: Policy

@@ -166,10 +166,10 @@ def part_boxes(
 
 
 def atom_boxes(specs: Iterable[TensorSpec], atoms: Mapping[Axis | None, Sequence[Range]]) -> Boxes:
-    """Convert ranges of sharding units, such as KV groups, to slices of the unsharded tensors.
+    """Return the slices of each unsharded tensor that hold the given KV groups, experts and so on.
 
-    `atoms` has the ranges for each sharding axis, and the result is keyed by tensor name. If
-    `atoms` has the key None, the replicated tensors are included whole.
+    `atoms` maps each sharded axis of the model to the index ranges wanted along it. To get the
+    tensors that are not sharded too, add None as a key. The result is keyed by tensor name.
     """
     runs: Mapping[Axis | None, Sequence[Range]] = {**atoms, None: [Range(0, 1)]}
     return {e.name: [atom_box(e, run) for run in runs[e.axis]] for e in specs if e.axis in atoms}

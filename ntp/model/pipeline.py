@@ -56,7 +56,8 @@ class ForwardBackward:
     """The runner of microbatches through the model chunks of this pipeline stage.
 
     `pipeline` has one rank per stage, or is None with a single stage. `tensor_group` is the TP
-    group of this stage. `sums`, if given, observes the tensors that stages exchange.
+    group of this stage. `sums`, if given, records a checksum of each tensor that this stage sends,
+    which helps to find the rank that caused a wrong result.
     """
 
     def __init__(

@@ -40,7 +40,8 @@ class ScriptConfig(Settings):
     model, data and loss."""
     fallback: bool = False
     """Let a job for Megatron's loop fall back to everstep's loop when only everstep's loop can run
-    it, such as on CPUs. A dry run without `--loop` turns this on (docs/loops.md)."""
+    it, such as on CPUs. A dry run without `--loop` turns this on, and it applies only in a job file
+    (docs/loops.md)."""
     calls_pretrain: bool | None = None
     """On everstep's loop, whether the script calls Megatron's `pretrain` instead of
     `everstep.train`. `everstep megatron` sets this. If it is null, as in job files of 0.3.0, a
