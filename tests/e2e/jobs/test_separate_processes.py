@@ -115,10 +115,11 @@ def test_a_node_hands_its_work_over_when_a_user_wants_it(tmp_path: Path, etcd: P
             agent = part(tmp_path, etcd, TWO_NODES, "agent", "--node", str(node))
             held.enter_context(launch(agent))
         own.wait_for_lines(tmp_path / "run" / "steps.jsonl", 5)
-        for undo, expected in ((), [[1]]), (("--undo",), [[1], [1]]):
+        requests = ((), "drain node1", [[1]]), (("--undo",), "return node1 to service", [[1], [1]])
+        for undo, request, expected in requests:
             command = part(tmp_path, etcd, TWO_NODES, "drain", "1", *undo)
             with launch(command) as asked:
-                assert "Asked job chaos to drain node1" in asked.output.read()
+                assert f"Asked job chaos to {request}" in asked.output.read()
             own.wait_for(journal, lambda expected=expected: degrees()[-1] == expected)
         assert degrees() == [[[1], [1]], [[1]], [[1], [1]]]
 
