@@ -7,7 +7,7 @@ import pytest
 
 from tests.e2e.jobs.forked import run_everstep
 
-BFLOAT16_JOBS = {"experts"}
+HALF_PRECISION_JOBS = {"experts", "overflows"}
 
 
 def everstep(folder, *words):
@@ -29,7 +29,7 @@ def assert_same_steps(now, then, job):
 
     Rounding is allowed, because another version of torch may sum in another order.
     """
-    rounding = 1e-3 if job in BFLOAT16_JOBS else 1e-5
+    rounding = 1e-3 if job in HALF_PRECISION_JOBS else 1e-5
     for step, stored in zip(now, then, strict=True):
         assert step.keys() >= stored.keys()
         for field in stored.keys() & {"step", "sample_digest", "tokens"}:

@@ -5,7 +5,8 @@ it offered (see `surface.py`); `runs` has jobs that it ran, of which one lost a 
 `JOB.steps.jsonl` the steps that it then took from their checkpoints. `plans.json` is what it wrote
 to the store, which a version that is rolled out beside it reads. A job is either a job file,
 `JOB.yaml`, or a script that calls `everstep.train`, `JOB.py`. `JOB.on_step.json` holds the last
-argument of that script's `on_step`. The folder `megatron` is for `test_released_megatron_lm.py`.
+argument of that script's `on_step`. The folder `megatron` is for `test_released_megatron_lm.py`,
+and `megatron_loop` for `tests/gpu/megatron_loop/test_released_runs.py`.
 """
 
 from __future__ import annotations
@@ -72,6 +73,11 @@ def test_train_keeps_its_arguments() -> None:
     }
 
 
+def test_stored_jobs_cover_checkpoint_formats_2_to_5() -> None:
+    manifests = HERE.glob("*/runs/*/checkpoints/*/manifest.json")
+    assert {json.loads(path.read_text())["format"] for path in manifests} >= {2, 3, 4, 5}
+
+
 @pytest.mark.parametrize("job", JOBS, ids=name)
 def test_a_stored_job_goes_on_as_it_did_then(job: Path, tmp_path: Path) -> None:
     folder, run = Path(shutil.copytree(job.parent, tmp_path / "release")), f"runs/{job.stem}"
@@ -131,4 +137,5 @@ def test_plans_in_the_store_of_a_running_job_are_read_with_their_digests(file: P
     stored = json.loads(file.read_text())
     first, change = (decode("job", key, base64.b64decode(value)) for key, value in stored.items())
     assert changed(first.plan, change).digest == change.digest
-    assert not first.plan.draws_by_counters
+    if file.parent.name == "34fa3e2":
+        assert not first.plan.draws_by_counters

@@ -1,0 +1,43 @@
+"""Runs that a released version left on Megatron's loop resume, and end as stock Megatron does.
+
+In the folder `megatron_loop` of a release, `focal.args` has the script's flags. The run lost its
+spare and then another GPU, so `saved` has a checkpoint and a newer snapshot. Rounding is allowed,
+because another machine computed the stored steps.
+"""
+
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.gpu.megatron_loop.jobs import run_job
+from tests.released.checks import steps_of
+
+RUNS = sorted(Path(__file__).parents[2].glob("released/*/megatron_loop"))
+ORIGINAL_FOLDER = "/tmp/release/megatron_loop"
+
+
+@pytest.mark.parametrize("stored", RUNS, ids=lambda path: path.parent.name)
+@pytest.mark.parametrize(
+    ("source", "step"), [("snapshot", 7), pytest.param("checkpoint", 4, marks=pytest.mark.chaos)]
+)
+def test_a_stored_run_resumes_and_ends_on_stock_weights(stock, tmp_path, stored, source, step):
+    folder = shutil.copytree(stored, tmp_path / "release")
+    for path in folder / "run/config.yaml", folder / "run/journal.jsonl":
+        path.write_text(path.read_text().replace(ORIGINAL_FOLDER, str(folder)))
+    if source == "checkpoint":
+        shutil.rmtree(folder / "saved/everstep")
+    flags = (stored / "focal.args").read_text()
+
+    job = run_job(folder, flags, script=folder / "pretrain_focal.py", transformer_engine=True)
+
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert job.entries("plan")[-1]["resume_step"] == step
+    before = steps_of(stored / "run/steps.jsonl")[:step]
+    assert job.run.steps[: len(before)] == before
+    reference = stock(flags, ranks=2, script=stored / "pretrain_focal.py", transformer_engine=True)
+    assert [line["loss"] for line in job.run.steps] == pytest.approx(reference.losses, abs=1e-5)
+    for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
+        torch.testing.assert_close(ours.weights, theirs.weights, atol=1e-5, rtol=0)
+        torch.testing.assert_close(ours.optimizer_state, theirs.optimizer_state, atol=1e-5, rtol=0)

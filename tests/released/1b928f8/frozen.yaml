@@ -1,0 +1,15 @@
+job: released-frozen
+cluster: {nodes: 1, devices_per_node: 2}
+parallel: {tensor: 1, replicas: 2}
+model: {num_layers: 1, hidden_size: 8, num_attention_heads: 2, ffn_hidden_size: 16, vocab_size: 256}
+data: {kind: mock}
+train:
+  steps: 8
+  decay_steps: 12
+  global_batch_size: 4
+  micro_batch_size: 2
+  seq_length: 16
+  shard_optimizer: true
+  freeze: ["embedding.*"]
+  stages: [{from_step: 4, seq_length: 32, global_batch_size: 8}]
+checkpoint: {every_steps: 4, keep: 1}

@@ -1,0 +1,14 @@
+- at_step: 2
+  phase: backward
+  target:
+    replica: 0
+    slot: 0
+    stage: 0
+  kind: sigkill
+- at_step: 7
+  phase: backward
+  target:
+    replica: 1
+    slot: 0
+    stage: 0
+  kind: sigkill
