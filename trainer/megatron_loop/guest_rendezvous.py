@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
-import torch.distributed as dist
 
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.snapshots import Guest
@@ -20,6 +19,7 @@ from everstep.ntp.sync.guest_link import Held, Link, Route, in_planned_order, ro
 from everstep.trainer.megatron_loop.adapter.state import Progress
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import GuestUnfit
+from everstep.trainer.megatron_loop.signed_store import SignedStore
 
 WEIGHTS, FROZEN, BUFFERS, GRADIENTS, SUMS = "weights", "frozen", "buffers", "gradients", "sums"
 TO_GUESTS: Final = (FROZEN, WEIGHTS, BUFFERS)
@@ -63,13 +63,13 @@ class GuestRendezvous:
     `store` must be a separate connection, because a wait blocks the connection for all other users.
     """
 
-    def __init__(self, store: dist.Store, assignment: Assignment) -> None:
-        self._store, self._assignment = dist.PrefixStore("everstep/guests", store), assignment
+    def __init__(self, store: SignedStore, assignment: Assignment) -> None:
+        self._store, self._assignment = store, assignment
         self._orders = 0
 
     def publish_vocabulary(self, size: int) -> None:
         """Publish the vocabulary size. Rank 0 calls this when it begins to build the model."""
-        self._store.set("vocabulary", str(size))
+        self._store.set("vocabulary", b"%d" % size)
 
     def vocabulary(self) -> int:
         """Wait for the vocabulary size that rank 0 publishes, and return it."""
@@ -80,9 +80,9 @@ class GuestRendezvous:
 
         The first instruction only says where the data loaders start.
         """
-        self._store.set(f"order {self._orders}", msgspec.msgpack.encode(order))  # type: ignore[arg-type]
+        self._store.set(f"order {self._orders}", msgspec.msgpack.encode(order))
         if self._orders >= ORDERS_KEPT:
-            self._store.delete_key(f"order {self._orders - ORDERS_KEPT}")
+            self._store.delete([f"order {self._orders - ORDERS_KEPT}"])
         self._orders += 1
 
     def next_order(self) -> Order:
@@ -92,12 +92,12 @@ class GuestRendezvous:
 
     def acknowledge_stop(self) -> None:
         """Tell rank 0 that this rank of a reduced-TP replica has finished using the TCPStore."""
-        self._store.set(f"gone {self._assignment.rank}", "")
+        self._store.set(f"gone {self._assignment.rank}", b"")
 
     def await_acknowledgments(self) -> None:
         """Wait on rank 0, the TCPStore's host, until reduced-TP ranks are done with the store."""
-        ranks = range(self._assignment.world_size, len(self._assignment.plan.placement))
-        self._store.wait([f"gone {rank}" for rank in ranks])
+        for rank in range(self._assignment.world_size, len(self._assignment.plan.placement)):
+            self._store.get(f"gone {rank}")
 
     def connect(self, flows: Mapping[str, Sequence[Held]]) -> tuple[Link, Routes]:
         """Connect this pipeline stage's full-TP and reduced-TP ranks, and plan their transfers.
@@ -109,14 +109,14 @@ class GuestRendezvous:
         plan, own = self._assignment.plan, self._assignment.place
         places = [place for place, _ in plan.placement if place.stage == own.stage]
         rank, is_guest = places.index(own), self._assignment.guest is not None
-        store = dist.PrefixStore(f"stage {own.stage}", self._store)
+        store, stage = self._store, f"stage {own.stage}"
         table = {flow: [local.block for local in held] for flow, held in flows.items()}
-        store.set(f"table {rank}", msgspec.msgpack.encode(table))  # type: ignore[arg-type]
+        store.set(f"{stage}/table {rank}", msgspec.msgpack.encode(table))
 
         worlds: dict[Guest | None, dict[int, Table]] = {}
         for peer, place in enumerate(places):
             if ((world := plan.guest_of(place.replica)) is None) == is_guest:
-                theirs = msgspec.msgpack.decode(store.get(f"table {peer}"), type=Table)
+                theirs = msgspec.msgpack.decode(store.get(f"{stage}/table {peer}"), type=Table)
                 worlds.setdefault(world, {})[peer] = theirs
         found = {}
         for flow, held in flows.items():
@@ -133,7 +133,7 @@ class GuestRendezvous:
             }
             found[flow] = routes(flow, held, peers, gives)
         linked = {route.peer for flow_routes in found.values() for route in flow_routes}
-        return Link(store, rank, len(places), linked), Routes(
+        return Link(store.for_torch(stage), rank, len(places), linked), Routes(
             in_planned_order(found[FROZEN]),
             in_planned_order(found[WEIGHTS], found[BUFFERS]),
             in_planned_order(found[GRADIENTS], found[SUMS]),

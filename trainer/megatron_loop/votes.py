@@ -2,7 +2,9 @@
 
 A ballot is a set of words, and the result of a vote is the union of all ballots. A background
 thread counts the votes in the TCPStore that torch used to create the job's process groups. A vote
-takes two requests per rank, whatever the size of the job.
+takes three requests per rank, whatever the size of the job: a rank appends its signed ballot,
+counts itself, and reads the result. The rank that arrives last writes that result, but only if it
+finds the ballot of every rank, because a missing one might object to a commit.
 """
 
 from __future__ import annotations
@@ -12,7 +14,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple
 
 import msgspec
-import torch.distributed as dist
+
+from everstep.trainer.megatron_loop.signed_store import SignedStore, Tampered
 
 
 class Result(NamedTuple):
@@ -27,6 +30,13 @@ class Result(NamedTuple):
     peak_memory: int
 
 
+class _Ballot(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    rank: int
+    words: tuple[str, ...]
+    news: bytes
+    peak_memory: int
+
+
 class Votes:
     """Lets a rank vote with all other ranks on joint actions, such as saving a checkpoint.
 
@@ -34,10 +44,10 @@ class Votes:
     rank has reported in the votes counted so far.
     """
 
-    def __init__(self, store: dist.Store, rank: int, world_size: int) -> None:
-        self._store, self._world_size = store, world_size
-        self._is_last_rank = rank == world_size - 1
+    def __init__(self, store: SignedStore, rank: int, world_size: int) -> None:
+        self._store, self._rank, self._world_size = store, rank, world_size
         self._thread = ThreadPoolExecutor(1, "votes")
+        self._number = 0
         self._keys_before: list[str] = []
         self.peak_memory = 0
 
@@ -54,42 +64,35 @@ class Votes:
         The ballot, `words`, is a subset of `choices`, which must be the same on all ranks. The last
         rank, which has the loss, also calls `news` and sends the returned bytes to all others.
         """
-        key = f"everstep/{name}"
-        return self._thread.submit(self._count, key, choices, words, news, peak_memory)
+        return self._thread.submit(self._vote, name, tuple(words), news, peak_memory)
 
-    def _count(
-        self,
-        name: str,
-        choices: Collection[str],
-        words: Collection[str],
-        news: Callable[[], bytes],
-        peak_memory: int,
+    def _vote(
+        self, name: str, words: tuple[str, ...], news: Callable[[], bytes], peak_memory: int
     ) -> Result:
-        store = self._store
-        for word in words:
-            store.set(f"{name}/{word}", "")
-        # After the first steps, a rank rarely has a new peak to report.
-        if peak_memory > self.peak_memory:
-            store.append(f"{name}/peaks", f"{peak_memory} ")  # type: ignore[attr-defined]
-        if self._is_last_rank:
-            store.set(f"{name}/news", news())  # type: ignore[arg-type]
-        if store.add(f"{name}/ballots", 1) == self._world_size:
-            given = frozenset(word for word in choices if store.check([f"{name}/{word}"]))
-            peaks = store.get(f"{name}/peaks").split() if store.check([f"{name}/peaks"]) else []
-            highest = max(map(int, peaks), default=self.peak_memory)
-            result = Result(given, store.get(f"{name}/news"), highest)
-            store.set(name, msgspec.msgpack.encode(result))  # type: ignore[arg-type]
+        store, is_last_rank = self._store, self._rank == self._world_size - 1
+        # The number keeps the ballots of an earlier vote with the same name from being valid.
+        self._number += 1
+        keys = [f"{name}/{self._number}/{key}" for key in ("ballots", "voters", "result")]
+        ballots, voters, outcome = keys
+        ballot = _Ballot(self._rank, words, news() if is_last_rank else b"", peak_memory)
+        store.append(ballots, msgspec.msgpack.encode(ballot))
+        if store.count(voters) >= self._world_size:
+            result = self._count(ballots)
+            store.set(outcome, msgspec.msgpack.encode(result))
             # All ranks have voted again, so they have read the previous result.
-            for key in self._keys_before:
-                store.delete_key(key)
+            store.delete(self._keys_before)
         else:
-            result = msgspec.msgpack.decode(store.get(name), type=Result)
-        keys = [
-            "news",
-            "ballots",
-            *result.words,
-            *["peaks"] * (result.peak_memory > self.peak_memory),
-        ]
-        self._keys_before = [name, *(f"{name}/{key}" for key in keys)]
-        self.peak_memory = result.peak_memory
+            result = msgspec.msgpack.decode(store.get(outcome), type=Result)
+        self._keys_before, self.peak_memory = keys, result.peak_memory
         return result
+
+    def _count(self, key: str) -> Result:
+        found = map(msgspec.msgpack.Decoder(_Ballot).decode, self._store.get_all(key))
+        ballots = {ballot.rank: ballot for ballot in found}
+        if len(ballots) != self._world_size:
+            raise Tampered(key)
+        return Result(
+            frozenset(word for ballot in ballots.values() for word in ballot.words),
+            ballots[self._world_size - 1].news,
+            max(self.peak_memory, *(ballot.peak_memory for ballot in ballots.values())),
+        )

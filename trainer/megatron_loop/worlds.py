@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import socket
 from collections.abc import Callable
 from datetime import timedelta
 from fractions import Fraction
@@ -22,6 +23,7 @@ from everstep.trainer.megatron_loop.adapter import (
 from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Guests, Replicas
 from everstep.trainer.megatron_loop.adapter.mimo_grids import SmallerGrids
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.signed_store import SignedStore
 from everstep.trainer.model.job_shape import module_grids
 
 FOREVER = timedelta(days=365)
@@ -65,18 +67,29 @@ def divide_global_batch(assignment: Assignment) -> Callable[[], Replicas]:
     )
 
 
-def join(assignment: Assignment) -> dist.TCPStore:
+def join(assignment: Assignment) -> SignedStore:
     """Host or join this rank's torch.distributed TCPStore, and give torch its address."""
     name = f"guest {assignment.guest.replicas[0]}" if assignment.guest else "master"
     store = _store(assignment, name, is_first=assignment.plan.rank_in_world(assignment.place) == 0)
     address = {"MASTER_ADDR": store.host, "MASTER_PORT": str(store.port)}
     os.environ.update(address, TORCHELASTIC_USE_AGENT_STORE="True")
-    return store
+    return SignedStore(store, assignment.spec.token, assignment.plan.generation)
 
 
-def store_of_megatron(assignment: Assignment) -> dist.TCPStore:
+def store_of_megatron(assignment: Assignment) -> SignedStore:
     """Connect again to the full-TP replicas' TCPStore, which reduced-TP guests also use."""
-    return _store(assignment, "master", is_first=False)
+    store = _store(assignment, "master", is_first=False)
+    return SignedStore(store, assignment.spec.token, assignment.plan.generation)
+
+
+def serve_store(host: str) -> dist.TCPStore:
+    """Start a TCPStore on a free port of `host`. On its own, torch listens on every address."""
+    family, *_, where = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+    listener = socket.create_server(where, family=family, backlog=socket.SOMAXCONN)
+    port = listener.getsockname()[1]
+    return dist.TCPStore(
+        host, port, None, True, FOREVER, wait_for_workers=False, master_listen_fd=listener.detach()
+    )
 
 
 def _store(assignment: Assignment, name: str, *, is_first: bool) -> dist.TCPStore:
@@ -85,7 +98,7 @@ def _store(assignment: Assignment, name: str, *, is_first: bool) -> dist.TCPStor
     # The agent keeps a generation's keys only while one of its ranks is connected.
     atexit.register(rendezvous.close)
     if is_first:
-        store = dist.TCPStore(spec.host, 0, None, True, FOREVER, wait_for_workers=False)
+        store = serve_store(spec.host)
         rendezvous.set(key, f"{spec.host}:{store.port}")
         return store
     host, _, port = rendezvous.get(key).decode().rpartition(":")
