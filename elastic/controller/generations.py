@@ -36,6 +36,7 @@ from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.pending_reruns import PendingReruns
 from everstep.elastic.controller.phases import Phases, Transition
 from everstep.elastic.controller.quiescence import Quiescence
+from everstep.elastic.controller.read_retries import ReadRetries
 from everstep.elastic.controller.recoveries import Recoveries
 from everstep.elastic.controller.remedies import handle_anomaly
 from everstep.elastic.controller.same_error import SameError
@@ -55,6 +56,7 @@ from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.replica_speed import ReplicaSpeed, ReplicaSpeeds
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
+from everstep.elastic.protocol.journal.checkpoints import CheckpointUnreadableEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import StalledEntry
 from everstep.elastic.protocol.journal.job import HaltEntry
@@ -77,6 +79,7 @@ from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, publication
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
+from everstep.health.formatting import duration
 
 
 class Job:
@@ -129,6 +132,7 @@ class Job:
         self.ending: Ending | None = None
         self.tiers = Tiers(checkpoints, shape.workers, self.members, now)
         self.saves = self.tiers[Tier.SHARED]
+        self._reads = ReadRetries(checkpoints.timeout_seconds)
         # The newest announcement, until its plan is made.
         self._announced: Quiesce | None = None
         # The workers whose state the next plan must repair.
@@ -289,7 +293,11 @@ class Job:
             is_due = can_start(self)
         else:
             is_due = not self.quiescence.awaited and not self.shortage.awaits_workers(now)
-        return self.plan_now(now) if is_due else []
+        return self.plan_now(now) if is_due and not self.awaits_storage(now) else []
+
+    def awaits_storage(self, now: float) -> bool:
+        """Return whether the next plan is delayed, because the last one could not read storage."""
+        return self.ending is None and not self._reads.is_due(now)
 
     def plan_now(self, now: float) -> list[Effect]:
         """Assign ranks to the ready workers in a new plan. If that is impossible, wait or halt."""
@@ -399,7 +407,7 @@ class Job:
         self.generation = self.recoveries.first_generation = max(self.generation, generation + 1)
 
     def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
-        """Roll back to an older checkpoint after a worker has failed to load a checkpoint.
+        """Roll back to an older checkpoint if one is damaged, or retry one that is unreadable.
 
         The error does not count as a failure of the worker's GPU.
         """
@@ -408,8 +416,31 @@ class Job:
             # Another worker has reported this, or another generation is already announced.
             return result
         self.recoveries.forget_fruitless()
+        if not refused.is_damaged:
+            return self._read_again(refused, now)
+        self._reads.reset()
         cause = f"the checkpoint of step {refused.checkpoint.step} cannot be loaded"
         return result + self.announce(cause, True, now)
+
+    def _read_again(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+        """Begin another attempt at an unreadable checkpoint, or halt if the time for that is up."""
+        if not (seconds := self._reads.record_failure(now)):
+            return self.halt(
+                f"the checkpoint could not be read for {duration(self._reads.seconds)} "
+                f"(checkpoint.timeout_seconds), last by {refused.member.device}: {refused.reason}; "
+                "it is kept, so start the job again when the storage works",
+                now,
+            )
+        entry = CheckpointUnreadableEntry(
+            step=refused.checkpoint.step,
+            generation=refused.generation,
+            member=str(refused.member),
+            reason=refused.reason,
+            seconds=round(seconds, 3),
+        )
+        # Time limits these attempts, so they do not count toward health.max_recoveries.
+        self.recoveries.first_generation += 1
+        return [entry, *self.announce("the checkpoint could not be read", True, now)]
 
     def _quarantined(self, now: float) -> frozenset[DeviceId]:
         """Return the GPUs that the next plan must avoid because they failed too often.
@@ -440,6 +471,7 @@ class Job:
                 if self.plan and self.plan.source_generation:
                     self.change_seconds = max(0.0, done_at - self.planned_at)
                 self.failures.forget_first()
+                self._reads.reset()
                 # Freeing so many answers takes time, so it is done now and not in a recovery.
                 self.quiescence = Quiescence((), 0.0, 0.0)
                 result.append(RunningEntry(generation=done.generation))

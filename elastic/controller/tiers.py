@@ -83,8 +83,8 @@ class Tiers(dict[Tier, Saves]):
             saves.discard_steps(generation, step)
 
     def exclude(self, refused: CheckpointRefused) -> list[Effect]:
-        """Never roll back to a checkpoint that a worker could not load."""
-        if not self[refused.tier].exclude(refused.checkpoint):
+        """Never roll back to a checkpoint that a worker has found damaged."""
+        if not refused.is_damaged or not self[refused.tier].exclude(refused.checkpoint):
             return []
         step, generation = refused.checkpoint
         return [

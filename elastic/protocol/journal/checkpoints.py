@@ -85,8 +85,7 @@ class CheckpointLocationFailsEntry(
 
 
 class CheckpointRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_refused"):
-    """A checkpoint is damaged, missing, unreachable or from another model, so an older one is
-    used."""
+    """A checkpoint is damaged or was deleted, so an older one is used."""
 
     identified_by = ("step", "generation", "tier")
 
@@ -100,6 +99,25 @@ class CheckpointRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="check
     """The worker that could not load the checkpoint. Absent if the controller found the damage."""
     reason: str
     """The problem, with the file, chunk and tensor if they are known."""
+
+
+class CheckpointUnreadableEntry(
+    JournalEntry, frozen=True, kw_only=True, tag="checkpoint_unreadable"
+):
+    """A worker could not read a checkpoint or a snapshot on disk, so the job tries it again."""
+
+    identified_by = ("generation",)
+
+    step: int
+    """The step of the checkpoint."""
+    generation: int
+    """The recovery generation that tried to load it."""
+    member: str
+    """The worker that could not read it."""
+    reason: str
+    """The error."""
+    seconds: float
+    """The time for which the job keeps trying before it halts."""
 
 
 class SnapshotIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_interval"):

@@ -318,6 +318,8 @@ class CheckpointRefused(msgspec.Struct, frozen=True, tag="CheckpointRefused", ar
     checkpoint: CheckpointId
     reason: str
     tier: Tier = Tier.SHARED
+    is_damaged: bool = True
+    """Whether the worker has proof of damage. Otherwise the checkpoint is tried again."""
 
 
 _BY_CONTROLLER = (Remedy.FENCE, Remedy.ROLLBACK, Remedy.REPAIR, Remedy.HALT)
