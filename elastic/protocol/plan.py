@@ -219,6 +219,8 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     in place of `update`."""
     has_warning: bool = False
     """Whether `reason` contains a warning that a worker may run out of memory."""
+    only_saves: bool = False
+    """On everstep's loop, whether the workers run no step, and wait for the order to save."""
 
     def __post_init__(self) -> None:
         # A job may have a hundred thousand ranks, so the loops over them run in C.
@@ -290,6 +292,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         """
         encoded = dict(zip(self.__struct_encode_fields__, astuple(self), strict=True))
         del encoded["draws_by_counters"], encoded["keeps_kernels"], encoded["has_warning"]
+        del encoded["only_saves"]
         if self.first_sample is None:
             del encoded["first_sample"]
         if self.ep_groups is None:

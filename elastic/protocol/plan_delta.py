@@ -75,6 +75,7 @@ class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_on
     update: Update | None = None
     trial: Update | None = None
     has_warning: bool = False
+    only_saves: bool = False
 
 
 def difference(base: Plan, plan: Plan) -> PlanChange | None:
@@ -110,6 +111,7 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
         update=plan.update,
         trial=plan.trial,
         has_warning=plan.has_warning,
+        only_saves=plan.only_saves,
     )
 
 
@@ -145,6 +147,7 @@ def changed(base: Plan, change: PlanChange) -> Plan:
         update=change.update,
         trial=change.trial,
         has_warning=change.has_warning,
+        only_saves=change.only_saves,
     )
     if plan.digest != change.digest:
         raise ValueError(
