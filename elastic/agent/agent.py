@@ -8,11 +8,12 @@ leader's commands on to the workers.
 An agent's *life* ends when its record disappears, either because the lease expired while the store
 was unreachable or because the leader removed the node. The job then continues without the node. The
 agent kills its workers and starts a new life with new workers. It never adopts processes from an
-earlier life. Workers and in-memory snapshots both die with the life (`elastic.agent.spawn`).
+earlier life. Its snapshots stay, however (`elastic.agent.snapshot_keeper`).
 
 An agent that is asked to leave drains. It marks its record as draining and starts no more workers.
 Its workers keep running and hand over their state, until the leader dismisses the unused node or
-`drain_timeout_seconds` have passed.
+`drain_timeout_seconds` have passed. If it holds snapshots and no leader answers, it writes them to
+disk and exits.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from everstep.elastic.agent.job_token import join_token
 from everstep.elastic.agent.machine import AgentMachine, DeviceState, State
 from everstep.elastic.agent.node_disk import NodeDisk
 from everstep.elastic.agent.processes import NodeProcesses, NodeSpec
+from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
 from everstep.elastic.agent.spawn import ServerEvent, Spawner
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import Fault, fires_once
@@ -48,7 +50,7 @@ from everstep.elastic.protocol.keys import (
     life_key,
     whole_plan_key,
 )
-from everstep.elastic.protocol.messages import AgentRecord, NewFault, StoreMessage
+from everstep.elastic.protocol.messages import AgentRecord, LeaderAlive, NewFault, StoreMessage
 from everstep.elastic.rendezvous.server import RendezvousServer
 from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.elastic.store.port import (
@@ -61,6 +63,10 @@ from everstep.elastic.store.port import (
 )
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.hardware import HardwareHealth
+
+LEADER_SECONDS = 6.0
+"""The silence of the leader after which an agent that must exit saves on its own. It outlasts an
+election, and leaves most of a spot instance's notice of 30 seconds."""
 
 _log = logging.getLogger(__name__)
 
@@ -87,7 +93,7 @@ class AgentStats:
 class Agent:
     """The agent of one node. `run` returns once the agent is not needed and has no workers left.
 
-    `drain` may be called at any time from the event loop.
+    `drain`, `expect_end` and `save_snapshots` may be called at any time from the event loop.
     """
 
     def __init__(
@@ -110,6 +116,8 @@ class Agent:
         self._make_hardware = make_hardware
         self._make_snapshots = make_snapshots
         self._asked_to_leave = asyncio.Event()
+        self._must_exit, self._leader_is_alive = asyncio.Event(), asyncio.Event()
+        self._snapshots: SnapshotKeeper | None = None
         self._life: _Life | None = None
         self._failures: Counter[tuple[DeviceId, FaultKind]] = Counter()
 
@@ -132,20 +140,66 @@ class Agent:
     def drain(self) -> None:
         """Ask the agent to hand over the node's work and exit."""
         self._asked_to_leave.set()
+        self.expect_end()
+
+    def expect_end(self) -> None:
+        """Warn the agent that it will be killed, so that it saves if no leader does."""
+        self._must_exit.set()
+
+    async def save_snapshots(self) -> bool:
+        """Write the node's snapshots to disk, which ends training. Return whether it has any."""
+        return self._snapshots is not None and await self._snapshots.save()
 
     async def run(self) -> Departure:
         """Serve the node until the job ends or the agent leaves, registering again if needed."""
+        tasks = [asyncio.create_task(self._serve())]
+        if self._spec.save:
+            tasks.append(asyncio.create_task(self._save_without_leader()))
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            return next(task for task in tasks if task.done()).result()
+        except Exception:
+            await self.save_snapshots()
+            raise
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            if self._snapshots is not None:
+                self._snapshots.server.close()
+
+    async def _save_without_leader(self) -> Departure:
+        """Once the agent must exit, save whenever the leader falls silent. Returns to leave."""
+        await self._must_exit.wait()
+        has_asked_ranks = False
+        while True:
+            self._leader_is_alive.clear()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._leader_is_alive.wait(), LEADER_SECONDS)
+                continue
+            life = self._life
+            if life is not None and life.is_over:
+                continue
+            if await self.save_snapshots() or life is None or life.lease is None:
+                if self._asked_to_leave.is_set() and not self._leader_is_alive.is_set():
+                    return Departure.UNDRAINED
+            elif not has_asked_ranks:
+                has_asked_ranks = True
+                life.deliver(Notice.LEADER_SILENT)
+
+    async def _serve(self) -> Departure:
         hardware: HardwareHealth | None = None
         while not self._asked_to_leave.is_set():
             # The job may have been restarted with another token since the last life.
             token = await join_token(self._store, self._spec.job)
             spec = replace(self._spec, token=token)
             disk = self._make_disk(spec.checkpoints, token)
-            make = self._make_processes, self._make_hardware, self._make_snapshots
+            make = self._make_processes, self._make_hardware
+            snapshots = await self._snapshots_for(spec)
             ports = self._make_rendezvous(token), disk
-            life = _Life(spec, self._store, self._spawner, *make, *ports, self._failures)
+            life = _Life(spec, self._store, self._spawner, *make, snapshots, *ports, self._failures)
             self._life = life
-            departure = await life.run(self._asked_to_leave, hardware)
+            departure = await life.run(self._asked_to_leave, self._leader_is_alive, hardware)
             self._life = None
             # A failed device stays failed in the next life.
             hardware = life.machine.hardware
@@ -157,7 +211,17 @@ class Agent:
                 self._spec.node,
                 life.machine.committed,
             )
+        await self.save_snapshots()
         return Departure.UNDRAINED
+
+    async def _snapshots_for(self, spec: NodeSpec) -> SnapshotKeeper:
+        """Return the node's snapshots. A new launch of the job can only read old ones from disk."""
+        if self._snapshots is not None and self._snapshots.token != spec.token:
+            await self._snapshots.save()
+            self._snapshots.server.close()
+            self._snapshots = None
+        self._snapshots = self._snapshots or SnapshotKeeper(spec, self._make_snapshots)
+        return self._snapshots
 
 
 class _Life:
@@ -170,7 +234,7 @@ class _Life:
         spawner: Spawner,
         make_processes: Callable[..., NodeProcesses],
         make_hardware: Callable[..., NodeHardware],
-        make_snapshots: Callable[..., SnapshotServer],
+        snapshots: SnapshotKeeper,
         rendezvous: RendezvousServer,
         disk: NodeDisk,
         failures: Counter[tuple[DeviceId, FaultKind]],
@@ -178,13 +242,14 @@ class _Life:
         self._spec = spec
         self._store = store
         self._spawner = spawner
-        self._processes = make_processes(spec, spawner, self._deliver, self._call)
-        self._hardware = make_hardware(spec, partial(self._call, self._deliver))
+        self._processes = make_processes(spec, spawner, self.deliver, self._call)
+        self._hardware = make_hardware(spec, partial(self._call, self.deliver))
         self.machine: AgentMachine
         self._outbox: asyncio.Queue[events.Write | events.WriteProgress] = asyncio.Queue()
         self._rendezvous = rendezvous
         self._disk = disk
-        self._snapshots = make_snapshots(spec.node, spec.token, self._deliver_from_thread)
+        self._snapshots = snapshots
+        self._saves = False
         self._failures = failures
         self._follows_progress = self._has_new_faults = False
         self.lease: Lease | None = None
@@ -200,12 +265,20 @@ class _Life:
         return self.lease.lasts_until - self._loop.time() if self.lease is not None else 0.0
 
     @property
+    def is_over(self) -> bool:
+        """Whether the agent has decided to exit, or to register again."""
+        return self._end.done()
+
+    @property
     def refused(self) -> int:
         """The number of clients that were rejected at the node's ports."""
-        return self._rendezvous.refused + self._disk.refused + self._snapshots.refused
+        return self._rendezvous.refused + self._disk.refused + self._snapshots.server.refused
 
     async def run(
-        self, asked_to_leave: asyncio.Event, hardware: HardwareHealth | None
+        self,
+        asked_to_leave: asyncio.Event,
+        leader_is_alive: asyncio.Event,
+        hardware: HardwareHealth | None,
     ) -> Departure | None:
         """Run the node's workers until the agent's registration in the store ends.
 
@@ -213,7 +286,7 @@ class _Life:
         register again. `hardware` is the hardware's health as of the previous registration. All
         workers are dead when this call ends, however it ends.
         """
-        store, spec = self._store, self._spec
+        store, spec, self._leader_is_alive = self._store, self._spec, leader_is_alive
         self.machine = AgentMachine(
             spec.node,
             await _next_life(store, spec.job, spec.node),
@@ -227,7 +300,7 @@ class _Life:
             spec.rules,
             hardware,
             self._failures,
-            self._snapshots.start(spec.host) if spec.has_snapshots else "",
+            self._snapshots.address,
             spec.rack,
             spec.host_name,
         )
@@ -244,7 +317,8 @@ class _Life:
             found = {**commands.values, **plans.values}
             if whole is not None:
                 found[whole_plan_key(spec.job)] = whole
-            self._deliver(events.Recorded(tuple(self._decoded(found))))
+            self.deliver(events.Recorded(tuple(self._decoded(found))))
+            self._snapshots.deliver = partial(self._call, self.deliver)
             watched = [f"{prefix}commands/", f"{prefix}plan/", own]
             if self.machine.devices.needs_progress:
                 watched.append(f"{prefix}progress/")
@@ -254,11 +328,15 @@ class _Life:
             self._start(self._write(lease))
             self._start(self._look_at_disk())
             self._start(self._after(lease.wait_lost, Notice.RECORD_GONE))
-            self._start(self._after(asked_to_leave.wait, Notice.DRAIN_REQUESTED))
+            self._start(self._drain_once(asked_to_leave))
             self._start(self._processes.watch())
             self._start(self._hardware.watch())
             self._spawner.add_listener(self._hear_of_server)
-            return await self._end
+            departure = await self._end
+            if self._saves:
+                # The node stays registered, so that the leader finds the files once it is gone.
+                await self._snapshots.save()
+            return departure
         except LeaseLost:
             return None
         finally:
@@ -269,7 +347,7 @@ class _Life:
                 task.cancel()
             self._hardware.close()
             self._processes.kill_all()
-            self._snapshots.close()
+            self._snapshots.deliver = lambda _: None
             await asyncio.gather(*self._tasks, return_exceptions=True)
             await self._rendezvous.close()
             await self._disk.close()
@@ -277,7 +355,8 @@ class _Life:
 
     # Events.
 
-    def _deliver(self, event: Event) -> None:
+    def deliver(self, event: Event) -> None:
+        """Pass an event to the state machine, and perform what it decides."""
         for effect in self.machine.handle(event):
             self._perform(effect)
         if (
@@ -289,40 +368,40 @@ class _Life:
             self._follows_progress = True
             self._start(self._read(self._store.watch(f"{job_prefix(self._spec.job)}progress/")))
 
-    def _deliver_from_thread(self, event: Event) -> None:
-        # A write to a slow disk may end after the life, and even after the event loop.
-        if not self._end.done():
-            with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._call, self._deliver, event)
-
     async def _read(self, changes: AsyncIterator[Change]) -> None:
         async for change in changes:
             if change.value is not None:
                 for message in self._decoded({change.key: change.value}):
-                    self._deliver(message)
+                    self.deliver(message)
+                    if isinstance(message, LeaderAlive):
+                        self._leader_is_alive.set()
                     if isinstance(message, NewFault) and (fault := injected(message)) is not None:
                         self._add_fault(fault, message)
             elif change.key == agent_key(self._spec.job, self._spec.node):
-                self._deliver(Notice.RECORD_GONE)
+                self.deliver(Notice.RECORD_GONE)
         raise AssertionError("A store watch of the agent ended unexpectedly.")
 
     def _add_fault(self, fault: Fault, order: NewFault) -> None:
         self._has_new_faults = True
         self._processes.faults.append(fault)
         self._hardware.add_fault(fault)
-        self._deliver(events.FaultAdded(_injected(fault), order, fault.at_step is not None))
+        self.deliver(events.FaultAdded(_injected(fault), order, fault.at_step is not None))
 
     def _hear_of_server(self, event: ServerEvent) -> None:
-        self._call(self._deliver, event)
+        self._call(self.deliver, event)
 
     async def _after(self, happens: Callable[[], Awaitable[Any]], event: Event) -> None:
         # The coroutine is created here, because a task may be canceled before it first runs.
         await happens()
-        self._deliver(event)
+        self.deliver(event)
+
+    async def _drain_once(self, asked_to_leave: asyncio.Event) -> None:
+        await asked_to_leave.wait()
+        self.deliver(events.AskedToLeave(self._spec.clock.now()))
 
     def _expire(self, timer: Timer) -> None:
         del self._timers[timer]
-        self._deliver(events.TimerExpired(timer))
+        self.deliver(events.TimerExpired(timer))
 
     def _decoded(self, values: dict[str, bytes]) -> list[StoreMessage]:
         decoded = [decode(self._spec.job, key, value) for key, value in values.items()]
@@ -347,10 +426,10 @@ class _Life:
             case events.LookAtDisk():
                 self._looks.put_nowait(effect)
             case events.ReportWithSnapshots(report):
-                held = self._snapshots.fence(report.generation)
+                held = self._snapshots.server.fence(report.generation)
                 self._perform(events.Write(msgspec.structs.replace(report, snapshots=held)))
             case events.KeepSnapshot(generation, restore, fallback):
-                self._snapshots.keep(generation, restore, fallback)
+                self._snapshots.server.keep(generation, restore, fallback)
             case events.WriteShards(order):
                 self._snapshots.write(order)
             case events.StartTimer():
@@ -362,6 +441,7 @@ class _Life:
                 self._timers.pop(effect.timer).cancel()
             case events.EndLife():
                 if not self._end.done():
+                    self._saves = effect.saves
                     self._end.set_result(effect.departure)
             case _:
                 assert_never(effect)
@@ -371,7 +451,7 @@ class _Life:
             look = await self._looks.get()
             if look.removes is not None:
                 await self._disk.remove(look.removes)
-            self._deliver(events.DiskListed(await self._disk.list()))
+            self.deliver(events.DiskListed(await self._disk.list()))
 
     async def _write(self, lease: Lease) -> None:
         while True:

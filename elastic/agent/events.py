@@ -78,8 +78,15 @@ class Notice(Enum):
     RECORD_GONE = auto()
     """The agent's registration in the store was deleted or its lease expired, so the job continues
     without the node."""
-    DRAIN_REQUESTED = auto()
-    """The agent is asked to hand over its node's work and exit."""
+    LEADER_SILENT = auto()
+    """The agent must exit soon, holds no snapshots, and hears nothing from a leader."""
+
+
+@dataclass(frozen=True, slots=True)
+class AskedToLeave:
+    """The agent is asked to hand over its node's work and exit. `at` is on the job's clock."""
+
+    at: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,6 +198,7 @@ Event: TypeAlias = (
     StoreMessage
     | Recorded
     | Notice
+    | AskedToLeave
     | ForkServerEnded
     | NotForked
     | WorkerWrote
@@ -336,6 +344,8 @@ class EndLife:
     """
 
     departure: Departure | None
+    saves: bool = False
+    """Whether the agent first writes its snapshots to disk, because no leader has seen to that."""
 
 
 Effect: TypeAlias = (

@@ -62,6 +62,7 @@ from everstep.elastic.protocol.messages import (
     GuestsRefused,
     HealRequested,
     Hung,
+    LeaderAlive,
     Leave,
     NewFault,
     NodeAlive,
@@ -132,9 +133,9 @@ _NEXT: Mapping[tuple[State, object], State] = {
     (State.CATCHING_UP, events.Recorded): State.WAITING,
     (State.WAITING, Notice.FORK_SERVER_READY): State.SERVING,
     (State.WAITING, events.ForkServerEnded): State.WAITING,
-    (State.WAITING, Notice.DRAIN_REQUESTED): State.DRAINING,
+    (State.WAITING, events.AskedToLeave): State.DRAINING,
     (State.SERVING, events.ForkServerEnded): State.WAITING,
-    (State.SERVING, Notice.DRAIN_REQUESTED): State.DRAINING,
+    (State.SERVING, events.AskedToLeave): State.DRAINING,
     (State.DRAINING, Notice.FORK_SERVER_READY): State.DRAINING,
     (State.DRAINING, events.ForkServerEnded): State.DRAINING,
 }
@@ -202,6 +203,7 @@ class AgentMachine:
             self, node, life, devices, faults, health, self.hardware, failures
         )
         self._announced = 0
+        self._drains_since: float | None = None
         self._held: list[Adopt | PlanChange] = []
         self._plans = PlanHistory()
         self._answers = _Answers()
@@ -228,6 +230,7 @@ class AgentMachine:
             self._snapshots,
             self._rack,
             self._host,
+            self._drains_since,
         )
 
     def device_states(self) -> dict[DeviceId, DeviceState]:
@@ -311,7 +314,7 @@ class AgentMachine:
                 meant = (event.node, event.life) == (self._node, self._life)
                 return self._end(Departure.DRAINED) if meant else []
             case Stop():
-                return [self._send_to_ready(event), *self._end(_departure(event))]
+                return [self._send_to_ready(event), *self._stop(event)]
             case Notice.RECORD_GONE:
                 return self._end(None)
             case events.WorkerWrote():
@@ -335,15 +338,17 @@ class AgentMachine:
             case events.StallChecked():
                 at_once = self._progress.record_stall(event.stall)
                 return self._report_progress() if at_once else []
-            case Notice.DRAIN_REQUESTED:
-                return self._drain()
+            case events.AskedToLeave(at):
+                return self._drain(at)
+            case Notice.LEADER_SILENT:
+                return self._ask_ranks_to_save()
             case events.TimerExpired(timer):
                 return self._timer_expired(timer)
             case WholePlan() | StopRequested() | DrainRequested() | ComponentFault() | NewFault():
                 return []
             case AgentRecord() | Failed() | NodeAlive() | NodeReport() | UpdateRequested():
                 return []
-            case ScaleRequested() | ScaleState():
+            case ScaleRequested() | ScaleState() | LeaderAlive():
                 return []
         assert_never(event)
 
@@ -358,12 +363,12 @@ class AgentMachine:
                 case FaultFiredNotice():
                     self.devices.exclude_fault(message)
                 case Stop():
-                    return self._end(_departure(message))
+                    return self._stop(message)
                 case _:
                     # Earlier orders were for an earlier life.
                     continue
         if self._snapshots and self._announced:
-            # The controller may be waiting for this node's snapshots, and a new life has none.
+            # The controller may be waiting for this node's snapshots from its previous life.
             return [events.ReportWithSnapshots(NodeReport(self._announced, self._node, ()))]
         return []
 
@@ -373,19 +378,32 @@ class AgentMachine:
             effects += self.notify(ForkServerReady(self._node))
         return effects + self.devices.spawn_due()
 
-    def _drain(self) -> list[Effect]:
+    def _drain(self, now: float) -> list[Effect]:
+        self._drains_since = now
         timeout = events.StartTimer(Timer.DRAIN, self._health.drain_timeout_seconds)
         return [events.Write(self.record), timeout]
 
+    def _ask_ranks_to_save(self) -> list[Effect]:
+        """Ask for a checkpoint in the leader's place. The ranks' vote spreads the request."""
+        if (plan := self._plans.newest()) is None:
+            return []
+        reason = f"node{self._node} must exit, and no controller answers"
+        return [self._send_to_ready(SaveRequested(plan.generation, self.committed, reason))]
+
     def _timer_expired(self, timer: Timer) -> list[Effect]:
         if timer is Timer.DRAIN:
-            return self._end(Departure.UNDRAINED)
+            return self._end(Departure.UNDRAINED, saves=bool(self._snapshots))
         self._report_is_due = False
         return self._report_progress()
 
-    def _end(self, departure: Departure | None) -> list[Effect]:
+    def _stop(self, stop: Stop) -> list[Effect]:
+        departure = Departure.SAVED if stop.outcome == "saved" else Departure.JOB_OVER
+        # A job fails when everstep itself breaks, which leaves the leader no chance to save.
+        return self._end(departure, saves=stop.outcome == "failed" and bool(self._snapshots))
+
+    def _end(self, departure: Departure | None, *, saves: bool = False) -> list[Effect]:
         self.state = State.ENDED
-        return [events.EndLife(departure)]
+        return [events.EndLife(departure, saves)]
 
     # Announcements, plans and fences.
 
@@ -518,7 +536,3 @@ class AgentMachine:
 
     def _send_to_ready(self, message: AgentMessage) -> Effect:
         return events.SendToWorkers(message, self.devices.ready)
-
-
-def _departure(stop: Stop) -> Departure:
-    return Departure.SAVED if stop.outcome == "saved" else Departure.JOB_OVER

@@ -29,8 +29,9 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.protocol.messages import AgentMessage, WorkerHeartbeat, WorkerMessage
 from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.store.job_clock import JobClock
-from everstep.health.classify import HeartbeatLost
+from everstep.health.classify import HeartbeatLost, ProcessExited
 from everstep.health.events import DeviceId
 from everstep.health.liveness import Liveness
 from everstep.health.policy import look_seconds
@@ -40,6 +41,8 @@ from everstep.health.rules import NO_RULES, Rules
 
 PRINT_STACKS, STACKS_SECONDS = SIGURG, 0.1
 """The signal on which a worker logs its stacks even if the GIL is held, and the time allowed."""
+LOG_SECONDS = 1.0
+"""The longest wait for a dead worker's log. A stalled file system must not silence the agent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +101,10 @@ class NodeSpec:
     """The name of the group of nodes that may fail together with this node, if it is known."""
     host_name: str = ""
     """The name by which operators know the node. The journal reports it with each failure."""
+    save: str = ""
+    """Megatron's --save directory, to which the agent writes its snapshots if it must exit."""
+    save_seconds: float = 0.0
+    """The time for which the agent keeps trying to write them."""
 
 
 @dataclass(slots=True)
@@ -278,5 +285,8 @@ class NodeProcesses:
         process.connection.close()
         self._liveness.ended(member.device, member.incarnation)
         del self._processes[member]
-        exited = read_exit(member.device, member.incarnation, status, process.log)
+        try:
+            exited = Threads().submit(read_exit, *member, status, process.log).result(LOG_SECONDS)
+        except TimeoutError:
+            exited = ProcessExited(*member, status, "")
         self._deliver(events.WorkerEnded(member, exited, self._spec.clock.now()))

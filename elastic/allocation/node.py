@@ -9,7 +9,7 @@ quorum. Controllers ignore signals. etcd cannot ignore them, so it is restarted 
 
 A node that joins late runs no etcd, because an etcd member that has forgotten its Raft votes must
 not vote again. A private etcd that has lost its quorum never responds again, and the job ends
-without it.
+without it. Every agent then writes its snapshots to disk, so the next launch loses no step.
 """
 
 from __future__ import annotations
@@ -48,10 +48,13 @@ from everstep.elastic.launch.stored_job import (
 )
 from everstep.elastic.protocol.keys import leader_key, start_key
 from everstep.elastic.protocol.messages import Stop, StopRequested
+from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.store.port import AlreadyExists, Store
 from everstep.elastic.store.private_etcd import PrivateEtcd
 
 LOOK_SECONDS = 1.0
+SILENT_SECONDS = 30.0
+"""The longest silence of a private etcd before a node checks whether the others still reach it."""
 READER_SECONDS = 70.0
 """The longest time that a controller waits for Prometheus to scrape its final metrics."""
 
@@ -106,7 +109,12 @@ class _Node:
         self._controller: asyncio.Task[None] | None = None
         self._held = AsyncExitStack()
         self._is_over = threading.Event()
-        self._has_store = True
+        self._is_terminated = asyncio.Event()
+        self._agent: Agent | None = None
+        self._joined: asyncio.Future[Store] = self._loop.create_future()
+        self._leaves_now = asyncio.Event()
+        # A node that returns must not vouch for an etcd that died with it.
+        self._has_store = not work.is_late
         # Servers time out first, so that thousands of nodes do not all try to end the job.
         self._patience = work.run.health.spawn_timeout_seconds + (0 if work.controller else 20)
 
@@ -124,8 +132,16 @@ class _Node:
                     )
                 )
             self._start(self._serve())
+            self._start(self._leave_on_signal())
             try:
-                result = await self._result
+                await asyncio.wait([self._result])
+                if self._agent is not None and not self._leaves_now.is_set():
+                    # A canceled agent would take its snapshots with it.
+                    ends = self._agent.save_snapshots(), self._leaves_now.wait()
+                    await asyncio.wait(
+                        [*map(self._start, ends)], return_when=asyncio.FIRST_COMPLETED
+                    )
+                result = self._result.result()
                 if self._controller and work.run.metrics.port and not self._signal.done():
                     await asyncio.wait([self._controller], timeout=READER_SECONDS)
                 return result
@@ -140,6 +156,7 @@ class _Node:
         store = await self._held.enter_async_context(opening)
         await self._await_start(store)
         lost.cancel()
+        self._has_store = True
         over = self._start(wait_until_over(store, self._job))
         if work.is_private:
             self._start(self._watch_store(store))
@@ -152,7 +169,8 @@ class _Node:
             run, store, node, work.host, self._notify, work.kube_node
         ) as joined:
             agent, metrics = joined
-            self._start(self._leave_on_signal(store, agent))
+            self._agent = agent
+            self._joined.set_result(store)
             if work.allocation.is_slurm and work.slurm.report_broken:
                 self._start(report_broken(agent, work.allocation.node_name, LOOK_SECONDS))
             departure = await agent.run()
@@ -211,18 +229,37 @@ class _Node:
         requests(number)
 
     def _asked(self, name: str) -> None:
+        if name == "SIGTERM":
+            self._is_terminated.set()
         if not self._signal.done():
             self._signal.set_result(name)
         elif name == "SIGINT" or not self._work.allocation.is_slurm:
+            self._leaves_now.set()
             self._end(None)
 
-    async def _leave_on_signal(self, store: Store, agent: Agent) -> None:
-        work, name = self._work, await asyncio.shield(self._signal)
+    async def _leave_on_signal(self) -> None:
+        name = await asyncio.shield(self._signal)
+        if self._agent is not None:
+            self._agent.expect_end()
+        leaving = self._start(self._leave(name))
+        while not (await asyncio.wait([leaving], timeout=END_SECONDS))[0]:
+            await self._end_if_store_is_lost(leaving)
+            if not leaving.done() and not self._work.allocation.is_slurm:
+                self._end(None)
+        if name != "SIGTERM" and self._work.allocation.is_slurm:
+            # Slurm's warning may be followed by the real end before the checkpoint is complete.
+            await self._is_terminated.wait()
+            await self._leave("SIGTERM")
+
+    async def _leave(self, signal_name: str) -> None:
+        work, store = self._work, await asyncio.shield(self._joined)
+        assert self._agent is not None
         if work.allocation.is_slurm or not await self._may_leave(store):
-            reason = f"{work.allocation.node_name} received {name}"
-            await request_stop(store, self._job, StopRequested(reason, save=True))
+            reason = f"{work.allocation.node_name} received {signal_name}"
+            request = StopRequested(reason, save=True, is_urgent=signal_name == "SIGTERM")
+            await request_stop(store, self._job, request)
         else:
-            agent.drain()
+            self._agent.drain()
 
     async def _may_leave(self, store: Store) -> bool:
         work = self._work
@@ -253,15 +290,27 @@ class _Node:
         touch a heartbeat file as long as they reach etcd. So this node ends the job only if that
         heartbeat has stopped too.
         """
+        seconds = min(self._patience / 4, SILENT_SECONDS)
         while True:
             asking = self._start(store.get(start_key(self._job)))
-            while not (await asyncio.wait([asking], timeout=self._patience / 4))[0]:
-                self._has_store = False
-                if not await asyncio.to_thread(self._work.folder.lives) and not asking.done():
-                    self._lose_store()
+            while not (await asyncio.wait([asking], timeout=seconds))[0]:
+                await self._end_if_store_is_lost(asking)
             self._has_store = True
             self._tasks.remove(asking)
-            await asyncio.sleep(self._patience / 20)
+            await asyncio.sleep(seconds / 5)
+
+    async def _end_if_store_is_lost(self, asking: asyncio.Task[Any]) -> None:
+        """End the job if no controller node reaches the store, and `asking` it remains in vain."""
+        self._has_store = False
+        if not await self._others_live() and not asking.done():
+            self._lose_store()
+
+    async def _others_live(self) -> bool:
+        try:
+            return await self._loop.run_in_executor(Threads(), self._work.folder.lives)
+        except OSError:
+            # A heartbeat that cannot be read proves nothing.
+            return True
 
     async def _watch_leader(self, store: Store) -> None:
         """End the job if all nodes that run a controller are lost.
@@ -271,7 +320,7 @@ class _Node:
         while True:
             await asyncio.sleep(self._patience / 4)
             is_led = await store.get(leader_key(self._job))
-            if not is_led and not await asyncio.to_thread(self._work.folder.lives):
+            if not is_led and not await self._others_live():
                 self._end(End(NODES_LOST, "failed: All nodes that ran a controller were lost."))
 
     def _lose_store(self) -> None:

@@ -88,9 +88,10 @@ class HealthConfig(Settings):
     leader_lease_seconds: LeaseSeconds = 2.0
     """Seconds after the leading controller's last lease renewal at which a standby controller takes
     over."""
-    agent_timeout_seconds: Seconds = 0.5
+    agent_timeout_seconds: Seconds = 30.0
     """Seconds that an agent has to answer when workers have lost connections and no known failure
-    explains the loss. If the agent does not answer, its node counts as lost."""
+    explains the loss. After that, the job continues without the node until it rejoins. If most
+    agents are silent, they get twenty times as long. A dead node is found sooner, by its lease."""
     corroboration_seconds: Seconds = 1.0
     """Seconds to wait for a report of the failure that broke a connection. Without a report, the
     process groups are rebuilt and no worker is removed. The job also counts as stalled once all

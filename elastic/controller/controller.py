@@ -32,6 +32,7 @@ from everstep.elastic.controller.events import (
     Outage,
     PodTrouble,
     Send,
+    SnapshotsFound,
     Tick,
 )
 from everstep.elastic.controller.generations import Job
@@ -181,8 +182,9 @@ class Controller:
             )
         self._job.phases.begin_event()
         effects = handler(self, event, now)
+        if self.phase not in OVER and isinstance(event, Tick):
+            effects += self._job.check_terminations(now)
         if self.phase not in OVER:
-            self._draining.record_drains(now)
             effects += self._draining.dismiss()
         return effects
 
@@ -419,6 +421,12 @@ class Controller:
         """Record the existing checkpoints, and make the next plan if all workers have stopped."""
         return self._checkpoints_found(event, now) + self._job.plan_if_quiesced(now)
 
+    def _snapshots_found(self, event: SnapshotsFound, now: float) -> list[Effect]:
+        """Record the snapshots on disk, and make the next plan if it was waiting for them."""
+        assert isinstance(self._job, MegatronJob)
+        self._job.search.record_found(event)
+        return self._job.plan_if_quiesced(now) if self.phase is Phase.QUIESCING else []
+
     def _location_failed(self, event: LocationFailed, now: float) -> list[Effect]:
         """Record why checkpoints cannot be listed or removed."""
         return self._job.saves.record_problem(event.problem)
@@ -431,10 +439,13 @@ class Controller:
         """
         job, limits = self._job, self._job.limits
         await_first_agent(job, now)
+        job.quiescence.postpone(event.lag)
         result = job.end_if_saved(now)
         if self._job.phases.is_interrupted:
             return result
+        result += job.quiescence.excuse_majority(now, limits.agent_timeout_seconds)
         for node in job.quiescence.silent_nodes(now):
+            job.members.silent.add(node)
             waited = limits.agent_timeout_seconds
             evidence = f"its agent did not answer the controller within {duration(waited)}"
             result += [ForgetNode(node), *self._node_lost(NodeLost(node, evidence), now)]
@@ -444,13 +455,19 @@ class Controller:
         if not result and job.plans and not job.quiescence.awaited:
             # Planning had to wait for workers or for the list of checkpoints.
             return job.plan_if_quiesced(now)
+        if not result and job.awaits_storage:
+            return job.plan_now(now)
         if self._profiles.blocks_any(job.quiescence.awaited, now):
             job.quiescence.extend(now, job.quiescence.timeout_seconds)
         if result or not job.quiescence.is_late(now):
             return result
         if not job.plans:
             return start_without_late_workers(job, now)
-        waited = job.quiescence.timeout_seconds
+        if job.quiescence.has_fenced and not job.quiescence.agents_asked:
+            return job.announce(
+                "agents did not kill their hung workers", True, now, ask_agents=True
+            )
+        waited, job.quiescence.has_fenced = job.quiescence.timeout_seconds, True
         job.quiescence.extend(now, limits.quiesce_timeout_seconds)
         evidence = (
             f"did not stop for generation {job.generation} within {duration(waited)} and was killed"
@@ -519,7 +536,7 @@ class Controller:
     def _stop_requested(self, event: StopRequested, now: float) -> list[Effect]:
         """End the job. If the request says so, first save a checkpoint of the current step."""
         if event.save:
-            return self._job.stop_saved(event.outcome, event.reason, now)
+            return self._job.stop_saved(event.outcome, event.reason, now, is_urgent=event.is_urgent)
         return end(self._job.phases, event.outcome, event.reason)
 
 
@@ -532,6 +549,7 @@ _WHILE_LIVE: _Handlers = {
     AgentGone: Controller._agent_gone,
     ComponentFault: Controller._component_fault,
     CheckpointsFound: Controller._checkpoints_found,
+    SnapshotsFound: Controller._snapshots_found,
     LocationFailed: Controller._location_failed,
     PodTrouble: Controller._pod_trouble,
     Outage: Controller._outage,

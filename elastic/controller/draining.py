@@ -1,8 +1,8 @@
 """Changes of plan that no failure forces, made after the current step. This module is pure.
 
 Such a change drains a node, adds ready workers, mitigates stragglers, or changes the job's size
-(`elastic.controller.scaling`). A draining node may leave once no plan needs it. If no replacement
-arrives for a needed node, the job saves a checkpoint first.
+(`elastic.controller.scaling`). A draining node may leave once no plan needs it. If the job cannot
+spare it, the job saves at once. For Megatron's loop, `terminations` does that.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from everstep.elastic.planning.planner import can_replace, newcomers, still_need
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.straggler_mitigation import best_to_exclude, gain_of_rebalancing
 from everstep.elastic.protocol.journal.requests import DrainWaitsEntry
-from everstep.elastic.protocol.messages import Leave
+from everstep.elastic.protocol.messages import AgentRecord, Leave
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
 
@@ -39,17 +39,8 @@ class Draining:
         self._drain_considered = self._considered[1]
         self._mitigated: object = None
         self._drain_waits_until = math.inf
-        # By node and the life number of its agent.
-        self._drains_since: dict[tuple[int, int | None], float] = {}
-        self._in_use: tuple[tuple[int, int], frozenset[int]] = ((0, 0), frozenset())
-
-    def record_drains(self, now: float) -> None:
-        """Record the time at which each node began to drain, from which its drain timeout counts.
-
-        The timeout keeps running during a recovery.
-        """
-        for agent in self._job.members.draining:
-            self._drains_since.setdefault((agent.node, agent.life), now)
+        self._in_use: tuple[object, frozenset[int]] = (None, frozenset())
+        self._save_is_due = False
 
     def improve(self, now: float) -> list[Effect]:
         """Reconfigure the job if that moves it off a draining node or puts idle GPUs to work."""
@@ -132,9 +123,10 @@ class Draining:
             waits.append(DrainWaitsEntry(nodes=nodes, reason=needed))
             if not situation.asked:
                 # Half of the timeout is for replacements to arrive, and half is for a checkpoint.
-                life = self._job.members.life
-                since = min(self._drains_since.get((node, life(node)), now) for node in nodes)
+                draining = self._job.members.draining
+                since = min((agent.drains_since or now for agent in draining), default=now)
                 waits_until = since + self._job.limits.drain_timeout_seconds / 2
+                self._save_is_due |= self._drain_waits_until == math.inf
                 self._drain_waits_until = min(self._drain_waits_until, waits_until)
                 break
             situation = situation.with_asked()
@@ -145,17 +137,23 @@ class Draining:
         return sorted({m.device.node for m in self._job.placed if m.device in devices})
 
     def end_before_drain(self, now: float) -> list[Effect]:
-        """End the job with a checkpoint if no replacement for a draining node has arrived."""
+        """Save if the job needs a draining node, and end it unless a replacement may arrive."""
         job, plan = self._job, self._job.plan
-        if now < self._drain_waits_until or plan is None or not job.saves.is_on or job.ending:
+        is_late = now >= self._drain_waits_until
+        if not (is_late or self._save_is_due) or not job.saves.is_on or job.ending:
             return []
-        self._drain_waits_until = math.inf
+        if plan is None or plan.snapshots is not None:
+            return []
+        self._save_is_due = False
+        if is_late:
+            self._drain_waits_until = math.inf
         situation = job.situation(now).with_asked()
         nodes = self._placed_nodes(situation.leaving)
         needed = still_needed(job.shape, situation, plan) if nodes else None
         if needed is None:
+            self._drain_waits_until = math.inf
             return []
-        if job.shape.return_seconds is not None:
+        if job.shape.return_seconds is not None or (job.members.starting() and not is_late):
             # The job resumes from this checkpoint when new nodes arrive.
             reason = f"{needed}, and nodes that the job needs are draining"
             return (
@@ -179,7 +177,11 @@ class Draining:
         effects: list[Effect] = []
         for agent in draining:
             if agent.node not in self._in_use[1] and agent.rendezvous != rendezvous:
-                job.members.dismiss(agent.node, agent.life)
-                effects.append(Send(Leave(agent.node, agent.life)))
-                effects.append(drained_entry(agent.node, agent.life))
+                effects += let_go(job, agent)
         return effects
+
+
+def let_go(job: Job, agent: AgentRecord) -> list[Effect]:
+    """Tell a draining agent that it may exit."""
+    job.members.dismiss(agent.node, agent.life)
+    return [Send(Leave(agent.node, agent.life)), drained_entry(agent.node, agent.life)]

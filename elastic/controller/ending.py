@@ -44,6 +44,8 @@ class Ending:
     asked_at: float = math.inf
     is_noted: bool = False
     """Whether the journal says that the job is waiting for its final checkpoint."""
+    is_urgent: bool = False
+    """Whether the job may be killed before its deadline."""
 
     def advance(
         self,

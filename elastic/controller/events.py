@@ -12,11 +12,15 @@ from dataclasses import dataclass, field
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import Order, Reported, Requested
+from everstep.elastic.protocol.snapshots import HeldSnapshot
 
 
 @dataclass(frozen=True, slots=True)
 class Tick:
     """The event that time has passed, so that deadlines must be checked."""
+
+    lag: float = 0.0
+    """The seconds since the last tick in which the leader itself was too slow to hear answers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +64,13 @@ class CheckpointsFound:
 
 
 @dataclass(frozen=True, slots=True)
+class SnapshotsFound:
+    """The event that the leader has listed the shards of the snapshots in --save."""
+
+    shards: tuple[HeldSnapshot, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class LocationFailed:
     """The event that the leader could not list or remove checkpoints in checkpoint.location."""
 
@@ -80,6 +91,7 @@ Event = (
     | AgentGone
     | Outage
     | CheckpointsFound
+    | SnapshotsFound
     | LocationFailed
     | PodTrouble
     | Tick
@@ -122,6 +134,11 @@ class CleanCheckpoints:
 
 
 @dataclass(frozen=True, slots=True)
+class FindSnapshots:
+    """An order to the leader to list the snapshots in --save, and to deliver `SnapshotsFound`."""
+
+
+@dataclass(frozen=True, slots=True)
 class Finish:
     """An order to the leader to end the job."""
 
@@ -129,6 +146,6 @@ class Finish:
     reason: str
 
 
-Effect = JournalEntry | Send | ForgetNode | ForgetPlan | CleanCheckpoints | Finish
+Effect = JournalEntry | Send | ForgetNode | ForgetPlan | CleanCheckpoints | FindSnapshots | Finish
 """An action that the controller's state machine asks its event loop to perform. A `JournalEntry` is
 written to the journal."""

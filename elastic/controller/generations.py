@@ -179,6 +179,15 @@ class Job:
         """Whether the workers can be stopped and reconfigured without losing training state."""
         return True
 
+    @property
+    def awaits_storage(self) -> bool:
+        """Whether the job's first plan is due, and waits only for a look at the disk."""
+        return False
+
+    def check_terminations(self, now: float) -> list[Effect]:
+        """Do nothing. A job with snapshots overrides this hook to save them from draining nodes."""
+        return []
+
     def involved(self) -> frozenset[Member]:
         """Return the workers that the latest plan needs.
 
@@ -531,7 +540,9 @@ class Job:
             self.ending = Ending(self.phases, "completed", reason, self.shape.steps - 2, deadline)
         return self.end_if_saved(now)
 
-    def stop_saved(self, outcome: str, reason: str, now: float) -> list[Effect]:
+    def stop_saved(
+        self, outcome: str, reason: str, now: float, *, is_urgent: bool = False
+    ) -> list[Effect]:
         """Save a checkpoint of the current step, and then end the job.
 
         The job ends with the status ``saved`` if the checkpoint is complete within
@@ -544,6 +555,7 @@ class Job:
             after = min(self.commits.newest, self.shape.steps - 2)
             self.ending = Ending(self.phases, outcome, reason, after, deadline)
         self.ending.deadline = min(self.ending.deadline, deadline)
+        self.ending.is_urgent |= is_urgent
         return self.end_if_saved(now)
 
     def resume_ending(self, request: SaveRequested | None) -> None:

@@ -4,7 +4,10 @@ Normally the script ends the job. To end sooner, the job has its ranks save and 
 are gone, as before a halt, they are restarted only to save the in-memory snapshot as a checkpoint.
 If the new ranks raise an exception, fail `SAVE_ATTEMPTS` times or have too few GPUs, the agents
 write the snapshot to disk. If the end has a deadline, the agents write the snapshot first, because
-new ranks may take too long to start.
+new ranks may take too long to start. After SIGTERM, it does not even wait for the running ranks.
+
+While the snapshot is the only copy of committed steps, no deadline ends the job. It holds the
+snapshot, and tries to write it for checkpoint.timeout_seconds.
 
 A new leader learns from the stored `SaveRequested` that the job is ending.
 """
@@ -59,7 +62,7 @@ class MegatronEnding:
             self._ended = ended, now + self._job.limits.quiesce_timeout_seconds
 
     def if_script_ended(self) -> list[Effect]:
-        """End the job at once if the user's training script has ended."""
+        """End the job at once if the script has ended with nothing to save."""
         return [] if self._ended is None else self._with_script(self._ended[0])
 
     def halt(self, reason: str, now: float) -> list[Effect]:
@@ -73,12 +76,14 @@ class MegatronEnding:
             return self.finish(None)
         return self.store(now) + job.announce(reason, True, now)
 
-    def begin(self, outcome: str, reason: str) -> None:
+    def begin(self, outcome: str, reason: str, deadline: float = math.inf) -> None:
         """Begin shutting the job down. The deadline of an earlier stop request still applies."""
         job = self._job
         if job.ending is None or job.ending.outcome not in FINAL_OUTCOMES:
-            deadline = math.inf if job.ending is None else job.ending.deadline
+            before = job.ending
             job.ending = Ending(job.phases, outcome, reason, self._states.committed, deadline)
+            if before is not None:
+                job.ending.deadline, job.ending.is_urgent = before.deadline, before.is_urgent
 
     def take_over(self, request: SaveRequested | None) -> None:
         """Continue ending the job, if the previous leader had begun to."""
@@ -108,21 +113,27 @@ class MegatronEnding:
     def advance(self, now: float) -> list[Effect]:
         """End the job if its script has ended, or make progress on a requested shutdown."""
         job = self._job
-        ending, plan = job.ending, job.plan
         if self._ended is not None:
             ended, awaited_until = self._ended
             is_known = not self._saves.is_on or self._saves.holds(ended.step - 1)
-            return self._with_script(ended) if is_known or now >= awaited_until else []
+            if not is_known and now < awaited_until:
+                return []
+            if ends := self._with_script(ended):
+                return ends
+        ending, plan = job.ending, job.plan
         if ending is None:
             return []
         if plan is None or plan.snapshots is None or not self._saves.is_on:
             return self.finish(None)
-        if now >= ending.deadline:
+        is_exposed = self._states.takes_snapshots and (
+            self._states.writes.is_under_way or not self._states.is_saved(None)
+        )
+        if now >= ending.deadline + is_exposed * self._checkpoints.timeout_seconds:
             return self.finish(None, "saving took too long")
         if job.is_announced:
             return self.store(now)
-        can_write = self._states.takes_snapshots
-        if can_write and self._is_short_of_time(now) and not self._states.is_saved(None):
+        is_urgent = ending.is_urgent and not plan.snapshots.saves_first
+        if self._cannot_save or (is_exposed and (is_urgent or self._is_short_of_time(now))):
             return self.store(now) + job.announce(ending.reason, True, now)
         if plan.snapshots.saves_first:
             seconds = job.limits.progress_initial_seconds + self._checkpoints.timeout_seconds
@@ -144,10 +155,10 @@ class MegatronEnding:
         seconds = WRITING_FRACTION * self._checkpoints.grace_seconds
         return self._job.ending is not None and now >= self._job.ending.deadline - seconds
 
-    def without_ranks(self, state: State, now: float) -> list[Effect]:
+    def without_ranks(self, state: State, now: float) -> list[Effect] | None:
         """End a job whose ranks have stopped, if that is possible without restarting them.
 
-        Returns an empty list if the ranks must first be restarted to save a checkpoint.
+        Returns None if the ranks must first be restarted to save a checkpoint.
         """
         assert self._job.ending is not None
         has_deadline = self._job.ending.deadline < math.inf
@@ -157,15 +168,15 @@ class MegatronEnding:
             return self.finish(state)
         if why_not := self._why_not_save(now):
             return self.by_writing(state, why_not, now)
-        return self._write(state, now) if has_deadline else []
+        return self._write(state, now) if has_deadline else None
 
-    def _write(self, state: State, now: float) -> list[Effect]:
-        """Tell the agents to write the in-memory snapshot to disk.
-
-        Nothing happens if the snapshot is already on disk or cannot be written.
-        """
-        order = self._states.writes.begin(state, now) if self._states.is_unsaved(state) else []
-        return self.store(now) + order if order else []
+    def _write(self, state: State, now: float) -> list[Effect] | None:
+        """Have the agents write the snapshot. Returns None once that has succeeded or timed out."""
+        writes = self._states.writes
+        if not self._states.is_unsaved(state):
+            return None
+        order = writes.begin(state, now)
+        return self.store(now) + order if order or writes.will_retry(state, now) else None
 
     def _why_not_save(self, now: float) -> str:
         """Return why the ranks must not be restarted to save a final checkpoint.
@@ -187,16 +198,26 @@ class MegatronEnding:
 
         `why` is the reason why the ranks cannot save a regular checkpoint instead.
         """
-        if order := self._write(state, now):
-            return order
+        if (waits := self._write(state, now)) is not None:
+            return waits
         problem = f"{why}; the snapshot could not be written either: {self._states.writes.problem}"
         return self.finish(state, problem)
 
     def _with_script(self, ended: ScriptEnded) -> list[Effect]:
+        """End the job with its script. Returns no effects if the snapshot must be written first."""
         job = self._job
         steps = ended.step + 1
+        is_unsaved = self._saves.is_on and not self._saves.holds(ended.step - 1)
+        failure = self._saves.failure(ended.step - 1) if is_unsaved else None
+        if job.ending is None and failure:
+            self.begin("interrupted", f"iteration {steps} could not be saved: {failure}")
         if job.ending is None and ended.is_early:
             self.begin("interrupted", f"Megatron exited after iteration {steps}")
+        if is_unsaved and job.ending is not None:
+            if not self._states.takes_snapshots:
+                return self.finish(State(ended.step))
+            self._ended, self._cannot_save = None, failure or "the script saved none"
+            return []
         if not ended.is_early and (job.ending is None or job.ending.outcome not in FINAL_OUTCOMES):
             return end(job.phases, "completed", f"all {steps} steps are committed")
         return self.finish(State(ended.step))

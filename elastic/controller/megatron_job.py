@@ -3,13 +3,14 @@
 Such a job has the same phases as any `Job`, with these differences:
 
 - **Training state** is in the agents' memory (`megatron_states`), so a plan waits for every agent's
-  report. The wait for an agent that does not answer lasts health.lease_seconds, or
-  health.quiesce_timeout_seconds if committed steps would be lost without that agent.
+  report. The wait for an agent that does not answer lasts health.lease_seconds, or longer if
+  committed steps would be lost without it (`snapshot_search`).
 - **A new plan restarts all ranks**, so the job first waits for workers that are starting
   (`replacements`). The job grows only if steps become shorter, a reduced-TP replica returns to full
   TP, or scaling was requested.
 - **With too few GPUs**, the agents write the snapshot to disk. The job waits for GPUs for
   cluster.return_timeout_seconds, and then ends. It can resume from that snapshot.
+- **Nodes that are told to stop** get no more ranks, and may force a save (`terminations`).
 - **A replica that lost a GPU** may continue at a reduced TP degree without optimizer state, as a
   *guest*. Its speed is measured (`guest_calibration`). There are no guests when the ranks restart
   only to save a checkpoint, or to rerun a step on other GPUs.
@@ -30,22 +31,24 @@ from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.anomalies import describe
 from everstep.elastic.controller.command_updates import CommandUpdates
+from everstep.elastic.controller.draining import let_go
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.guest_calibration import GuestCalibration
 from everstep.elastic.controller.guest_refusal import GuestRefusal
 from everstep.elastic.controller.megatron_ending import MegatronEnding
-from everstep.elastic.controller.megatron_saves import MegatronSaves
+from everstep.elastic.controller.megatron_saves import CorruptSteps, MegatronSaves
 from everstep.elastic.controller.megatron_states import MegatronStates
 from everstep.elastic.controller.replacements import Replacements
 from everstep.elastic.controller.script_errors import ScriptErrors
+from everstep.elastic.controller.snapshot_search import SnapshotSearch
+from everstep.elastic.controller.terminations import Terminations
 from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron_planner import (
     Restart,
     State,
     fallback_for,
-    newest_state,
     plan_restart,
 )
 from everstep.elastic.planning.situation import Situation
@@ -103,6 +106,8 @@ class MegatronJob(Job):
         self._errors = ScriptErrors()
         self._states = MegatronStates(self, saves, checkpoints)
         self._end = MegatronEnding(self, self._states, self._errors, checkpoints)
+        self.search = SnapshotSearch(self, self._states)
+        self._terminations = Terminations(self, self._states)
         self._replacements = Replacements(self)
         self._refusal = GuestRefusal(rules.why_no_guests)
         self.guest_calibration = GuestCalibration(self)
@@ -120,6 +125,15 @@ class MegatronJob(Job):
     def survives_a_pause(self) -> bool:
         """Whether new ranks would have a snapshot or a checkpoint to load."""
         return self._states.takes_snapshots or self.saves.is_on
+
+    @property
+    def awaits_storage(self) -> bool:
+        """Whether the job's first plan is due, and waits only for a look at the disk."""
+        return not self.plans and self.search.is_waiting
+
+    def check_terminations(self, now: float) -> list[Effect]:
+        """Save at once if the job needs nodes that were told to stop."""
+        return self._terminations.check(now)
 
     def _reported(self, plan: Plan) -> int:
         return self.committed
@@ -229,6 +243,7 @@ class MegatronJob(Job):
         The reports are read from the workers' statuses and from the journal.
         """
         self.saves.recall(journaled)
+        self._states.corrupt = CorruptSteps(journaled)
         self._errors.recall(journaled, self.plans.keys())
         if not self.plans:
             return []
@@ -369,12 +384,7 @@ class MegatronJob(Job):
         """Return whether to wait for a node that has not yet listed its in-memory snapshots."""
         if self.members.agents.keys() <= self.quiescence.snapshots.keys():
             return False
-        waited = self.quiescence.waited(now)
-        if waited < self.limits.lease_seconds:
-            return True
-        state = newest_state(self._states.loadable())
-        is_needed = state is None or state.step < self.committed
-        return is_needed and waited < self.limits.quiesce_timeout_seconds
+        return self.quiescence.waited(now) < self.limits.lease_seconds
 
     def plan_now(self, now: float) -> list[Effect]:
         """Assign ranks to the ready workers in a new plan. If that is impossible, wait or halt."""
@@ -386,6 +396,11 @@ class MegatronJob(Job):
         if self._states.writes.is_under_way:
             # New ranks could reuse the memory that is being written.
             return result
+        if (waits := self.search.wait(now)) is not None:
+            if not self.search.is_blind(now):
+                return result + waits
+            self._end.begin("halted", f"--save cannot be read: {self.saves.location_fails}")
+            return result + self._end.finish(None)
         state = self._states.to_load()
         if isinstance(state, NoPlan):
             if self.ending is None:
@@ -395,10 +410,17 @@ class MegatronJob(Job):
         result += self._judge_errors(state, now) + self._judge_recoveries()
         self.updates.prepare_plan()
         self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
-        if self.ending is not None and (ends := self._end.without_ranks(state, now)):
-            return result + ends
+        if self.ending is not None and (last := self._end.without_ranks(state, now)) is not None:
+            return result + last
+        is_leaving = self._terminations.hold_all_copies(state.holders)
+        if is_leaving and (order := self._states.write(state, now)):
+            return result + order
         restart, situation = self._restart(state), self.situation(now)
+        if self.ending is None:
+            situation = self._terminations.without_them(situation)
         plan = plan_restart(self.shape, situation, restart)
+        if isinstance(plan, NoPlan) and self._terminations.nodes:
+            result += self._states.write(state, now)
         if (waits := self._replacements.wait(situation, restart, plan, now)) is not None:
             return result + waits
         if isinstance(plan, Plan):
@@ -484,14 +506,24 @@ class MegatronJob(Job):
         if not self.plans:
             may_start = self.shortage.may_get_workers(now, self.limits.corroboration_seconds)
             return [] if may_start else self.halt(reason, now)
+        leaving = self._terminations
+        if leaving.nodes and self.shape.return_seconds is None:
+            self._end.begin("interrupted", f"{leaving.reason}: {reason}", leaving.deadline(now))
+            return self._end.store(now)
         seconds = self.shape.return_seconds or self.limits.spawn_timeout_seconds
         result: list[Effect] = []
         if self.shortage.since is None:
             self.shortage.since = now
             result.append(WaitingForDevicesEntry(step=state.step, reason=reason, seconds=seconds))
+        result += self._states.write(state, now)
         if self._states.is_unsaved(state):
-            result += self._states.writes.begin(state, now)
-        if self._states.writes.is_under_way or now < self.shortage.since + seconds:
+            if self._states.writes.is_under_way or self._states.writes.will_retry(state, now):
+                return result
+        elif leaving.nodes:
+            # Their successors, such as the pods of a StatefulSet, start only once they are gone.
+            for agent in self.members.draining:
+                result += let_go(self, agent)
+        if now < self.shortage.since + seconds:
             return result
         reason = self.failures.with_first_failure(
             f"{reason}, and no GPUs arrived within {duration(seconds)}"

@@ -19,11 +19,12 @@ from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.generations import Job
-from everstep.elastic.controller.megatron_saves import MegatronSaves
+from everstep.elastic.controller.megatron_saves import CorruptSteps, MegatronSaves
 from everstep.elastic.controller.snapshot_writes import SnapshotWrites
 from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.megatron_planner import State, newest_state, states_in_memory
 from everstep.elastic.protocol.journal.checkpoints import NoSnapshotsEntry, SnapshotIntervalEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.messages import SnapshotInterval
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.snapshots import SnapshotId
@@ -40,8 +41,11 @@ class MegatronStates:
             self.writes.written.add(rules.snapshot_on_disk)
         self.committed_before = rules.first_step - 1
         """The last committed step that is known from earlier generations or leaders."""
+        self.first_step = rules.first_step
         self.rollback: tuple[int, str] | None = None
         """The first step whose state is corrupt, and the reason."""
+        self.corrupt = CorruptSteps(Journaled())
+        """The steps that earlier leaders found to be corrupt."""
         self.takes_snapshots = True
         """Whether the job takes snapshots, which is assumed until a rank reports otherwise."""
 
@@ -74,14 +78,22 @@ class MegatronStates:
             for state in (*in_memory, *self.writes.states())
             if state.snapshot is not None
             and (state.folder or state.snapshot.generation in job.plans)
-            and not self._saves.is_discarded(*state.snapshot)
-            and not self._is_refused(state.snapshot)
+            and self.is_valid(state)
         ]
         sound_before = self.rollback[0] if self.rollback else sys.maxsize
         states = [state for state in snapshots if state.step < sound_before]
         if (checkpoint := self._saves.newest_before(sound_before)) is not None:
             states.append(State(checkpoint.step, checkpoint=checkpoint))
         return states
+
+    def is_valid(self, state: State) -> bool:
+        """Return whether a snapshot is neither rolled back, nor corrupt, nor damaged."""
+        snapshot = state.snapshot
+        return snapshot is not None and not (
+            self._saves.is_discarded(*snapshot)
+            or self.corrupt.include(*snapshot)
+            or self._is_refused(snapshot)
+        )
 
     def to_load(self) -> State | NoPlan:
         """Return the snapshot or checkpoint that restarted ranks load, or why there is none."""
@@ -111,6 +123,11 @@ class MegatronStates:
     def is_unsaved(self, state: State) -> bool:
         """Return whether a training state is only in memory although the job has --save."""
         return bool(state.holders) and self._saves.is_on and not self.is_saved(state)
+
+    def write(self, state: State, now: float) -> list[Effect]:
+        """Have the agents write a snapshot to disk, unless it is there or on its way."""
+        is_due = self.is_unsaved(state) and not self.writes.is_under_way
+        return self.writes.begin(state, now) if is_due else []
 
     def _is_refused(self, snapshot: SnapshotId) -> bool:
         return self._job.tiers[Tier.LOCAL].is_excluded(CheckpointId(*reversed(snapshot)))

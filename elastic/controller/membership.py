@@ -33,6 +33,8 @@ class Membership:
     ) -> None:
         self.changes = 0
         self.idle: set[Member] = set()
+        self.silent: set[int] = set()
+        """The nodes that were dropped for not answering, although their leases lived."""
         self._devices = frozenset(devices)
         self._ready: dict[DeviceId, Member] = {}
         self._gone: set[Member] = set()
@@ -61,6 +63,7 @@ class Membership:
         before = known.degraded if known is not None else ()
         self.changes += record.degraded != before
         self._agents[record.node] = record
+        self.silent.discard(record.node)
         if record.draining:
             self.changes += record.node not in self._draining
             self._draining[record.node] = record

@@ -4,7 +4,9 @@ Every live worker of the current plan reports where it stopped. A worker that do
 time is killed (fenced), and its failure is awaited instead.
 
 If no failure explains why the workers must stop, an agent may have vanished unnoticed. Every agent
-is then asked to answer at once, and a node whose agent stays silent is lost.
+is then asked to answer at once. The job continues without a node that stays silent, and the node
+may rejoin. If most nodes are silent, the cause is more likely the leader, the store or the file
+system, so they all get much more time.
 """
 
 from __future__ import annotations
@@ -15,9 +17,13 @@ from collections.abc import Iterable, Set
 from msgspec.structs import replace
 
 from everstep.elastic.planning.situation import Answers
+from everstep.elastic.protocol.journal.job import AgentsSilentEntry
 from everstep.elastic.protocol.messages import NodeReport
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.protocol.topology import Member
+
+MAJORITY_PATIENCE = 20
+"""The multiple of health.agent_timeout_seconds for which a silent majority is awaited."""
 
 
 class Quiescence:
@@ -49,11 +55,15 @@ class Quiescence:
         self.timeout_seconds = timeout_seconds
         self._deadline = now + timeout_seconds
         self._silent_nodes: set[int] = set()
-        self._agent_deadline = math.inf
+        self._agent_deadline = self._majority_deadline = math.inf
+        self.agents_asked = 0
+        self.has_fenced = False
+        """Whether the agents were told to kill the workers that did not stop in time."""
 
     def expect_agents(self, nodes: Iterable[int], deadline: float) -> None:
         """Require the agents of `nodes` to show that they are alive by `deadline`."""
         self._silent_nodes, self._agent_deadline = set(nodes), deadline
+        self.agents_asked = len(self._silent_nodes)
 
     @property
     def awaited(self) -> Set[Member]:
@@ -97,10 +107,11 @@ class Quiescence:
             self.lost.add(member)
 
     def postpone(self, seconds: float) -> None:
-        """Extend all deadlines by the length of a store outage, in which nobody could report."""
+        """Extend all deadlines by a time in which nobody could report, or nobody listened."""
         self._began_at += seconds
         self._deadline += seconds
         self._agent_deadline += seconds
+        self._majority_deadline += seconds
 
     def waited(self, now: float) -> float:
         """Return the seconds since the workers were told to stop, excluding store outages."""
@@ -114,6 +125,21 @@ class Quiescence:
         """Give the workers that have not stopped yet another `timeout_seconds` from `now`."""
         self.timeout_seconds = timeout_seconds
         self._deadline = now + timeout_seconds
+
+    def excuse_majority(self, now: float, timeout_seconds: float) -> list[AgentsSilentEntry]:
+        """Give the agents more time for as long as most of them are silent, up to a limit."""
+        silent, entries = len(self._silent_nodes), []
+        if 2 * silent <= self.agents_asked:
+            return []
+        if now >= self._agent_deadline and self._majority_deadline == math.inf:
+            seconds = MAJORITY_PATIENCE * timeout_seconds
+            self._majority_deadline = now + seconds
+            entries = [AgentsSilentEntry(silent=silent, asked=self.agents_asked, seconds=seconds)]
+        if now < self._majority_deadline < math.inf:
+            # When the common cause ends, the last agents get as long as they would have had.
+            self._agent_deadline = now + timeout_seconds
+            self.extend(now, self.timeout_seconds)
+        return entries
 
     def silent_nodes(self, now: float) -> list[int]:
         """Return the nodes whose agents did not answer the liveness check in time."""

@@ -3,7 +3,7 @@
 This module is pure. Each rank's shard is written by one of the nodes that hold a copy of it. If
 that node is lost or its copy is damaged, the request is sent again to the remaining nodes with a
 copy. The retry waits until all other nodes have answered, because their answers could otherwise be
-mistaken for answers to the retry.
+mistaken for answers to the retry. If the storage fails, the same nodes try again with backoff.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ from everstep.elastic.protocol.journal.checkpoints import (
     SnapshotWrittenEntry,
 )
 from everstep.elastic.protocol.messages import SnapshotWritten, WriteSnapshot
-from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.protocol.snapshots import NO_NODE, SnapshotId
 from everstep.health.formatting import duration
+
+SHORTEST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 30.0
 
 
 class SnapshotWrites:
     """A tracker of the agents' writes of in-memory snapshots to the directory `save`.
 
-    Each write may take `timeout_seconds`. `written` has the snapshots that were written completely,
-    and `problem` says why the last write failed.
+    A job waits `timeout_seconds` for a snapshot to be written, counting all attempts. `written` has
+    the snapshots that were written completely, and `problem` says why the last write failed.
     """
 
     def __init__(self, save: str, timeout_seconds: float) -> None:
@@ -36,7 +38,9 @@ class SnapshotWrites:
         self._order: WriteSnapshot | None = None
         self._awaited: set[int] = set()
         self._deadline = 0.0
-        self._failed: set[WriteSnapshot] = set()
+        self._first_tried: dict[SnapshotId, float] = {}
+        self._failed: WriteSnapshot | None = None
+        self._retry_at = 0.0
 
     @property
     def is_under_way(self) -> bool:
@@ -49,22 +53,28 @@ class SnapshotWrites:
             State(saved.step, saved, folder=saved.folder_in(self._save)) for saved in self.written
         ]
 
+    def will_retry(self, state: State, now: float) -> bool:
+        """Return whether a snapshot that could not be written is still worth waiting for."""
+        assert state.snapshot is not None
+        return now < self._first_tried.get(state.snapshot, now) + self._timeout_seconds
+
     def begin(self, state: State, now: float) -> list[Effect]:
         """Tell the nodes' agents to write an in-memory snapshot to disk.
 
-        A write that has already failed on the same nodes is not tried again.
+        Nothing happens if the same nodes have only just failed to write it.
         """
         assert state.snapshot is not None
         writers, load = [], Counter[int]()
         for holders in state.holders:
-            writers.append(min(holders, key=load.__getitem__))
+            writers.append(NO_NODE if NO_NODE in holders else min(holders, key=load.__getitem__))
             load[writers[-1]] += 1
         order = WriteSnapshot(state.snapshot, tuple(writers), state.snapshot.folder_in(self._save))
-        if order in self._failed:
+        if order == self._failed and now < self._retry_at:
             return []
-        self._order, self._awaited, self.problem = order, set(writers), ""
+        self._first_tried.setdefault(state.snapshot, now)
+        self._order, self._awaited, self.problem = order, set(writers) - {NO_NODE}, ""
         self._deadline = now + self._timeout_seconds
-        return [Send(order)]
+        return [Send(order)] if self._awaited else self.check((), now)
 
     def record(self, answer: SnapshotWritten) -> None:
         """Record that an agent has written its shards or failed to."""
@@ -92,7 +102,9 @@ class SnapshotWrites:
         self._order = None
         (generation, step), folder = order.snapshot, order.folder
         if self.problem:
-            self._failed.add(order)
+            tried = now - self._first_tried[order.snapshot]
+            pause = min(max(tried, SHORTEST_PAUSE_SECONDS), LONGEST_PAUSE_SECONDS)
+            self._failed, self._retry_at = order, now + pause
             return [
                 SnapshotNotWrittenEntry(
                     generation=generation, step=step, folder=folder, reason=self.problem

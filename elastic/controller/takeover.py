@@ -11,7 +11,7 @@ those already written.
 
 A standby controller does not keep its own copy of the state up to date. It would see events in a
 different order than the leader, so its state could differ in ways that no test covers. All timeouts
-start again when the leader changes.
+start again when the leader changes, except those of drains and of the job's end.
 """
 
 from __future__ import annotations
@@ -237,6 +237,7 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
         member
         for member in gone - {failed.member for failed in recorded.failures}
         if str(member) not in written_failures
+        and (member.device.node, member.life) not in recorded.dismissed
     }
     evidence = "its agent was gone when another controller began to lead"
     result += job.failures.record_losses(unrecorded, evidence, now)

@@ -12,7 +12,6 @@ import os
 import signal
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from everstep.elastic.agent.agent import Agent
@@ -83,7 +82,7 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
     async with init_duties(), served, spawner, relayed(run, store, lambda: candidate.leads):
         injecting = asyncio.create_task(_inject(run, store, clock))
         scaling = asyncio.create_task(follow_size(run, store, lambda n, on: nodes[n].switch(on)))
-        finish = await _run_all(candidate, nodes, run.logs)
+        finish = await _run_all(candidate, nodes, run)
         metrics.job_is_over = True
         injecting.cancel()
         scaling.cancel()
@@ -98,7 +97,7 @@ async def _inject(run: RunSpec, store: Store, clock: JobClock) -> None:
         await follow(tail, injector)
 
 
-async def _run_all(candidate: Candidate, nodes: list[LocalNode], logs: Path) -> Finish:
+async def _run_all(candidate: Candidate, nodes: list[LocalNode], run: RunSpec) -> Finish:
     """Run the controller and the agents until the controller ends. A failed agent ends the run."""
     leading = asyncio.create_task(candidate.run())
     serving = [asyncio.create_task(node.run()) for node in nodes]
@@ -107,14 +106,15 @@ async def _run_all(candidate: Candidate, nodes: list[LocalNode], logs: Path) -> 
         for task in serving:
             error = task.exception() if task.done() else None
             if error is not None:
-                candidate.stop(StopRequested(log_error(error, logs), "failed"))
+                candidate.stop(StopRequested(log_error(error, run.logs), "failed"))
         return await leading
     finally:
         for node in nodes:
             node.end()
         # Agents exit on their own when the controller ends the job. Any others are canceled.
         if leading.done() and not leading.cancelled() and leading.exception() is None:
-            await asyncio.wait(serving, timeout=AGENT_STOP_SECONDS)
+            seconds = AGENT_STOP_SECONDS + run.exit_seconds(leading.result().outcome)
+            await asyncio.wait(serving, timeout=seconds)
         tasks: list[asyncio.Task[Any]] = [leading, *serving]
         for task in tasks:
             task.cancel()

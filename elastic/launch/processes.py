@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import signal
 from asyncio import FIRST_COMPLETED
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
@@ -132,7 +133,7 @@ async def _run(
             background.append(asyncio.create_task(keeping))
         try:
             async with metrics.served(clock.now, lambda: True):
-                await _run_until_over(processes, injector, tail, end, run.logs)
+                await _run_until_over(processes, injector, tail, end, run)
                 metrics.job_is_over = True
         finally:
             await cancel(*background)
@@ -158,7 +159,7 @@ async def _run_until_over(
     injector: ComponentFaults,
     tail: RunTail,
     end: JobEnd,
-    logs: Path,
+    run: RunSpec,
 ) -> None:
     """Run the processes until the job is over, and then wait for them to exit."""
     running = {asyncio.create_task(keeper.run()): keeper for keeper in processes.values()}
@@ -167,12 +168,21 @@ async def _run_until_over(
         await _wait_until_ended({end.over, end.cut_off, polling}, running)
         for task in (polling, *running):
             if task.done() and (error := task.exception()) is not None:
-                end.request(StopRequested(_error_message(error, logs), "failed"))
+                end.request(StopRequested(_error_message(error, run.logs), "failed"))
         await end.wait()
         for process in processes.values():
             process.end_restarts()
         injector.heal_all()
-        if not end.cut_off.done():
+        if end.over.done():
+            seconds = END_SECONDS + run.exit_seconds(end.over.result().outcome)
+            await asyncio.wait(running, timeout=seconds)
+        elif run.save:
+            # No leader has ended the job, so the agents save on their own.
+            agents = [task for task, keeper in running.items() if keeper.spec.leave_codes]
+            for task in agents:
+                running[task].send(signal.SIGTERM)
+            await asyncio.wait(agents, timeout=run.exit_seconds("failed"))
+        elif not end.cut_off.done():
             await asyncio.wait(running, timeout=END_SECONDS)
     finally:
         await cancel(polling, *running)

@@ -32,7 +32,7 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart
 from everstep.elastic.leader.candidate import Candidate
-from everstep.elastic.leader.checkpoint_location import FolderLocation
+from everstep.elastic.leader.checkpoint_location import FolderLocation, SaveLocation
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.entry import FORMAT
@@ -108,6 +108,16 @@ class RunSpec:
         return max(self.health.lease_seconds, self.health.leader_lease_seconds)
 
     @property
+    def save(self) -> str:
+        """Megatron's --save directory. It is empty on everstep's loop, or if the job has none."""
+        has_one = self.checkpoint.is_on and self.shape.megatron is not None
+        return self.checkpoint.location if has_one else ""
+
+    def exit_seconds(self, outcome: str) -> float:
+        """Return the extra time that agents may need to save, once the job has ended this way."""
+        return self.checkpoint.timeout_seconds if self.save and outcome == "failed" else 0.0
+
+    @property
     def logs(self) -> Path:
         """The directory with a log for every process of the run."""
         return self.run_dir / "logs"
@@ -133,6 +143,8 @@ def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: st
         has_snapshots=run.shape.megatron is not None,
         rack=rack_of(os.environ) if run.shape.megatron is not None else "",
         host_name=kube_node or socket.gethostname(),
+        save=run.save,
+        save_seconds=run.checkpoint.timeout_seconds,
     )
 
 
@@ -203,8 +215,7 @@ def make_candidate(
         return recorder
 
     lease_seconds = run.health.leader_lease_seconds
-    # Megatron's checkpoints are the user's: the leader neither lists nor removes them.
-    keeps_checkpoints = checkpoint.is_on and run.shape.megatron is None
+    keeps_checkpoints = checkpoint.is_on and not run.save
     return Candidate(
         store,
         run.job,
@@ -214,5 +225,6 @@ def make_candidate(
         open_recorder,
         clock,
         checkpoints=FolderLocation(checkpoint.location) if keeps_checkpoints else None,
+        save=SaveLocation(run.save) if run.save else None,
         faults=frozenset(fault.id for fault in run.faults),
     )

@@ -19,7 +19,7 @@ from everstep.elastic.controller.events import Finish, PodTrouble
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.leader.agent_connections import until_connection_refused
 from everstep.elastic.leader.background_writes import BackgroundWrites
-from everstep.elastic.leader.checkpoint_location import FolderLocation
+from everstep.elastic.leader.checkpoint_location import FolderLocation, SaveLocation
 from everstep.elastic.leader.election import Leadership, elected
 from everstep.elastic.leader.term import AwaitRefusal, Term, is_foreign
 from everstep.elastic.protocol.keys import decode, job_prefix, position_key
@@ -40,7 +40,7 @@ class Candidate:
 
     `name` is unique among the candidates. If the leader dies, another can be elected after
     `lease_seconds`. `agent_refuses` is a function that waits until an agent has exited.
-    `checkpoints` is the checkpoint location, or None if the job saves nothing. `clock` measures
+    A job saves to `checkpoints` on everstep's loop, and to `save` on Megatron's. `clock` measures
     deadlines. `faults` has the ids of the faults that may be injected, and other faults in the
     store are rejected. `stop` may be called from the event loop at any time.
     """
@@ -57,6 +57,7 @@ class Candidate:
         *,
         agent_refuses: AwaitRefusal = until_connection_refused,
         checkpoints: FolderLocation | None = None,
+        save: SaveLocation | None = None,
         faults: Collection[int] = (),
     ) -> None:
         self._store = store
@@ -68,6 +69,7 @@ class Candidate:
         self._agent_refuses = agent_refuses
         self._clock = clock
         self._checkpoints = checkpoints
+        self._save = save
         self._faults = faults
         self.leads = False
         """Whether this candidate leads the job, or led it until its end."""
@@ -130,6 +132,7 @@ class Candidate:
             agent_refuses=self._agent_refuses,
             clock=self._clock,
             checkpoints=self._checkpoints,
+            save=self._save,
             faults=self._faults,
         )
         try:

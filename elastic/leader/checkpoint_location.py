@@ -25,8 +25,10 @@ from everstep.elastic.controller.events import (
     CleanCheckpoints,
     Event,
     LocationFailed,
+    SnapshotsFound,
 )
 from everstep.elastic.run_files.threads import Threads
+from everstep.elastic.snapshots.files import shards_on_disk
 
 T = TypeVar("T")
 
@@ -68,6 +70,33 @@ class FolderLocation:
         await _in_thread(lambda: remove(self._location, checkpoint))
 
 
+class SaveLocation:
+    """Megatron's --save directory. Its checkpoints are the user's, so only snapshots are listed."""
+
+    def __init__(self, save: str) -> None:
+        self._save = save
+
+    async def read(self) -> SnapshotsFound:
+        """List the snapshots. This may raise any exception or hang."""
+        return SnapshotsFound(await _in_thread(lambda: shards_on_disk(self._save)))
+
+
+class SnapshotFinder:
+    """The leader's background listing of the snapshots in --save, whenever `wanted` is set."""
+
+    def __init__(self, location: SaveLocation, deliver: Callable[[Event], None]) -> None:
+        self.wanted = asyncio.Event()
+        self._location, self._deliver = location, deliver
+
+    async def run(self) -> None:
+        """Answer each request, until canceled."""
+        while await self.wanted.wait():
+            self.wanted.clear()
+            found = await _until_done(self._location.read, self._deliver)
+            if not self.wanted.is_set():
+                self._deliver(found)
+
+
 class LocationKeeper:
     """The leader's background listing and cleanup of one checkpoint location.
 
@@ -80,7 +109,6 @@ class LocationKeeper:
         self._order: CleanCheckpoints | None = None
         self._ordered, self._done = asyncio.Event(), asyncio.Event()
         self._done.set()
-        self._is_failing = False
 
     def clean(self, order: CleanCheckpoints) -> None:
         """Schedule the deletion of old checkpoints, in addition to any deletions still pending."""
@@ -92,11 +120,11 @@ class LocationKeeper:
 
     async def run(self) -> None:
         """List the checkpoints, and then remove those that `clean` schedules, until canceled."""
-        self._deliver(await self._until_done(self._location.read))
+        self._deliver(await _until_done(self._location.read, self._deliver))
         while True:
             await self._ordered.wait()
             self._ordered.clear()
-            await self._until_done(self._clean)
+            await _until_done(self._clean, self._deliver)
             if not self._ordered.is_set():
                 self._done.set()
 
@@ -122,29 +150,32 @@ class LocationKeeper:
         if failure is not None:
             raise failure
 
-    async def _until_done(self, work: Callable[[], Coroutine[None, None, T]]) -> T:
-        """Retry `work` until it succeeds. Consecutive failures are reported once."""
-        while True:
-            attempt = asyncio.ensure_future(work())
-            try:
-                await asyncio.wait([attempt], timeout=SLOW_SECONDS)
-                if not attempt.done():
-                    self._report(f"the location has not answered for {SLOW_SECONDS:g} s")
-                result = await attempt
-            except Exception as error:
-                # An fsspec backend may raise any exception, which must not end the job.
-                self._report(str(error) or type(error).__name__)
-                await asyncio.sleep(RETRY_SECONDS)
-            else:
-                self._is_failing = False
-                return result
-            finally:
-                attempt.cancel()
 
-    def _report(self, problem: str) -> None:
-        if not self._is_failing:
-            self._is_failing = True
-            self._deliver(LocationFailed(problem))
+async def _until_done(
+    work: Callable[[], Coroutine[None, None, T]], deliver: Callable[[Event], None]
+) -> T:
+    """Retry `work` until it succeeds, and report its first failure."""
+    has_failed = False
+
+    def report(problem: str) -> None:
+        nonlocal has_failed
+        if not has_failed:
+            has_failed = True
+            deliver(LocationFailed(problem))
+
+    while True:
+        attempt = asyncio.ensure_future(work())
+        try:
+            await asyncio.wait([attempt], timeout=SLOW_SECONDS)
+            if not attempt.done():
+                report(f"the location has not answered for {SLOW_SECONDS:g} s")
+            return await attempt
+        except Exception as error:
+            # An fsspec backend may raise any exception, which must not end the job.
+            report(str(error) or type(error).__name__)
+            await asyncio.sleep(RETRY_SECONDS)
+        finally:
+            attempt.cancel()
 
 
 async def _in_thread(call: Callable[[], T]) -> T:

@@ -12,7 +12,10 @@ store before handling an event, and that write fails if there is a new leader.
 
 Workers cannot report during a store outage, so an outage must not cause timeouts. The controller
 therefore checks its deadlines only after the store has answered. If the answer was slow, the
-controller first extends its deadlines by the length of the outage.
+controller first extends its deadlines by the length of the outage. Nor must a slow leader cause
+timeouts. The time to answer an order to stop runs only once the leader's own watch has delivered
+that order, and only while the leader keeps up with its ticks. If the order never arrives, the
+leader could not hear the answers either, so it steps down.
 
 Only the leader writes the run's files. It records in the store the revision up to which all
 workers' reports are in the files, not counting reports that are still buffered. A new leader
@@ -37,17 +40,24 @@ from everstep.elastic.controller.events import (
     CleanCheckpoints,
     Effect,
     Event,
+    FindSnapshots,
     Finish,
     ForgetNode,
     ForgetPlan,
     NodeLost,
     Outage,
     Send,
+    SnapshotsFound,
     Tick,
 )
 from everstep.elastic.controller.journal_entries import fault_refused_entry
 from everstep.elastic.leader.background_writes import BackgroundWrites
-from everstep.elastic.leader.checkpoint_location import FolderLocation, LocationKeeper
+from everstep.elastic.leader.checkpoint_location import (
+    FolderLocation,
+    LocationKeeper,
+    SaveLocation,
+    SnapshotFinder,
+)
 from everstep.elastic.leader.election import Leadership
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import WallClockSetEntry
@@ -67,6 +77,7 @@ from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
     ComponentFault,
+    Quiesce,
     Reported,
     Requested,
     Stop,
@@ -83,6 +94,8 @@ noticing that one has expired."""
 OUTAGE_SECONDS = 1.0
 """The response time that counts as an outage of the store. Timeouts are extended by the outage plus
 this time."""
+DEAF_SECONDS = 30.0
+"""The time after which a leader steps down if the store answers, but its watch delivers nothing."""
 CLOCK_SECONDS = 1.0
 """The drift of the wall clock from the job's clock that the journal records as a clock change."""
 POSITION_SECONDS = 1.0
@@ -118,6 +131,7 @@ class Term:
         clock: JobClock,
         checkpoints: FolderLocation | None,
         faults: Collection[int],
+        save: SaveLocation | None = None,
     ) -> None:
         self.known = begins_at
         self._store = store
@@ -137,6 +151,10 @@ class Term:
         self._monotonic = asyncio.get_running_loop().time
         self._wall_ahead = 0.0
         self._location = LocationKeeper(checkpoints, self.enqueue) if checkpoints else None
+        self._finder = SnapshotFinder(save, self.enqueue) if save else None
+        # The store revisions of the latest order to stop, and of the watch's latest change.
+        self._announced = self._watched = self._deaf_ticks = 0
+        self._ticked_at = self._monotonic()
         # By node, with the life number of its agent.
         self._connections: dict[int, tuple[int, asyncio.Task[None]]] = {}
 
@@ -156,8 +174,8 @@ class Term:
             asyncio.create_task(self._tick()),
             asyncio.create_task(self._until_lost()),
         ]
-        if self._location is not None:
-            background.append(asyncio.create_task(self._location.run()))
+        if storage := self._location or self._finder:
+            background.append(asyncio.create_task(storage.run()))
         try:
             await asyncio.wait([working, *background], return_when=asyncio.FIRST_COMPLETED)
             for task in background:
@@ -215,9 +233,19 @@ class Term:
             self._recorder.record_missed_faults(now, event)
             return []
         self.known = max(self.known, revision)
+        if isinstance(event, Outage):
+            self._ticked_at = min(self._ticked_at + event.seconds, self._monotonic())
         if isinstance(event, Tick):
             self._note_wall_clock(now)
+            event = Tick(self._lag())
         return self._controller.handle(event, now)
+
+    def _lag(self) -> float:
+        """Return the seconds since the last tick in which no answer could reach the controller."""
+        before, self._ticked_at = self._ticked_at, self._monotonic()
+        if self._watched >= self._announced:
+            return max(0.0, self._ticked_at - before - TICK_SECONDS)
+        return self._ticked_at - before
 
     def _note_wall_clock(self, now: float) -> None:
         """Write a journal entry if the wall clock has jumped relative to the job's clock."""
@@ -235,6 +263,9 @@ class Term:
             match effect:
                 case Send((Adopt() | PlanChange()) as plan):
                     await store.create(key_of(self._job, plan), encode(plan), guard=guard)
+                case Send(Quiesce() as order):
+                    key = key_of(self._job, order)
+                    self._announced = await store.put(key, encode(order), guard=guard)
                 case Send(message):
                     await store.put(key_of(self._job, message), encode(message), guard=guard)
                 case ForgetNode(node):
@@ -244,6 +275,10 @@ class Term:
                 case CleanCheckpoints():
                     assert self._location is not None
                     self._location.clean(effect)
+                case FindSnapshots() if self._finder is not None:
+                    self._finder.wanted.set()
+                case FindSnapshots():
+                    self.enqueue(SnapshotsFound())
                 case JournalEntry():
                     self._recorder.record(self._clock.now(), effect)
                 case Finish():
@@ -290,6 +325,7 @@ class Term:
 
     async def _feed(self, changes: AsyncIterator[Change]) -> None:
         async for change in changes:
+            self._watched, self._deaf_ticks = change.revision, 0
             event: object = None
             # An older record is gone, or among the agents with which the term began.
             is_new = change.revision > self._begins_at
@@ -334,6 +370,9 @@ class Term:
             silent = self._monotonic() - asked_at
             if silent > OUTAGE_SECONDS:
                 self.enqueue(Outage(silent + OUTAGE_SECONDS))
+            self._deaf_ticks += self._watched < self._announced
+            if self._deaf_ticks * TICK_SECONDS > DEAF_SECONDS:
+                raise LeaseLost(f"Its watch of the store was silent for {DEAF_SECONDS:g} s.")
             self.enqueue(Tick())
             if self._monotonic() - noted_at > POSITION_SECONDS and self._written > self._noted:
                 noted_at = self._monotonic()

@@ -14,6 +14,9 @@ import msgspec
 
 from everstep.elastic.protocol.updates import Update
 
+NO_NODE = -1
+"""The holder of a shard that is on disk, and the writer of a shard that needs none."""
+
 
 class SnapshotId(NamedTuple):
     """The ID of a snapshot: the plan number (`generation`) and the step after which it was taken.

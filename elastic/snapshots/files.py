@@ -1,4 +1,4 @@
-"""Snapshots on disk, for a job that must end with too few GPUs left to save a checkpoint.
+"""Snapshots on disk, for a job that has no time or too few GPUs to save a checkpoint.
 
 A snapshot is a directory in SAVE/everstep with one file per rank. Each file contains a header with
 the checksums, the index, and the buffer. A file gets its final name only after it is fully written
@@ -20,7 +20,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.snapshots.channel import MOST_MESSAGE_BYTES
 from everstep.elastic.snapshots.checksums import Checksums, Damaged, blocks_of
 from everstep.elastic.wire.server import HEADER, frame
@@ -47,6 +47,16 @@ def newest_on_disk(
     )
 
 
+def shards_on_disk(save: str) -> tuple[HeldSnapshot, ...]:
+    """Return the ranks that each snapshot on disk has a file for, whether complete or not."""
+    found = []
+    for snapshot in _on_disk(save):
+        if launches := _files_by_launch(snapshot.folder_in(save)):
+            world_size, files = min(launches, key=lambda launch: launch[0] - len(launch[1]))
+            found.append(HeldSnapshot(snapshot, world_size, tuple(sorted(files))))
+    return tuple(found)
+
+
 def remove_up_to(save: str, step: int) -> None:
     """Remove the complete and incomplete snapshots that a checkpoint of `step` supersedes.
 
@@ -59,14 +69,19 @@ def remove_up_to(save: str, step: int) -> None:
 
 def shard_files(folder: str) -> list[Path]:
     """Return each rank's file in a snapshot's directory, or an empty list if any is missing."""
-    starts: dict[tuple[int, str], dict[int, Path]] = {}
-    for found in _matching(Path(folder), _FILE):
-        files = starts.setdefault((int(found[2]), found[3]), {})
-        files[int(found[1])] = Path(folder, found[0])
-    for (world_size, _), files in sorted(starts.items()):
-        if all(rank in files for rank in range(world_size)):
+    for world_size, files in _files_by_launch(folder):
+        if len(files) == world_size:
             return [files[rank] for rank in range(world_size)]
     return []
+
+
+def _files_by_launch(folder: str) -> list[tuple[int, dict[int, Path]]]:
+    """Return the world size and each rank's file, for every launch that wrote to a directory."""
+    launches: dict[tuple[int, str], dict[int, Path]] = {}
+    for found in _matching(Path(folder), _FILE):
+        if (rank := int(found[1])) < (world_size := int(found[2])):
+            launches.setdefault((world_size, found[3]), {})[rank] = Path(folder, found[0])
+    return [(world_size, files) for (world_size, _), files in sorted(launches.items())]
 
 
 def shard_name(rank: int, world_size: int, token: str) -> str:

@@ -117,6 +117,10 @@ class HeldShards(Generic[Content]):
                 ranks.setdefault((shard.snapshot, shard.world_size), set()).add(slot.rank)
         return tuple(HeldSnapshot(*key, tuple(sorted(ranks[key]))) for key in sorted(ranks))
 
+    def freeze(self) -> tuple[HeldSnapshot, ...]:
+        """Return all snapshots on this node, the oldest first, and lock out their writers."""
+        return self.fence(max((slot.generation + 1 for slot in self._held), default=0))
+
     def keep(self, generation: int, *kept: SnapshotId | None) -> None:
         """Drop the snapshots of plans older than number `generation`, except those in `kept`."""
         if generation < self.generation:

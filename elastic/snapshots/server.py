@@ -98,6 +98,8 @@ class _Shard:
     memory: _Memory
     index: bytes
     checksums: Checksums
+    is_copy: bool = False
+    """Whether the shard is the backup of a rank on another node."""
 
 
 @dataclass(eq=False, slots=True)
@@ -120,9 +122,7 @@ class SnapshotServer:
     that sent a wrong token or an invalid request.
     """
 
-    def __init__(
-        self, node: int, token: str, notify: Callable[[SnapshotDamaged | SnapshotWritten], None]
-    ) -> None:
+    def __init__(self, node: int, token: str, notify: Callable[[SnapshotDamaged], None]) -> None:
         self.refused = 0
         self._node = node
         self._token = token
@@ -158,6 +158,13 @@ class SnapshotServer:
             self._clean_up()
         return held
 
+    def freeze(self) -> tuple[HeldSnapshot, ...]:
+        """Return all snapshots on this node, the oldest first, and lock out their writers."""
+        with self._lock:
+            held = self._shards.freeze()
+            self._clean_up()
+        return held
+
     def keep(self, generation: int, *kept: SnapshotId | None) -> None:
         """Drop the snapshots taken before restart number `generation`, except those in `kept`.
 
@@ -167,13 +174,13 @@ class SnapshotServer:
             self._shards.keep(generation, *kept)
             self._clean_up()
 
-    def write(self, order: WriteSnapshot) -> None:
+    def write(self, order: WriteSnapshot, done: Callable[[SnapshotWritten], None]) -> None:
         """Start writing this node's shards of an in-memory snapshot to disk.
 
-        `order` says which node writes each rank's shard. `notify` is called with SnapshotWritten
-        when the writes have finished.
+        `order` says which node writes each rank's shard. Another thread calls `done` when
+        the writes have finished.
         """
-        _start_thread(partial(self._write_all, order))
+        _start_thread(lambda: done(self._write_all(order)))
 
     def close(self) -> None:
         """Stop listening, end every connection, and free all memory."""
@@ -353,7 +360,7 @@ class SnapshotServer:
                     f"the snapshot of rank {slot.rank} for step {request.step} arrived corrupted "
                     f"on node {self._node}"
                 )
-            self._hold(request, _Shard(memory, index, checksums))
+            self._hold(request, _Shard(memory, index, checksums, is_copy=True))
         channel.send(Done())
 
     def _release(self, client: _Client, request: Release) -> None:
@@ -459,7 +466,7 @@ class SnapshotServer:
 
     # The disk.
 
-    def _write_all(self, order: WriteSnapshot) -> None:
+    def _write_all(self, order: WriteSnapshot) -> SnapshotWritten:
         problems: dict[int, str] = {}
 
         def write(rank: int) -> None:
@@ -471,15 +478,22 @@ class SnapshotServer:
                 )
 
         ranks = [rank for rank, node in enumerate(order.writers) if node == self._node]
-        # Parallel file systems need several streams to reach their full bandwidth.
-        for thread in [_start_thread(partial(write, rank)) for rank in ranks]:
-            thread.join()
+        with self._lock:
+            shards = {rank: self._shards.find(order.snapshot, rank) for rank in ranks}
+        copies = {rank for rank, shard in shards.items() if shard and shard.is_copy}
+        # Backups come last, because the nodes of their ranks may have written them by then.
+        for some in (shards.keys() - copies, copies):
+            # Parallel file systems need several streams to reach their full bandwidth.
+            for thread in [_start_thread(partial(write, rank)) for rank in some]:
+                thread.join()
         problem = problems[min(problems)] if problems else ""
-        self._notify(SnapshotWritten(self._node, order.snapshot, problem))
+        return SnapshotWritten(self._node, order.snapshot, problem)
 
     def _write(self, order: WriteSnapshot, rank: int) -> None:
         shard = self._find(order.snapshot, rank)
         path = Path(order.folder, files.shard_name(rank, len(order.writers), self._token))
+        if path.exists():
+            return
         try:
             files.write_shard(path, shard.checksums, shard.index, shard.memory.view)
         except Damaged:

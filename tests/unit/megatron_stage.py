@@ -19,9 +19,11 @@ from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import (
     Effect,
     Event,
+    FindSnapshots,
     Finish,
     NodeLost,
     Send,
+    SnapshotsFound,
     Tick,
 )
 from everstep.elastic.controller.takeover import read_snapshot
@@ -74,7 +76,8 @@ class MegatronStage:
     """By default three replicas of two ranks, each on a node of its own, whose first generation
     runs. `effects` are all so far, and `memory` has the ranks that each node holds of each
     snapshot. With `successors`, a new leader takes over before every event but a tick. A
-    `recorder` writes the real journal."""
+    `recorder` writes the real journal. `on_disk` is what the leader finds in --save, or None if
+    that stalls."""
 
     def __init__(
         self,
@@ -85,11 +88,13 @@ class MegatronStage:
         journaled: tuple[tuple[Any, ...], ...] = (),
         runs: bool = True,
         recorder: Recorder | None = None,
+        on_disk: tuple[HeldSnapshot, ...] | None = (),
     ) -> None:
         self.shape = shape or shape_of()
         self.devices = devices_of(self.shape, spares=spares)
         self.checkpoints, self.successors = checkpoints, successors
         self.now = 0.0
+        self.on_disk = on_disk
         self.effects: list[Effect] = []
         self.memory: defaultdict[int, dict[SnapshotId, set[int]]] = defaultdict(dict)
         self.ready = {device: Member(device, 1) for device in self.devices}
@@ -132,6 +137,8 @@ class MegatronStage:
                 self._recorder.write()
             elif isinstance(effect, JournalEntry):
                 self._journaled.add(ENTRY_DECODER.decode(encode_entry(effect)))
+        if FindSnapshots() in effects and self.on_disk is not None:
+            self._keep(self.controller.handle(SnapshotsFound(self.on_disk), self.now))
 
     def wait(self, seconds: float = 0.25) -> None:
         self.now += seconds

@@ -32,6 +32,14 @@ HEALTH: Final = {
     "collective_timeout_seconds": 600.0,
     # A node that leaves waits for a step and its snapshot, or else for a checkpoint.
     "drain_timeout_seconds": 600.0,
+    # Renewals share the network with snapshots, and a node that is dropped restarts all ranks.
+    "lease_seconds": 15.0,
+    # Training needs no leader, and a new one must read the keys of every node.
+    "leader_lease_seconds": 10.0,
+    # When one rank dies, thousands report a lost connection, and its own report may come last.
+    "corroboration_seconds": 3.0,
+    # Debuggers and profilers such as py-spy stop a process for a moment.
+    "stopped_timeout_seconds": 10.0,
 }
 """The timeouts for Megatron's loop on GPUs. The settings' own defaults suit everstep's loop."""
 CHECKPOINT: Final = {

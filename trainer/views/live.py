@@ -54,12 +54,14 @@ from everstep.elastic.protocol.journal.failures import (
     StragglerEntry,
 )
 from everstep.elastic.protocol.journal.job import (
+    AgentsSilentEntry,
     DamagedFileEntry,
     FilesWrittenLateEntry,
     FinishEntry,
     LastCheckpointAwaitedEntry,
     LateStartEntry,
     RestartEntry,
+    SnapshotAwaitedEntry,
     StartEntry,
     WallClockSetEntry,
     WorkersReadyEntry,
@@ -167,6 +169,13 @@ SENTENCES: dict[type[JournalEntry], str] = {
     ),
     SnapshotWrittenEntry: "The snapshot of step {step} is saved in {folder}",
     SnapshotNotWrittenEntry: "The snapshot of step {step} cannot be saved in {folder}: {reason}",
+    AgentsSilentEntry: (
+        "{silent} of {asked} agents are alive but do not answer. The job waits up to "
+        "{seconds:.0f} s for them. Check etcd, the leading controller and the file system."
+    ),
+    SnapshotAwaitedEntry: (
+        "The job is waiting up to {seconds:.0f} s for nodes that hold the snapshot of step {step}."
+    ),
     WaitingForDevicesEntry: "The job is waiting up to {seconds:.0f} s for GPUs: {reason}",
     ScriptErrorEntry: "The script raised an exception in step {step} on {member}:\n{traceback}",
     FaultHealedEntry: "Injected fault {fault} is healed",

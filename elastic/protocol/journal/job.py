@@ -89,6 +89,28 @@ class StoreOutageEntry(JournalEntry, frozen=True, kw_only=True, tag="store_outag
     """The duration of the store's outage."""
 
 
+class AgentsSilentEntry(JournalEntry, frozen=True, kw_only=True, tag="agents_silent"):
+    """Most agents did not answer although their leases live, so the job waits and drops none."""
+
+    silent: int
+    """The number of agents that did not answer."""
+    asked: int
+    """The number of agents that were asked."""
+    seconds: float
+    """The additional time that they get."""
+
+
+class SnapshotAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_awaited"):
+    """The job waits for absent nodes, because it would lose committed steps without them."""
+
+    step: int
+    """The last committed step."""
+    nodes: Sequence[int]
+    """The nodes that may still hold shards of its snapshot."""
+    seconds: float
+    """The longest wait, after which the job resumes from an older state."""
+
+
 class LastCheckpointAwaitedEntry(
     JournalEntry, frozen=True, kw_only=True, tag="last_checkpoint_awaited"
 ):

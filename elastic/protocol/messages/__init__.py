@@ -41,6 +41,7 @@ from everstep.elastic.protocol.messages.commands import (
     FaultFiredNotice,
     Fence,
     Finalize,
+    LeaderAlive,
     Leave,
     NewFault,
     Quiesce,
@@ -111,6 +112,7 @@ __all__ = [
     "HandedIn",
     "HealRequested",
     "Hung",
+    "LeaderAlive",
     "Leave",
     "NewFault",
     "NodeAlive",
@@ -154,7 +156,7 @@ __all__ = [
     "WriteSnapshot",
 ]
 
-PROTOCOL = 5
+PROTOCOL = 6
 """The protocol version. It rises with each release whose processes cannot work with those of the
 previous release, for example because of a new message type or a change in the data that workers
 exchange (`elastic.launch.upgrade`)."""
@@ -194,6 +196,7 @@ Order = (
     | WholePlan
     | Fence
     | Leave
+    | LeaderAlive
     | SaveRequested
     | Finalize
     | RemoveOld

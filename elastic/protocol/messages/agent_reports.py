@@ -152,6 +152,8 @@ class AgentRecord(msgspec.Struct, frozen=True, tag="AgentRecord", array_like=Tru
     """The name of the group of nodes that may fail together with this node, if it is known."""
     host: str = ""
     """The node's name for its operators: its Kubernetes node, or else its host name."""
+    drains_since: float | None = None
+    """The time on the job's clock from which the agent's drain timeout counts."""
 
 
 class Failed(msgspec.Struct, frozen=True, tag="Failed", array_like=True):

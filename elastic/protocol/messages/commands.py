@@ -73,6 +73,13 @@ class Leave(msgspec.Struct, frozen=True, tag="Leave", array_like=True):
     life: int
 
 
+class LeaderAlive(msgspec.Struct, frozen=True, tag="LeaderAlive", array_like=True):
+    """The leader's assurance that it looks after the snapshots. Key ``commands/alive``.
+
+    It is repeated while a node drains or the job is ending.
+    """
+
+
 class Stop(msgspec.Struct, frozen=True, tag="Stop", array_like=True):
     """The notice that the job has ended, with summary.json's `outcome`. Key ``commands/stop``."""
 
@@ -134,7 +141,7 @@ class RemoveOld(msgspec.Struct, frozen=True, tag="RemoveOld", array_like=True):
 class WriteSnapshot(msgspec.Struct, frozen=True, tag="WriteSnapshot", array_like=True):
     """The order to write a snapshot from the agents' memory to the directory `folder`.
 
-    The controller sends this order when too few GPUs are left for Megatron to save a checkpoint.
+    The controller sends this order when Megatron cannot save a checkpoint, or not in time.
     `writers` names the node that writes each rank's shard. Key ``commands/write-snapshot``.
     """
 

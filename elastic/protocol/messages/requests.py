@@ -18,6 +18,9 @@ class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like
     save: bool = False
     by_user: bool = False
     """Whether the request comes from `everstep stop`, after which the job must not be restarted."""
+    is_urgent: bool = False
+    """Whether the job may be killed at any moment, as after SIGTERM. Its snapshot is then written
+    to disk before Megatron saves a checkpoint."""
 
 
 class DrainSource(StrEnum):

@@ -123,7 +123,7 @@ def test_a_process_that_does_not_exist_is_no_failure_of_its_device() -> None:
 
 def test_an_agent_that_drains_before_it_can_start_processes_starts_none() -> None:
     machine = registered()
-    assert machine.handle(Notice.DRAIN_REQUESTED)[1:] == [events.StartTimer(Timer.DRAIN, 25.0)]
+    assert machine.handle(events.AskedToLeave(0.0))[1:] == [events.StartTimer(Timer.DRAIN, 25.0)]
     assert machine.record.draining
     assert machine.handle(Notice.FORK_SERVER_READY) == []
     assert machine.handle(events.TimerExpired(Timer.DRAIN)) == [events.EndLife(Departure.UNDRAINED)]

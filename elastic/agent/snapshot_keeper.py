@@ -1,0 +1,100 @@
+"""Keeps a node's snapshots for as long as its agent runs, and saves them before it exits.
+
+The snapshots outlive the agent's registration, so a node that was dropped brings them back when it
+rejoins. Normally the controller says which snapshot to write to disk. If it cannot, each agent
+writes all that it holds. That needs no agreement: once one node accepts no more snapshots, the job
+can commit none that this node lacks, so every node still has its shards of the last committed one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from everstep.elastic.agent.events import Event
+from everstep.elastic.agent.processes import NodeSpec
+from everstep.elastic.protocol.messages import SnapshotWritten, WriteSnapshot
+from everstep.elastic.protocol.snapshots import NO_NODE, HeldSnapshot
+from everstep.elastic.snapshots.server import SnapshotServer
+from everstep.health.formatting import duration
+
+FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 30.0
+
+_log = logging.getLogger(__name__)
+
+
+class SnapshotKeeper:
+    """The snapshot server of a node, for one launch of the job. Use it from the event loop."""
+
+    def __init__(self, spec: NodeSpec, make_server: Callable[..., SnapshotServer]) -> None:
+        self.token = spec.token
+        self.deliver: Callable[[Event], None] = lambda _: None
+        """The receiver of the server's reports, which is the agent's current registration."""
+        self._spec = spec
+        self._loop = asyncio.get_running_loop()
+        self._saving = asyncio.Lock()
+        self._attempted: tuple[HeldSnapshot, ...] = ()
+        self._report = partial(self._from_thread, lambda report: self.deliver(report))
+        self.server = make_server(spec.node, spec.token, self._report)
+        self.address = self.server.start(spec.host) if spec.has_snapshots else ""
+
+    def write(self, order: WriteSnapshot) -> None:
+        """Start to write the shards that the controller has asked for, and report the result."""
+        self.server.write(order, self._report)
+
+    async def save(self) -> bool:
+        """Stop accepting snapshots and write those held to disk. Return whether there were any.
+
+        Failed writes are retried for checkpoint.timeout_seconds.
+        """
+        spec = self._spec
+        if not spec.save:
+            return False
+        async with self._saving:
+            held = self.server.freeze()
+            if not held or held == self._attempted:
+                return bool(held)
+            try:
+                async with asyncio.timeout(spec.save_seconds):
+                    await self._write_until_done()
+                _log.warning("Node %d has saved its snapshots in %s.", spec.node, spec.save)
+            except TimeoutError:
+                waited = duration(spec.save_seconds)
+                _log.error("Node %d could not save its snapshots within %s.", spec.node, waited)
+            self._attempted = held
+            return True
+
+    async def _write_until_done(self) -> None:
+        pause = FIRST_PAUSE_SECONDS
+        while problem := await self._write_held():
+            _log.warning(
+                "Node %d holds on to its snapshots, and keeps trying to save them for up to %s "
+                "(checkpoint.timeout_seconds): %s",
+                self._spec.node,
+                duration(self._spec.save_seconds),
+                problem,
+            )
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+
+    async def _write_held(self) -> str:
+        """Write the oldest snapshot first, as all nodes have it. Return the first problem."""
+        answers: asyncio.Queue[SnapshotWritten] = asyncio.Queue()
+        for held in self.server.freeze():
+            writers = tuple(
+                self._spec.node if rank in held.ranks else NO_NODE
+                for rank in range(held.world_size)
+            )
+            order = WriteSnapshot(held.snapshot, writers, held.snapshot.folder_in(self._spec.save))
+            self.server.write(order, partial(self._from_thread, answers.put_nowait))
+            if problem := (await answers.get()).problem:
+                return problem
+        return ""
+
+    def _from_thread(self, receive: Callable[..., None], report: Event) -> None:
+        # A write to a slow disk may end after the event loop.
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(receive, report)
