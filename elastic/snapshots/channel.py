@@ -1,8 +1,12 @@
 """Connections to an agent's snapshot server, and the messages that they carry.
 
-As in `elastic.wire`, a client first sends the job's token, and every message is length-prefixed
+As in `elastic.wire`, a client first sends the job's password, and every message is length-prefixed
 msgpack. Here, however, both ends block in threads, and raw bytes may follow a message. A rank's
 snapshot shard has gigabytes, which move between memory and the socket without a copy in Python.
+
+A shard's index holds pickles, so every sender signs it and every receiver checks it. An agent thus
+holds only authentic indexes, and its files need no signature, which a later launch with another
+token could not check. A shard's buffer is only ever copied into tensors, and is not signed.
 """
 
 from __future__ import annotations
@@ -22,10 +26,12 @@ from everstep.elastic.snapshots.checksums import (
     MOST_BUFFER_BYTES,
     MOST_INDEX_BYTES,
     Checksums,
+    Damaged,
     digest,
 )
 from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.elastic.wire.server import HEADER, frame
+from everstep.elastic.wire.signatures import SIGNATURE_BYTES, Signer, check_password, password_of
 
 MOST_MESSAGE_BYTES = 16 << 20
 """The maximum size of a message, which is enough for the checksums of the largest buffer."""
@@ -51,30 +57,36 @@ class OpenSlot(Message, frozen=True, tag="OpenSlot"):
     size: BufferSize
 
 
-class FinalizeSlot(Message, frozen=True, tag="SealSlot"):
-    """A rank's request to keep a filled snapshot buffer, and to copy it to `buddy` if given.
-
-    `buddy` is the address of the node that keeps the backup. The shard's index follows as raw
-    bytes.
-    """
+class _HoldSlot(Message, frozen=True):
+    """A request to hold a slot's content as a shard of the snapshot of `step`."""
 
     slot: SlotId
     step: int
     world_size: Count
+
+    @property
+    def shard(self) -> tuple[SnapshotId, int]:
+        """The shard's snapshot and rank."""
+        return SnapshotId(self.slot.generation, self.step), self.slot.rank
+
+
+class FinalizeSlot(_HoldSlot, frozen=True, tag="SealSlot"):
+    """A rank's request to keep a filled snapshot buffer, and to copy it to `buddy` if given.
+
+    `buddy` is the address of the node that keeps the backup. The shard's index follows.
+    """
+
     index_size: IndexSize
     buddy: str
 
 
-class CopySlot(Message, frozen=True, tag="CopySlot"):
+class CopySlot(_HoldSlot, frozen=True, tag="CopySlot"):
     """An agent's request to its backup (buddy) node to store a copy of a snapshot shard.
 
     The backup node accepts with a `Done` message. The agent then sends the shard's index, its data
     and its checksums (`ShardInfo`). A second `Done` confirms that the copy is verified and stored.
     """
 
-    slot: SlotId
-    step: int
-    world_size: Count
     size: BufferSize
     index_size: IndexSize
 
@@ -157,8 +169,9 @@ class Channel:
     peer sends anything but the expected type of message.
     """
 
-    def __init__(self, connection: socket.socket, peer: str) -> None:
+    def __init__(self, connection: socket.socket, peer: str, token: str) -> None:
         self.peer = peer
+        self._token = token
         self._socket = connection
         # The socket blocks in the kernel, so a whole block takes one call without the GIL.
         connection.settimeout(None)
@@ -172,17 +185,17 @@ class Channel:
         host, _, port = address.rpartition(":")
         peer = f"the snapshot server at {address}"
         with _as_connection_error(peer):
-            channel = cls(socket.create_connection((host, int(port)), CONNECT_SECONDS), peer)
+            channel = cls(socket.create_connection((host, int(port)), CONNECT_SECONDS), peer, token)
         channel.limit_silence(silence_seconds)
-        return channel._introduced(token)
+        return channel._introduced()
 
     @classmethod
     def connect_locally(cls, address: str, token: str) -> Channel:
         """Connect to this host's agent over its Unix socket, which can pass file descriptors."""
-        channel = cls(socket.socket(socket.AF_UNIX), f"the snapshot server at {address}")
+        channel = cls(socket.socket(socket.AF_UNIX), f"the snapshot server at {address}", token)
         with channel._closed_on_error(), _as_connection_error(channel.peer):
             channel._socket.connect(local_name(address))
-        return channel._introduced(token)
+        return channel._introduced()
 
     @property
     def is_local(self) -> bool:
@@ -205,6 +218,11 @@ class Channel:
             with _as_connection_error(self.peer):
                 self._socket.sendall(data, socket.MSG_NOSIGNAL)
 
+    def send_index(self, index: bytes, snapshot: SnapshotId, rank: int) -> None:
+        """Send the index of a rank's shard, and its signature."""
+        self.send_bytes(index)
+        self.send_bytes(self._signer(snapshot, rank).sign(index))
+
     def send_file(self, descriptor: int, start: int, stop: int) -> None:
         """Send a range of a file as raw bytes, without copying them."""
         with _as_connection_error(self.peer):
@@ -218,6 +236,10 @@ class Channel:
         """Pass a descriptor to the peer of a local connection."""
         with _as_connection_error(self.peer):
             socket.send_fds(self._socket, [b"\0"], [descriptor])
+
+    def receive_password(self) -> None:
+        """Receive a client's first message, which must be the job's password."""
+        check_password(self.receive_frame(SIGNATURE_BYTES), self._token)
 
     def receive(self, kind: Any) -> Any:
         """Receive the next message, which must match the type or union `kind`."""
@@ -251,6 +273,16 @@ class Channel:
                 size -= len(parts[-1])
         return b"".join(parts)
 
+    def receive_index(self, size: int, snapshot: SnapshotId, rank: int) -> bytes:
+        """Receive the index of a rank's shard. Raises Damaged unless the job has signed it."""
+        index = self.receive_bytes(size)
+        if not self._signer(snapshot, rank).has_signed(index, self.receive_bytes(SIGNATURE_BYTES)):
+            raise Damaged(
+                f"the index of rank {rank} for step {snapshot.step} arrived from {self.peer} "
+                "without this job's signature"
+            )
+        return index
+
     def receive_into(self, target: memoryview) -> None:
         """Fill `target` with the next raw bytes."""
         with _as_connection_error(self.peer):
@@ -281,9 +313,12 @@ class Channel:
         """Close the connection."""
         self._socket.close()
 
-    def _introduced(self, token: str) -> Channel:
+    def _signer(self, snapshot: SnapshotId, rank: int) -> Signer:
+        return Signer(self._token, f"index of rank {rank} in {snapshot.folder}")
+
+    def _introduced(self) -> Channel:
         with self._closed_on_error():
-            self.send_bytes(frame(token.encode()))
+            self.send_bytes(frame(password_of(self._token)))
         return self
 
     @contextmanager

@@ -19,7 +19,7 @@ MOST_INDEX_BYTES = 256 << 20
 
 
 class Damaged(OSError):
-    """A copy of a snapshot shard does not match its checksums."""
+    """A copy of a snapshot shard does not match its checksums or its signature."""
 
 
 class Checksums(msgspec.Struct, frozen=True, array_like=True):

@@ -111,7 +111,7 @@ class SnapshotWriter:
         request = FinalizeSlot(self._slot(slot), step, self._world_size, len(index), self._buddy)
         with self._finalizing.use() as agent:
             agent.send(request)
-            agent.send_bytes(index)
+            agent.send_index(index, SnapshotId(self._generation, step), self._rank)
             agent.answer(Done)
 
     def release(self, committed: int) -> None:
@@ -278,7 +278,7 @@ class _CopyInMemory:
     def index(self) -> bytes:
         self._channel.send(Describe(*self._shard, with_index=True))
         checksums = self._channel.answer(ShardInfo).checksums
-        index = self._channel.receive_bytes(checksums.index_size)
+        index = self._channel.receive_index(checksums.index_size, *self._shard)
         checksums.verify_index(index)
         return index
 

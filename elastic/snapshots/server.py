@@ -15,7 +15,6 @@ import errno
 import logging
 import mmap
 import os
-import secrets
 import socket
 import threading
 import weakref
@@ -59,10 +58,10 @@ from everstep.elastic.snapshots.checksums import (
 )
 from everstep.elastic.snapshots.commits import SLOTS
 from everstep.elastic.snapshots.held_shards import HeldShards, Refused, SlotId
-from everstep.elastic.wire.server import MOST_TOKEN_BYTES, log_first_rejection
+from everstep.elastic.wire.server import log_first_rejection
 
-TOKEN_SECONDS = 30
-"""The time within which a client must send its token, or lose its connection and thread."""
+PASSWORD_SECONDS = 30
+"""The time within which a client must send the password, or lose its connection and thread."""
 SILENCE_SECONDS = 120
 """The timeout for a silent peer during a request. A backup node may first have to allocate the
 snapshot buffer."""
@@ -232,7 +231,7 @@ class SnapshotServer:
                     self._closed.wait(ACCEPT_PAUSE_SECONDS)
 
     def _serve(self, connection: socket.socket, peer: str) -> None:
-        client = _Client(Channel(connection, peer))
+        client = _Client(Channel(connection, peer, self._token))
         try:
             with self._lock:
                 self._clients.add(client)
@@ -260,13 +259,11 @@ class SnapshotServer:
 
     def _converse(self, client: _Client) -> None:
         channel = client.channel
-        channel.limit_silence(TOKEN_SECONDS)
+        channel.limit_silence(PASSWORD_SECONDS)
         try:
-            token = channel.receive_frame(MOST_TOKEN_BYTES)
+            channel.receive_password()
         except ConnectionError:
             return
-        if not secrets.compare_digest(token, self._token.encode()):
-            raise ValueError("it does not begin with the token of this job")
         while True:
             # Any time may pass between two snapshots.
             channel.limit_silence(0)
@@ -302,7 +299,7 @@ class SnapshotServer:
 
     def _finalize(self, client: _Client, request: FinalizeSlot) -> None:
         slot = request.slot
-        index = client.channel.receive_bytes(request.index_size)
+        index = client.channel.receive_index(request.index_size, *request.shard)
         with self._using(client, slot):
             with self._lock:
                 memory = self._memory.get(slot)
@@ -333,7 +330,7 @@ class SnapshotServer:
                 CopySlot(finalize.slot, finalize.step, finalize.world_size, memory.size, len(index))
             )
             buddy.answer(Done)
-            buddy.send_bytes(index)
+            buddy.send_index(index, *finalize.shard)
             buddy.send_file(memory.descriptor, 0, memory.size)
         finally:
             hashing.join()
@@ -351,7 +348,7 @@ class SnapshotServer:
         with self._using(client, slot):
             memory = self._cleared(slot, request.size)
             channel.send(Done())
-            index = channel.receive_bytes(request.index_size)
+            index = channel.receive_index(request.index_size, *request.shard)
             digests = _receive_and_hash(channel, memory.view)
             checksums = Checksums(memory.size, digests, len(index), digest(index))
             if channel.receive(ShardInfo).checksums != checksums:
@@ -420,7 +417,7 @@ class SnapshotServer:
         shard = self._find(request.snapshot, request.rank)
         channel.send(ShardInfo(shard.checksums))
         if request.with_index:
-            channel.send_bytes(shard.index)
+            channel.send_index(shard.index, request.snapshot, request.rank)
 
     def _send_blocks(self, channel: Channel, request: ReadBlocks) -> None:
         memory = self._find(request.snapshot, request.rank).memory

@@ -7,6 +7,7 @@ import socket
 import msgspec
 
 from everstep.elastic.wire.server import HEADER, frame
+from everstep.elastic.wire.signatures import password_of
 
 MOST_ANSWER_BYTES = 32 << 20
 """The maximum size of an agent's response. A larger size means that another program has taken over
@@ -26,7 +27,7 @@ class MessageConnection:
         self._socket = socket.create_connection((host, int(port)), timeout_seconds)
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._socket.sendall(frame(token.encode()))
+            self._socket.sendall(frame(password_of(token)))
         except OSError:
             self._socket.close()
             raise

@@ -1,12 +1,13 @@
 """A TCP request server that accepts only processes of the same job.
 
 Each job has a token, which its processes read from the store (`elastic.agent.job_token`). A client
-first sends the token, and then sends requests, each of which gets one response. Requests and
-responses are msgpack, and every message is prefixed with its length as four big-endian bytes.
+first sends the password that it derives from the token (`elastic.wire.signatures`), and then sends
+requests, each of which gets one response. Requests and responses are msgpack, and every message is
+prefixed with its length as four big-endian bytes.
 
 The server rejects a client by closing its connection, and counts the rejections. It does so if:
 
-- The token is wrong. This happens when another job's agent had the port before.
+- The password is wrong. This happens when another job's agent had the port before.
 - A message is too long. The server reads none of its content.
 - A message is not a request that this server handles.
 
@@ -18,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
 import struct
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -26,8 +26,9 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from everstep.elastic.wire.signatures import SIGNATURE_BYTES, check_password
+
 HEADER = struct.Struct(">I")
-MOST_TOKEN_BYTES = 64
 
 Request = TypeVar("Request")
 _log = logging.getLogger(__name__)
@@ -52,7 +53,7 @@ class MessageServer(Generic[Request]):
         self._decoder: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(kind)
         self._most_bytes = most_bytes
         self._respond = answer
-        self._token = token.encode()
+        self._token = token
         self._connections: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
         self._server: asyncio.Server | None = None
 
@@ -93,9 +94,7 @@ class MessageServer(Generic[Request]):
             writer.close()
 
     async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        token = await _receive(reader, MOST_TOKEN_BYTES)
-        if not secrets.compare_digest(token, self._token):
-            raise ValueError("it does not begin with this job's token")
+        check_password(await _receive(reader, SIGNATURE_BYTES), self._token)
         while True:
             request = self._decoder.decode(await _receive(reader, self._most_bytes))
             answer = await self._respond(request, reader)

@@ -23,6 +23,7 @@ from everstep.elastic.checkpoint.served_files import (
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.rendezvous.server import MOST_BYTES, Add, Put, RendezvousServer
 from everstep.elastic.wire.server import HEADER, frame
+from everstep.elastic.wire.signatures import password_of
 
 SECONDS = 10.0
 """Spent only by a test that fails."""
@@ -56,12 +57,12 @@ def answer(address: str, sent: bytes) -> bytes:
 
 def foreign(most_bytes: int, planted: bytes) -> dict[str, bytes]:
     """What somebody may send, by what it is."""
-    token = frame(TOKEN.encode())
+    token = frame(password_of(TOKEN))
     return {
         "a pickle": planted,
         "a pickle in a frame": frame(planted),
         "a pickle of the job": token + frame(planted),
-        "another job's token": frame(b"of-another") + frame(b""),
+        "another job's token": frame(password_of("of-another")) + frame(b""),
         "HTTP": b"GET / HTTP/1.1\r\n\r\n",
         "a message that is too long": token + HEADER.pack(most_bytes + 1),
         "a message of unknown type": token + frame(msgspec.msgpack.encode({"type": "Exit"})),
@@ -78,7 +79,7 @@ async def rendezvous(tmp_path: Path) -> None:
             store.set("key", b"value")
             sent = foreign(MOST_BYTES, pickle.dumps(Planted(tmp_path / "made")))
             sent["a sum of what is no number"] = b"".join(
-                (frame(TOKEN.encode()), frame(encoded(Add("key", 1))))
+                (frame(password_of(TOKEN)), frame(encoded(Add("key", 1))))
             )
             for number, (what, message) in enumerate(sent.items(), start=1):
                 assert answer(address, message) == b"", what
@@ -106,10 +107,10 @@ async def files(tmp_path: Path) -> None:
             with open_served(address, SHARE, SECONDS, TOKEN) as file:
                 sent = foreign(MOST_REQUEST_BYTES, planted)
                 sent["a message for another port"] = b"".join(
-                    (frame(TOKEN.encode()), frame(encoded(Put("key", b""))))
+                    (frame(password_of(TOKEN)), frame(encoded(Put("key", b""))))
                 )
                 whole = Read(SHARE, 0, -1)
-                sent["a file without limit"] = frame(TOKEN.encode()) + frame(encoded(whole))
+                sent["a file without limit"] = frame(password_of(TOKEN)) + frame(encoded(whole))
                 for number, (what, message) in enumerate(sent.items(), start=1):
                     assert answer(address, message) == b"", what
                     assert server.refused == number, what

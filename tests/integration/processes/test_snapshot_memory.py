@@ -254,6 +254,7 @@ def test_a_finalize_or_a_copy_that_breaks_off_is_not_held(nodes: Nodes) -> None:
     with closing(nodes.connect(1)) as agent:
         agent.send(CopySlot(slot, 0, 1, SIZE, 0))
         agent.answer(Done)
+        agent.send_index(b"", FIRST, 0)
         agent.send_bytes(bytes(SIZE // 2))
     join_threads("snapshots")
     assert nodes.steps() == [[], []]
@@ -329,6 +330,7 @@ def test_a_buddy_refuses_a_copy_that_arrives_damaged(nodes: Nodes) -> None:
     agent = nodes.connect(1)
     agent.send(CopySlot(SlotId(1, 0, 0), 0, 1, SIZE, 0))
     agent.answer(Done)
+    agent.send_index(b"", FIRST, 0)
     agent.send_bytes(state(0)[:-1] + bytes([state(0)[-1] ^ 1]))
     agent.send(ShardInfo(checksums_of(memoryview(state(0)), b"")))
     with pytest.raises(ConnectionError, match="arrived corrupted on node 1"):
@@ -366,6 +368,7 @@ def test_a_copy_that_is_under_way_when_the_buddy_reports_is_not_confirmed(nodes:
     agent = nodes.connect(1)
     agent.send(CopySlot(SlotId(1, 0, 0), 0, 1, 4, 0))
     agent.answer(Done)
+    agent.send_index(b"", FIRST, 0)
     agent.send_bytes(b"data")
     assert nodes.servers[1].fence(2) == ()
     with suppress(ConnectionError):

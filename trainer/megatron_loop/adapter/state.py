@@ -180,7 +180,8 @@ class TrainingState:
         for scaler, saved in zip(self._scalers, values["loss scalers"], strict=True):
             vars(scaler).update(saved)
         for name, extra in values["extra state"].items():
-            # Transformer Engine asks for trust in its own pickles. These bytes are the job's own.
+            # Transformer Engine asks for trust in its own pickles. These come from a snapshot's
+            # index, which either had the job's signature or was read from --save.
             with patch.dict(os.environ, NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE="1"):
                 self._modules[name].set_extra_state(extra)
         self._load_tensors(tensors)
