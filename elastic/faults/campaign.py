@@ -13,7 +13,7 @@ from random import Random
 from statistics import median
 from typing import Any, NamedTuple
 
-from everstep.elastic.protocol.journal.checkpoints import CheckpointGivenUpEntry
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, CheckpointGivenUpEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
     FailureEntry,
@@ -33,7 +33,7 @@ class Kind(NamedTuple):
     target: str = "slot"
     """The type of the fault's target: a worker (TP rank), a node or the name of a component."""
     event: type[JournalEntry] = FailureEntry
-    """The journal entry that shows that the job detected the fault."""
+    """The journal entry that shows that the job detected the fault, or outlasted a stall."""
     needs: tuple[str, ...] = ("replicas",)
     """The features that the job must have, as keys of `LACKS`."""
     heals: tuple[float, int] | None = (0.0, 0)
@@ -72,18 +72,30 @@ KINDS = (
         "store": Kind("sigstop", "store", StoreOutageEntry, ("store",), None, {"seconds": 1.5}),
     }
 )
+STORAGE = {
+    "disk_full": Kind(
+        "disk_full", "checkpoints", CheckpointGivenUpEntry, ("saves",), None, {"count": 1}
+    ),
+    "disk_slow": Kind(
+        "disk_slow", "checkpoints", CheckpointEntry, ("saves",), None, {"seconds": 20}
+    ),
+    "journal": Kind("disk_slow", "journal", FaultInjectedEntry, (), None, {"seconds": 20}),
+}
+"""The kinds that Megatron's loop adds to `KINDS`, or injects differently."""
 LEFT_OUT = {
     "job": "kills every process, so the job can only resume from its latest checkpoint",
     "torn_file": "cannot be detected until the checkpoint is read",
     "disk_slow": "does not count as a failure",
+    "disk_unreadable": "has no effect until the job resumes, so try it with everstep inject",
+    "journal": "needs Megatron's loop",
     "spike": "goes undetected while the loss history is short, so try it with everstep inject",
 }
 NOT_ON_MEGATRON_LOOP = {
     "skip_collective": "everstep cannot skip a collective on Megatron's loop",
-    "disk_full": "Megatron's loop saves no node-local checkpoints",
     "bitflip": "blames no GPU on Megatron's loop, so try it with everstep inject",
 }
 PRESETS = {"processes": [*PROCESSES], "devices": [*DEVICES], "nodes": [*NODES]}
+PRESETS["storage"] = [*STORAGE, "disk_unreadable"]
 PRESETS["everything"] = [*KINDS, *LEFT_OUT]
 LOSES_STATE = "would force a restore from a checkpoint, because "
 RECKLESS_WAIVES = frozenset({"replicas", "nodes", "majority"})
@@ -95,6 +107,7 @@ LACKS = {
     "majority": f"{LOSES_STATE}a repair needs three copies of the state and sdc.every_steps",
     "tensor": "needs parallel.tensor above 1",
     "reruns": "needs rerun.mode: validate_results, or one-GPU replicas on Megatron's loop",
+    "saves": "needs --save",
     "scratch": "needs checkpoint.local.directory",
     "processes": "needs everstep run with store.kind: etcd",
     "store": "needs everstep run with a private etcd",
@@ -147,7 +160,7 @@ class InjectedFault:
                 # The outage outlasted the lease of the leader, which would have reported it.
                 event = StoreOutageEntry
         named = _blamed(entry)
-        is_awaited = event is KINDS[self.name].event and self.found_at is None
+        is_awaited = event is (STORAGE | KINDS)[self.name].event and self.found_at is None
         (self.wrongly_blamed if is_awaited else self.false_alarms).update(named - self.devices)
         if is_awaited and (named & self.devices or event not in _NAMING):
             self.found_at = entry.at

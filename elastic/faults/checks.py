@@ -94,7 +94,7 @@ def check_launcher(faults: Collection[Fault], store: StoreConfig) -> None:
 
 
 def _without_process(fault: Fault, store: StoreConfig) -> Iterable[str]:
-    if store.kind == "etcd":
+    if store.kind == "etcd" or fault.targets_storage:
         return
     anywhere = (ComponentTarget(Component.WRITER), ComponentTarget(Component.JOB))
     if isinstance(fault.target, ComponentTarget) and fault.target not in anywhere:
@@ -113,8 +113,10 @@ def _not_on_megatron_loop(fault: Fault, checkpoint: CheckpointConfig) -> Iterabl
     if fault.targets_writer or fault.fills_local_disk:
         yield (
             "target: On Megatron's loop, the ranks write the checkpoints. Target a rank with "
-            "phase: checkpoint and args: {during: writing}."
+            "phase: checkpoint and args: {during: writing}, or use {component: checkpoints}."
         )
+    elif fault.target == ComponentTarget(Component.CHECKPOINTS) and not checkpoint.is_on:
+        yield "target: The job saves no checkpoints. Pass --save to the script."
     elif fault.phase is FaultPhase.CHECKPOINT and not checkpoint.is_on:
         yield (
             "phase: The job saves no checkpoints, so the fault cannot fire. Pass --save to "
@@ -143,6 +145,11 @@ def _not_on_megatron_loop(fault: Fault, checkpoint: CheckpointConfig) -> Iterabl
 def _not_on_own_loop(
     fault: Fault, parallel: ParallelConfig, checkpoint: CheckpointConfig
 ) -> Iterable[str]:
+    if fault.targets_storage:
+        yield (
+            f"target: Only Megatron's loop has the component {fault.target}. Use "
+            "{component: writer}."
+        )
     if fault.phase is FaultPhase.EVALUATION:
         yield "phase: Only Megatron's loop has the phase evaluation. Use forward."
     if fault.text("during") == SaveMoment.FINALIZED:

@@ -244,6 +244,20 @@ class FaultHook:
             ),
         )
 
+    def take_for_storage(self, step: int, phase: FaultPhase, now: float) -> list[Fault]:
+        """Return the storage faults that are due, for the caller to inject and report."""
+        with self._changing:
+            due = [
+                fault
+                for fault in self._faults
+                if fault.targets_storage
+                and phase is (fault.phase or FaultPhase.FORWARD)
+                and _has_come(fault, step)
+                and self._is_time(fault, now)
+            ]
+            self._faults = [fault for fault in self._faults if fault not in due]
+        return due
+
     def _take(
         self, step: int, phase: FaultPhase, now: float, is_due: Callable[[Fault], bool]
     ) -> Fault | None:

@@ -21,6 +21,7 @@ from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.config.yaml_file import closest, shown
 from everstep.elastic.faults.schema import (
     COMPONENT_KINDS,
+    DAMAGES,
     NAMES,
     NUMERICAL_FAULTS,
     PRODUCT,
@@ -60,6 +61,15 @@ ARGUMENTS: Final[Mapping[str, TypeAdapter[Any]]] = {
             int, Strict(), Field(ge=1, le=9), or_explain("must be a whole number from 1 to 9")
         ]
     ),
+    "count": TypeAdapter(
+        Annotated[
+            int,
+            Strict(),
+            Field(ge=1, le=1000),
+            or_explain("must be a whole number from 1 to 1,000"),
+        ]
+    ),
+    "pattern": _text("[^/]+", "must be a pattern of file names, such as *.distcp"),
     # Exit status 0 means success, and the system keeps only one byte of the status.
     "code": TypeAdapter(Annotated[int, Strict(), Field(ge=1, le=255), or_explain(CODES)]),
     "xid.code": TypeAdapter(
@@ -112,8 +122,12 @@ def fault_of(number: int, entry: object) -> Fault:
         found = "Neither field is" if fault.at_step is None else "Both fields are"
         raise FaultsError(f"at_step, at_seconds: {found} given. Give exactly one of them.")
     row = KINDS[fault.kind]
-    check = _check_writer_fault if fault.targets_writer else row.check
-    check(fault)
+    if fault.targets_storage:
+        _check_storage_fault(fault)
+    elif fault.targets_writer:
+        _check_writer_fault(fault)
+    else:
+        row.check(fault)
     if row.if_missing and fault.argument(row.arguments[0]) is None:
         raise FaultsError(f"args: {row.if_missing}")
     return replace(fault, phase=FaultPhase.CHECKPOINT) if fault.targets_writer else fault
@@ -199,7 +213,7 @@ def _check_partition(fault: Fault) -> None:
         )
 
 
-_STORAGE_FAULTS: Final = (
+_FILE_FAULTS: Final = (
     FaultInjection.DISK_FULL,
     FaultInjection.DISK_SLOW,
     FaultInjection.TORN_FILE,
@@ -211,15 +225,47 @@ def _check_bytes(fault: Fault) -> None:
     if fault.fills_local_disk:
         return
     if fault.kind is not FaultInjection.BITFLIP or not isinstance(fault.target, SlotTarget):
+        other = "" if fault.kind in DAMAGES else ", or {component: checkpoints} on Megatron's loop"
         raise FaultsError(
-            f"target: The kind {fault.kind} affects checkpoint files. Use {{component: writer}}."
+            f"target: The kind {fault.kind} affects checkpoint files. Use {{component: writer}}"
+            f"{other}."
         )
     if fault.phase is not None or fault.heal_at_step is not None:
         raise FaultsError("phase, heal_at_step: A bit flips between two steps. Omit both fields.")
 
 
+def _check_storage_fault(fault: Fault) -> None:
+    target = fault.target
+    if not (isinstance(target, ComponentTarget) and fault.targets_storage):
+        raise FaultsError(
+            f"target: The kind {fault.kind} affects files. Use {{component: checkpoints}}."
+        )
+    if target.node is not None:
+        raise FaultsError(f"target: All nodes share the {target.component}. Omit the node.")
+    kinds = [FaultInjection.DISK_FULL, FaultInjection.DISK_SLOW]
+    kinds += [FaultInjection.DISK_UNREADABLE] * (target.component is Component.CHECKPOINTS)
+    if fault.kind not in kinds:
+        raise FaultsError(
+            f"kind: The kind {fault.kind} cannot target the {target}. Use {' or '.join(kinds)}."
+        )
+    if fault.phase not in (None, FaultPhase.CHECKPOINT, FaultPhase.REBUILD):
+        raise FaultsError(
+            f"phase: A storage fault cannot begin in the phase {fault.phase}. Use checkpoint or "
+            "rebuild, or omit the phase."
+        )
+    if fault.heal_at_step is not None:
+        raise FaultsError(
+            "heal_at_step: A storage fault may keep the job from reaching that step. Use "
+            "args.seconds or args.count."
+        )
+    if not (fault.argument("seconds") or fault.argument("count")):
+        raise FaultsError(
+            "args: A storage fault needs an end. Add args: {seconds: 60} or args: {count: 1}."
+        )
+
+
 def _check_writer_fault(fault: Fault) -> None:
-    allowed = (*COMPONENT_KINDS, *_STORAGE_FAULTS)
+    allowed = (*COMPONENT_KINDS, *_FILE_FAULTS)
     if fault.kind not in allowed:
         raise FaultsError(
             f"kind: The kind {fault.kind} cannot target the writer. Use one of "
@@ -306,11 +352,13 @@ def _arguments_of(fault: Fault) -> tuple[str, ...]:
     """Return the names of the arguments that the fault's kind, target and phase allow."""
     row = KINDS[fault.kind]
     match fault.kind, fault.target:
+        case _ if fault.targets_storage or fault.kind is FaultInjection.DISK_UNREADABLE:
+            return "seconds", "count", "pattern"
         case FaultInjection.BITFLIP, SlotTarget():
             return "state", "bit"
         case kind, SampleTarget() if kind in NUMERICAL_FAULTS:
             return tuple(name for name in row.arguments if name != "persistent")
-        case _ if fault.targets_writer and fault.kind not in (*_STORAGE_FAULTS, *NUMERICAL_FAULTS):
+        case _ if fault.targets_writer and fault.kind not in (*_FILE_FAULTS, *NUMERICAL_FAULTS):
             return ("during",)
         case (FaultInjection.SIGSTOP, ComponentTarget()) | (
             FaultInjection.SIGKILL,
@@ -331,7 +379,7 @@ class Kind:
 
     check: Callable[[Fault], None]
     """A function that raises FaultsError if the target, phase or `heal_at_step` does not fit the
-    fault kind. Faults of the checkpoint writer have one check for all kinds instead."""
+    fault kind. The checkpoint writer and the storage each have one check for all kinds instead."""
     arguments: tuple[str, ...] = ()
     """The names of the fault kind's arguments. `_arguments_of` has the exceptions for some targets.
     """
@@ -353,6 +401,7 @@ KINDS: Final[Mapping[FaultInjection, Kind]] = {
     FaultInjection.DISK_SLOW: Kind(
         _check_bytes, ("seconds",), "The kind disk_slow needs a duration. Add args: {seconds: 2}."
     ),
+    FaultInjection.DISK_UNREADABLE: Kind(_check_storage_fault),
     FaultInjection.TORN_FILE: Kind(_check_bytes, ("file", "tensor")),
     FaultInjection.BITFLIP: Kind(_check_bytes, ("file", "tensor")),
     FaultInjection.NAN_LOSS: Kind(_check_numerical_faults, ("persistent",)),

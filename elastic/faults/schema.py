@@ -121,12 +121,17 @@ class FaultInjection(StrEnum):
     `heal_at_step` or after the argument `seconds`. Without either, it lasts for the rest of the
     run."""
     DISK_FULL = "disk_full"
-    """The disk fills up while the checkpoint writer is halfway through a shard. If the target is a
-    node, the fault fires in the next save to that node's local disk. Megatron's loop rejects this
-    kind."""
+    """The disk is full. On Megatron's loop, the target is the component `checkpoints` or `journal`,
+    whose files cannot be written for `seconds`, or `count` times. On everstep's loop, the disk
+    fills up while the checkpoint writer is halfway through a shard. If the target is a node, that
+    happens in the next save to its local disk."""
     DISK_SLOW = "disk_slow"
-    """The checkpoint writer pauses halfway through a shard, for the required argument `seconds`.
-    Megatron's loop rejects this kind."""
+    """The disk stalls for the required argument `seconds`. On Megatron's loop, the target is the
+    component `checkpoints` or `journal`, and with `count`, that many files each take so long to
+    open. On everstep's loop, the checkpoint writer pauses halfway through a shard."""
+    DISK_UNREADABLE = "disk_unreadable"
+    """Reads of the component `checkpoints` fail with an I/O error for `seconds`, or `count` times.
+    The files stay intact. Only Megatron's loop has this kind."""
     TORN_FILE = "torn_file"
     """A file of a complete checkpoint is truncated. The target is the checkpoint writer. Choose the
     file with `file: manifest.json` or with `tensor: master.embedding.word_embeddings.weight`.
@@ -259,10 +264,11 @@ class SampleTarget:
 
 
 class Component(StrEnum):
-    """A process of the runtime that a fault can target.
+    """A part of the runtime that a fault can target.
 
     CONTROLLER, AGENT and STORE are separate processes only in a run with etcd. WRITER is the first
     worker's checkpoint writer, which also writes the manifests. JOB means all processes at once.
+    CHECKPOINTS are the files under Megatron's --save, and JOURNAL includes steps.jsonl.
     """
 
     CONTROLLER = "controller"
@@ -270,11 +276,13 @@ class Component(StrEnum):
     STORE = "store"
     WRITER = "writer"
     JOB = "job"
+    CHECKPOINTS = "checkpoints"
+    JOURNAL = "journal"
 
 
 @validated(frozen=True, slots=True, config=NO_OTHERS)
 class ComponentTarget:
-    """A fault's target that is a process of the runtime. For an agent, `node` says which one."""
+    """A fault's target that is a part of the runtime. For an agent, `node` says which one."""
 
     component: Annotated[Component, or_explain(f"must be one of {', '.join(Component)}")]
     node: Whole | None = None
@@ -355,6 +363,12 @@ class Fault:
         return self.target == ComponentTarget(Component.WRITER)
 
     @property
+    def targets_storage(self) -> bool:
+        """Whether the fault targets files, in whichever process opens them."""
+        storage = Component.CHECKPOINTS, Component.JOURNAL
+        return isinstance(self.target, ComponentTarget) and self.target.component in storage
+
+    @property
     def fills_local_disk(self) -> bool:
         """Whether the fault fills a node's local disk in the next save to it."""
         return self.kind is FaultInjection.DISK_FULL and isinstance(self.target, NodeTarget)
@@ -380,7 +394,8 @@ class Fault:
         """Whether the fault makes the targeted worker fail."""
         harmless = self.kind in HARMLESS or isinstance(self.target, SampleTarget)
         once = self.kind in (*NUMERICAL_FAULTS, FaultInjection.BITFLIP) and not self.is_persistent
-        return not (harmless or once or self.targets_writer or self.is_of_hardware)
+        of_files = self.targets_writer or self.targets_storage
+        return not (harmless or once or of_files or self.is_of_hardware)
 
     @property
     def may_hold_device(self) -> bool:
@@ -409,8 +424,8 @@ class Fault:
 
 
 def fires_once(fault: Fault) -> bool:
-    """Return whether the injected fault targets a single worker or the checkpoint writer."""
-    return isinstance(fault.target, SlotTarget) or fault.targets_writer
+    """Return whether the injected fault targets one worker, the writer or the storage."""
+    return isinstance(fault.target, SlotTarget) or fault.targets_writer or fault.targets_storage
 
 
 def without_fired(faults: Iterable[Fault], fired: Collection[int]) -> list[Fault]:

@@ -64,7 +64,10 @@ def launcher_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
     return tuple(
         fault
         for fault in faults
-        if (isinstance(fault.target, ComponentTarget) and not fault.targets_writer)
+        if (
+            isinstance(fault.target, ComponentTarget)
+            and not (fault.targets_writer or fault.targets_storage)
+        )
         or fault.kind is FaultInjection.PARTITION
     )
 

@@ -9,11 +9,13 @@ from pathlib import Path
 
 from everstep.elastic.faults.injection import injected, take
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.launch import requests
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of
 from everstep.elastic.protocol.messages import HandedIn, HealRequested, NewFault
 from everstep.elastic.run_files.threads import Threads
+from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.port import Store
 
 LOOK_SECONDS = 0.5
@@ -24,7 +26,7 @@ async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> Asyn
     """Forward injected faults and user requests from the run directory to the store.
 
     Forwarding runs during the `with` block, but only while this process is the job's leader, which
-    the function `leads` reports.
+    the function `leads` reports. Injected storage faults apply to this process in either case.
     """
 
     def look() -> tuple[list[NewFault], list[tuple[Path, HandedIn]]]:
@@ -43,11 +45,18 @@ async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> Asyn
                 await store.put(key_of(run.job, request), encode(request))
                 await loop.run_in_executor(Threads(), requests.remove, path)
 
-    relaying = asyncio.create_task(relay())
+    async def follow_storage_faults() -> None:
+        clock = await join_clock(store, run.job)
+        storage = StorageFaults(run.run_dir, run.checkpoint.location, clock.now)
+        await asyncio.get_running_loop().run_in_executor(Threads(), storage.start, run.faults)
+        await pass_injected(store, run.job, storage.expect)
+
+    tasks = asyncio.create_task(relay()), asyncio.create_task(follow_storage_faults())
     try:
         yield
     finally:
-        relaying.cancel()
+        for task in tasks:
+            task.cancel()
 
 
 async def pass_injected(store: Store, job: str, add: Callable[[Fault], None]) -> None:

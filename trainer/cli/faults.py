@@ -53,7 +53,7 @@ def inject(
         str | None,
         typer.Option(
             help="Target a component: controller, agent (with --node), store, writer (of "
-            "checkpoints) or job (all processes)."
+            "checkpoints), job (all processes), checkpoints (the files under --save) or journal."
         ),
     ] = None,
     phase: Annotated[
@@ -91,9 +91,9 @@ def inject(
     command lists the valid ones.
 
     `everstep inject runs/mine heal` returns the GPUs that injected faults have removed or slowed,
-    and waits until they have workers again. It also restarts killed agents and ends network
-    partitions. With `--slot` or `--node`, it heals only the faults of that slot or node. A fault of
-    a whole node is healed as a whole.
+    and waits until they have workers again. It also restarts killed agents, and ends network
+    partitions and storage faults. With `--slot` or `--node`, it heals only the faults of that slot
+    or node. A fault of a whole node is healed as a whole.
 
     The exit code is 0 if the job accepted the fault or the GPUs are back, 2 if the command was
     refused, and 6 if a healed GPU got no worker in time.
@@ -141,8 +141,8 @@ def chaos(
         str,
         typer.Option(
             help="A comma-separated list of fault kinds, or of the groups processes, devices, "
-            "nodes and everything. Besides the kinds of a faults file, node, agent and controller "
-            "kill that component, and store stops the store."
+            "nodes, storage and everything. Besides the kinds of a faults file, node, agent and "
+            "controller kill that component, store stops the store, and journal stalls the journal."
         ),
     ] = "processes",
     mtbf: Annotated[

@@ -23,6 +23,7 @@ from everstep.elastic.faults.schema import (
     FaultPhase,
     SaveMoment,
 )
+from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.protocol.messages import FaultFired, FaultFiredNotice, HealRequested, NewFault
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.ntp.comm.work_clock import cycles_per_millisecond
@@ -41,10 +42,14 @@ class RankFaults:
         self._lasting = list(assignment.lasting_faults)
         self._step = assignment.plan.resume_step
         self._cycles = self._added_milliseconds = 0.0
+        save = assignment.config.checkpoint.location
+        self._storage = StorageFaults(assignment.logs.parent, save, self._now)
+        self._storage.start(assignment.faults)
 
     def receive(self, message: Received) -> None:
         """Handle a message from the node's agent. This runs in the connection's thread."""
         if isinstance(message, NewFault) and (fault := injected(message)) is not None:
+            self._storage.expect(fault)
             self._hook.add(fault)
         elif isinstance(message, FaultFiredNotice):
             self._hook.forget([message.fault])
@@ -69,8 +74,13 @@ class RankFaults:
     ) -> None:
         """Fire the injected fault that is scheduled for this phase of the step, if there is one."""
         self._step = step
-        if not self._hook.is_empty:
-            self._hook.fire(self._assignment.place, step, phase, self._now(), moment, run)
+        if self._hook.is_empty:
+            return
+        if moment is SaveMoment.STAGING:
+            for fault in self._hook.take_for_storage(step, phase, self._now()):
+                if self._storage.fire(fault):
+                    self._announce(fault, step, phase)
+        self._hook.fire(self._assignment.place, step, phase, self._now(), moment, run)
 
     def slowed(self, step: int, work: Callable[[], Any]) -> Any:
         """Run `work`, and then keep the GPU busy for the extra time that a slow GPU would need."""

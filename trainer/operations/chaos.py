@@ -22,7 +22,9 @@ from everstep.elastic.faults.campaign import (
     LEFT_OUT,
     NOT_ON_MEGATRON_LOOP,
     RECKLESS_WAIVES,
+    STORAGE,
     InjectedFault,
+    Kind,
     shuffled,
     tally,
 )
@@ -121,14 +123,15 @@ class Campaign:
 
     def _possible(self, job: RunningJob) -> list[str]:
         has = job.has() | (RECKLESS_WAIVES if self.is_reckless else frozenset())
+        kinds = _kinds(job)
         for name in self.names:
             lacks = (
-                (LACKS[need] for need in KINDS[name].needs if need not in has)
-                if name in KINDS
-                else ()
+                [LACKS[need] for need in kinds[name].needs if need not in has]
+                if name in kinds
+                else [LEFT_OUT[name]]
             )
             of_loop = NOT_ON_MEGATRON_LOOP.get(name) if job.config.on_megatron_loop else None
-            if why := of_loop or next(iter(lacks), LEFT_OUT.get(name)):
+            if why := of_loop or next(iter(lacks), None):
                 self.left_out[name] = why
         if possible := [name for name in self.names if name not in self.left_out]:
             return possible
@@ -213,6 +216,10 @@ class Campaign:
         }
 
 
+def _kinds(job: RunningJob) -> dict[str, Kind]:
+    return KINDS | STORAGE if job.config.on_megatron_loop else KINDS
+
+
 def _step_seconds(job: RunningJob) -> float:
     """Return the job's usual step time with all GPUs, or else its latest step time."""
     stats = job.stats
@@ -227,7 +234,7 @@ def _patience(job: RunningJob) -> float:
 
 def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], frozenset[str]]:
     """Draw a random fault. Return it as an entry of a faults file, with the devices it targets."""
-    kind, parallel = KINDS[name], job.config.parallel
+    kind, parallel = _kinds(job)[name], job.config.parallel
     sizes = parallel.most_replicas, parallel.pipeline, parallel.tensor
     position = Coordinate(*map(rng.randrange, sizes))
     while not job.stats.members.get(str(position)):
@@ -253,6 +260,8 @@ def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], fro
         # A stage may have no experts.
         phases += ["dispatch"] * (parallel.shares_experts and parallel.pipeline == 1)
         entry["phase"] = rng.choice(phases + ["keys"] * (parallel.context > 1))
+    if kind.target == "checkpoints":
+        entry["phase"] = "checkpoint"
     if name == "bitflip" and (every := job.config.sdc.every_steps):
         # Fire in a step that compares replicas, or the error would spread through the gradients.
         soon = job.step + 3 + math.ceil(3.0 / _step_seconds(job))

@@ -1,4 +1,4 @@
-"""``everstep inject RUN_DIR heal``, which ends the injected faults that still affect GPUs."""
+"""``everstep inject RUN_DIR heal``, which ends the injected faults that affect GPUs or storage."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ import typer
 from everstep.elastic.faults.faults_file import load_faults
 from everstep.elastic.faults.injection import FOLDER
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.protocol.journal.failures import FaultHealedEntry, FaultInjectedEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.messages import FIRST_INJECTED, HealRequested
 from everstep.elastic.run_files.lines import read_journal
+from everstep.elastic.store.job_clock import HostClocks
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.operations.running_job import PROGRESS_SECONDS, RunningJob
@@ -53,8 +55,21 @@ def heal(run_dir: Path, target: Mapping[str, int]) -> ExitCode:
 
     Raises ValueError if there are no such faults, and OSError.
     """
-    job = RunningJob(run_dir)
+    # Storage faults outlive the job, so they can be healed while it is down.
+    storage = {} if target else StorageFaults(run_dir, None, HostClocks("").wall).heal()
+    for number, what in storage.items():
+        typer.echo(f"Healed fault {number} ({what}).")
+    try:
+        job = RunningJob(run_dir)
+        for number in storage:
+            job.request(HealRequested(number))
+    except ValueError:
+        if storage:
+            return ExitCode.COMPLETED
+        raise
     held = _held(job)
+    if storage and not held:
+        return ExitCode.COMPLETED
     chosen = {number: fired for number, fired in held.items() if fired.is_at(target)}
     if not chosen:
         others = ", ".join(sorted(name for fired in held.values() for name in fired.names))

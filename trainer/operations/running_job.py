@@ -91,6 +91,7 @@ class RunningJob:
             "majority": copies > 2 and config.sdc.every_steps,
             "tensor": config.parallel.tensor > 1,
             "reruns": config.rerun.mode == "validate_results",
+            "saves": config.checkpoint.is_on,
             "scratch": config.checkpoint.local.directory,
             "processes": is_launched,
             "store": has_store,
