@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing
@@ -16,6 +17,7 @@ import pytest
 from builders import job_clock, job_shape, step_done
 from clusters import start
 
+from everstep.elastic.agent import agent, snapshot_keeper
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.events import Departure, ForkServerEnded, Notice
 from everstep.elastic.agent.processes import NodeSpec, WorkerSpec
@@ -52,6 +54,7 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import publication
 from everstep.elastic.protocol.snapshots import SnapshotId, SnapshotPlan
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.snapshots import files
 from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.files import newest_on_disk
 from everstep.elastic.store.memory import MemoryStore
@@ -468,7 +471,7 @@ def test_a_new_worker_begins_with_a_whole_plan(tmp_path: Path) -> None:
     with_node(tmp_path, story)
 
 
-def test_snapshots_are_reported_and_fenced_with_the_answers_and_end_with_the_life(
+def test_snapshots_are_fenced_when_reported_and_outlive_the_registration(
     tmp_path: Path,
 ) -> None:
     async def story(node: Node) -> None:
@@ -507,9 +510,51 @@ def test_snapshots_are_reported_and_fenced_with_the_answers_and_end_with_the_lif
         assert newest_on_disk(str(tmp_path)) == restore
 
         await node.store.delete(key)
-        assert await node.written(lambda m: isinstance(m, NodeReport)) == NodeReport(2, 0, ())
+        report = await node.written(lambda m: isinstance(m, NodeReport))
+        assert [held.snapshot for held in report.snapshots] == [restore]
 
     with_node(tmp_path, story, has_snapshots=True, rack="r1")
+
+
+@pytest.mark.parametrize("ending", ["no leader", "no store", "drain timeout", "leader's bug"])
+def test_an_agent_saves_its_snapshots_before_it_exits_and_retries_a_failed_write(
+    tmp_path, monkeypatch, ending
+):
+    write_shard, errors = files.write_shard, [OSError(errno.EIO, "Input/output error")]
+
+    def fail_once(*given):
+        if errors:
+            raise errors.pop()
+        write_shard(*given)
+
+    monkeypatch.setattr(files, "write_shard", fail_once)
+    monkeypatch.setattr(snapshot_keeper, "FIRST_PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(agent, "LEADER_SECONDS", 0.05 if ending.startswith("no") else 600)
+    health = HealthConfig(drain_timeout_seconds=0.05 if ending == "drain timeout" else 600)
+
+    async def story():
+        node = Node(tmp_path, health, has_snapshots=True, save=str(tmp_path), save_seconds=60)
+        serving = asyncio.create_task(node.agent.run())
+        record = await node.written(lambda m: isinstance(m, AgentRecord) and len(m.ready) == 2)
+        plan = SnapshotPlan(servers={0: record.snapshots}, buddies={})
+        token = node.spawner.workers[node.devices[0]].spec.token
+        with closing(SnapshotWriter(plan, 0, token, 1, 0, 1)) as writer:
+            for step in (0, 1):
+                writer.memory(step, 8)
+                writer.finalize(step, step, b"")
+        if ending == "no store":
+            is_rejoining = asyncio.Event()
+            node.store.get = lambda _: is_rejoining.set() or asyncio.Future()
+            await node.store.delete(agent_key("job", 0))
+            await is_rejoining.wait()
+        if ending == "leader's bug":
+            await node.command(Stop("KeyError", "failed"))
+        else:
+            node.agent.drain()
+        await asyncio.wait_for(serving, TIMEOUT_SECONDS)
+
+    asyncio.run(story())
+    assert sorted(held.snapshot for held in files.shards_on_disk(str(tmp_path))) == [(1, 0), (1, 1)]
 
 
 def test_a_job_on_eversteps_own_loop_has_no_port_for_snapshots(tmp_path: Path) -> None:

@@ -464,7 +464,9 @@ def test_an_invalid_request_ends_its_connection_and_is_counted(nodes: Nodes, sen
 
 
 def write(nodes: Nodes, node: int, save: Path, snapshot: SnapshotId, *writers: int) -> Any:
-    nodes.servers[node].write(WriteSnapshot(snapshot, writers, snapshot.folder_in(str(save))))
+    nodes.servers[node].write(
+        WriteSnapshot(snapshot, writers, snapshot.folder_in(str(save))), nodes.notices.put
+    )
     return nodes.notice()
 
 

@@ -373,15 +373,18 @@ def test_the_workers_that_are_replaced_go_on_without_one_that_is_not(gives_up: b
     assert stage.plan.rolls_back
 
 
-def test_a_recovery_does_not_take_the_time_that_a_drain_leaves_for_the_checkpoint() -> None:
+def test_the_wait_for_a_replacement_counts_from_the_start_of_the_drain() -> None:
     checkpoints = CheckpointConfig(every_seconds=1000)
-    stage = Stage(job_shape(tensor=1, replicas=1), limits(drain_timeout_seconds=20), 0, checkpoints)
+    stage = Stage(job_shape(tensor=1, replicas=1), limits(drain_timeout_seconds=20), 1, checkpoints)
     stage.ready(0)
     stage.found()
-    stage.record(0, tuple(stage.placed), stage.placed[0].life, draining=True)
-    stage.wait(8.0)
-    assert stage.controller.phase is Phase.REBUILDING
     stage.phases(RecoveryPhase.REBUILD, RecoveryPhase.RESHARD, RecoveryPhase.RESUME)
+    stage.wait(20.0)
+    # A new leader first sees this record eight seconds into the drain.
+    (member,) = stage.placed
+    record = 0, member.life, (member.device,), (member,), "node0:7"
+    stage.handle(AgentRecord(*record, draining=True, drains_since=stage.now - 8.0))
+    stage.starts_others(1)
 
     def last_saves() -> int:
         sent = (each.message for each in stage.outcomes if isinstance(each, Send))
