@@ -41,6 +41,7 @@ from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
 from everstep.elastic.agent.spawn import ServerEvent, Spawner
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import Fault, fires_once
+from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.protocol.keys import (
     agent_key,
     decode,
@@ -115,6 +116,7 @@ class Agent:
         self._make_disk = make_disk
         self._make_hardware = make_hardware
         self._make_snapshots = make_snapshots
+        _storage_faults(spec).start(spec.faults)
         self._asked_to_leave = asyncio.Event()
         self._must_exit, self._leader_is_alive = asyncio.Event(), asyncio.Event()
         self._snapshots: SnapshotKeeper | None = None
@@ -385,6 +387,7 @@ class _Life:
         self._has_new_faults = True
         self._processes.faults.append(fault)
         self._hardware.add_fault(fault)
+        _storage_faults(self._spec).expect(fault)
         self.deliver(events.FaultAdded(_injected(fault), order, fault.at_step is not None))
 
     def _hear_of_server(self, event: ServerEvent) -> None:
@@ -481,6 +484,10 @@ class _Life:
         except Exception as error:
             if not self._end.done():
                 self._end.set_exception(error)
+
+
+def _storage_faults(spec: NodeSpec) -> StorageFaults:
+    return StorageFaults(spec.logs.parent, spec.save, spec.clock.now)
 
 
 def _injected(fault: Fault) -> InjectedFault:

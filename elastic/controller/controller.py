@@ -455,7 +455,7 @@ class Controller:
         if not result and job.plans and not job.quiescence.awaited:
             # Planning had to wait for workers or for the list of checkpoints.
             return job.plan_if_quiesced(now)
-        if not result and job.awaits_storage:
+        if not result and job.looks_for_snapshots:
             return job.plan_now(now)
         if self._profiles.blocks_any(job.quiescence.awaited, now):
             job.quiescence.extend(now, job.quiescence.timeout_seconds)

@@ -180,7 +180,7 @@ class Job:
         return True
 
     @property
-    def awaits_storage(self) -> bool:
+    def looks_for_snapshots(self) -> bool:
         """Whether the job's first plan is due, and waits only for a look at the disk."""
         return False
 

@@ -127,7 +127,7 @@ class MegatronJob(Job):
         return self._states.takes_snapshots or self.saves.is_on
 
     @property
-    def awaits_storage(self) -> bool:
+    def looks_for_snapshots(self) -> bool:
         """Whether the job's first plan is due, and waits only for a look at the disk."""
         return not self.plans and self.search.is_waiting
 
