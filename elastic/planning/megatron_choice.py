@@ -61,6 +61,11 @@ class MegatronChoice(Choice):
     guests: tuple[Guest, ...]
     throughput: float
 
+    @property
+    def gpus(self) -> int:
+        """The number of GPUs that get a rank."""
+        return sum(map(len, self.placement.rows.values()))
+
 
 @dataclass(frozen=True, slots=True)
 class _Option:
@@ -84,9 +89,28 @@ def choose_replicas(
     `before` is the placement of the latest plan, if there is one. A nonempty `refused` forbids
     reduced-TP replicas and gives the reason.
     """
-    rules = rules_of(shape)
-    if rules.modules:
+    if rules_of(shape).modules:
         return _choose_modules(shape, workers, preferred)
+    choice = _choose_from(shape, before, workers, preferred, refused)
+    # Which guests are found depends on where the search starts. A better choice that shows only
+    # from the new placement would restart all ranks a second time, so it is taken now.
+    while isinstance(choice, MegatronChoice) and rules_of(shape).guests and not refused:
+        rows = choice.placement.rows
+        if choice.gpus in (shape.workers, len(workers)) or rows == before:
+            break
+        again = _choose_from(shape, rows, workers, preferred, refused)
+        present = choice.gpus, choice.throughput, bool(choice.guests)
+        if isinstance(again, NoPlan) or not _gains_enough(shape, again, *present):
+            break
+        before, choice = rows, again
+    return choice
+
+
+def _choose_from(
+    shape: JobShape, before: Mapping[int, Row], workers: Workers, preferred: Devices, refused: str
+) -> MegatronChoice | NoPlan:
+    """Return the best of the choices that keep most ranks where they were `before`."""
+    rules = rules_of(shape)
     why_no_guests = rules.why_no_guests or refused
     has_guests = rules.guests is not None and not why_no_guests
     regrouping = Regrouping(shape, before, workers, preferred, intact_first=has_guests)
@@ -128,14 +152,22 @@ def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -
     if rules_of(shape).modules:
         preference = partial(module_choice.preference, shape)
         return preference(choice.placement.rows) > preference(present.rows)
-    if rules_of(shape).keeps_every_guest and (choice.guests or present.guests):
-        return sum(map(len, choice.placement.rows.values())) > len(present.placement)
     # The speed of guests may have been calibrated since the plan was made.
-    gain = choice.throughput - running_step(shape, present).throughput
+    throughput = running_step(shape, present).throughput
+    return _gains_enough(shape, choice, len(present.placement), throughput, bool(present.guests))
+
+
+def _gains_enough(
+    shape: JobShape, choice: MegatronChoice, gpus: int, throughput: float, has_guests: bool
+) -> bool:
+    """Return whether `choice` is clearly better than a placement with these properties."""
+    if rules_of(shape).keeps_every_guest and (choice.guests or has_guests):
+        return choice.gpus > gpus
+    gain = choice.throughput - throughput
     if choice.guests:
         return gain > shape.rules.least_gain / shape.replicas
     # The throughput of a job without guests depends on no estimate.
-    return gain > 0 or (gain == 0 and bool(present.guests))
+    return gain > 0 or (gain == 0 and has_guests)
 
 
 def _choose_modules(

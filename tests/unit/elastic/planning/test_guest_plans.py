@@ -209,3 +209,12 @@ def test_a_context_parallel_group_keeps_its_replicas_at_a_lower_degree():
 def test_an_intact_group_is_split_if_what_is_left_of_another_is_too_small_for_a_guest():
     plan = Cluster(with_guests(guests=GuestRules((3, 4)), batch=96)).plan(0, 1)
     assert sizes(plan) == [(1, 3), (1, 3)]
+
+
+def test_a_plan_is_final_even_if_moving_a_tp_group_reveals_better_guests():
+    rules = {"replicas_together": 2, "guests": GuestRules((2, 3))}
+    shape = replace(shape_of(3, 1, 6, batch=12, across_nodes=False, **rules), micro_batch_size=2)
+    cluster, lost = Cluster(shape, per_node=6), (0, 1, 2, 6)
+    plan = cluster.plan(*lost)
+    assert newcomers(shape, cluster.situation(*lost), plan) == ()
+    assert len(plan.guests) == 2 and cluster.plan(*lost).placement == plan.placement
