@@ -8,11 +8,12 @@ import gc
 import os
 import re
 import threading
+import traceback
 from collections.abc import Iterator
 
 from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
 
-NO_MEMORY = re.compile(r"MemoryError|can't allocate memory")
+NO_MEMORY = re.compile(r"MemoryError|can't allocate memory|Cuda failure.*out of memory")
 UNKNOWN_GROUP = "is not initialized in the world group map"
 """Part of a torch error that would hide the real one. When a collective raises, torch tries to log
 its group, which fails for groups that `new_group` did not create."""
@@ -22,8 +23,9 @@ its group, which fails for groups that `new_group` did not create."""
 def recording_errors(spec: WorkerSpec) -> Iterator[None]:
     """Write any exception of the block to `spec.error_file`, in torch elastic's format.
 
-    If another thread raises, the process exits with code 1, because it might otherwise wait for
-    that thread forever. A crash in native code leaves the Python stacks in the log.
+    If one of everstep's threads raises, the process exits with code 1, because it might otherwise
+    wait for that thread forever. Any other thread only prints its exception, as under torchrun. A
+    crash in native code leaves the Python stacks in the log.
     """
     os.environ["TORCHELASTIC_ERROR_FILE"] = str(spec.error_file)
     from torch.distributed.elastic.multiprocessing.errors import get_error_handler
@@ -41,19 +43,31 @@ def recording_errors(spec: WorkerSpec) -> Iterator[None]:
             handler.record_exception(error)
 
     def end(raised: threading.ExceptHookArgs) -> None:
-        if isinstance(raised.exc_value, Exception):
+        if not _is_own_thread(raised):
+            usual(raised)
+        elif isinstance(raised.exc_value, Exception):
             try:
                 threading.__excepthook__(raised)
                 record(raised.exc_value)
             finally:
                 os._exit(1)
 
-    threading.excepthook = end
+    usual, threading.excepthook = threading.excepthook, end
     try:
         yield
     except Exception as error:
         record(error)
         raise
+
+
+def _is_own_thread(raised: threading.ExceptHookArgs) -> bool:
+    """Return whether the thread that raised was started to run a function of everstep."""
+    frames = [frame for frame, _ in traceback.walk_tb(raised.exc_traceback)]
+    names = [(frame.f_globals.get("__name__", ""), frame.f_code.co_name) for frame in frames]
+    # Error trackers wrap `Thread.run` in frames of their own, and a subclass replaces it.
+    start = names.index(("threading", "run")) if ("threading", "run") in names else 0
+    modules = (module for module, _ in names[start:] if module != "threading")
+    return next(modules, "").startswith("everstep.")
 
 
 def _largest() -> str:
