@@ -10,6 +10,17 @@ from everstep.health.formatting import duration
 from everstep.health.heartbeat import Activity
 from everstep.health.policy import Deadline
 
+CRASH_SIGNALS = (signals.SIGABRT, signals.SIGSEGV, signals.SIGBUS, signals.SIGFPE, signals.SIGILL)
+"""The signals that a process brings on itself."""
+COMPUTATION = (
+    Activity.COMPUTING,
+    Activity.GRADIENT_SYNC,
+    Activity.VOTE,
+    Activity.OPTIMIZER,
+    Activity.VALIDATION,
+)
+"""The activities in which slow storage does not explain a hang."""
+
 
 @dataclass(frozen=True, slots=True)
 class ProcessExited:
@@ -22,7 +33,7 @@ class ProcessExited:
     last_words: str
     """The last line of the worker's log, or empty if there is none."""
     raised: str = ""
-    """The exception that ended the worker, from its error file."""
+    """The exception that ended the worker, from its error file or, after an abort, its log."""
     log: tuple[str, ...] = field(default=(), compare=False)
     """The log lines that show where the worker failed."""
 
@@ -118,8 +129,11 @@ def classify(signal: Signal, *, device_healthy: bool, now: float) -> FailureEven
         evidence=evidence,
     )
     if isinstance(signal, ProcessExited):
-        is_segfault = signal.status == -signals.SIGSEGV
-        return replace(failure, crash="segmentation fault" if is_segfault else signal.raised)
+        is_crash = signal.status > 0 or -signal.status in CRASH_SIGNALS
+        how = describe_exit(signal.status) if is_crash else ""
+        return replace(failure, crash=signal.raised or how)
+    if isinstance(signal, NoProgress) and signal.activity in COMPUTATION:
+        return replace(failure, crash=evidence)
     if not isinstance(signal, Fenced):
         return failure
     return replace(failure, scope=signal.scope, signals=signal.signals, same_as=signal.same_as)

@@ -35,11 +35,10 @@ from everstep.elastic.controller.events import (
     SnapshotsFound,
     Tick,
 )
-from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.everstep_job import EverstepJob
 from everstep.elastic.controller.megatron_job import MegatronJob
 from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
 from everstep.elastic.controller.profiles import Profiles
-from everstep.elastic.controller.same_error import ATTEMPTS
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.stage_updates import NO_STAGING, Staging
 from everstep.elastic.controller.start import await_first_agent, start_without_late_workers
@@ -119,7 +118,7 @@ class Controller:
         staging: Staging = NO_STAGING,
     ) -> None:
         self._recorded = recorded
-        self._job = (Job if shape.megatron is None else MegatronJob)(
+        self._job = (EverstepJob if shape.megatron is None else MegatronJob)(
             shape,
             devices,
             limits,
@@ -197,6 +196,7 @@ class Controller:
     def _take_over(self, event: TakeOver, now: float) -> list[Effect]:
         """Continue as the new leader from the job's state in the store."""
         result = self._updates.recall(event.recorded.update_requests, event.journaled)
+        self._job.failures.attempts.recall(event.recorded.failures, event.journaled)
         result += take_over(self._job, event, now)
         return result + self._draining.improve(now) if self.phase is Phase.RUNNING else result
 
@@ -247,14 +247,11 @@ class Controller:
         job.members.remove(member)
         job.quiescence.record_lost(member)
         result: list[Effect] = [job.failures.failure_entry(event)]
-        step = job.step_in_flight()
+        generation = max(job.plans, default=0)
         # An update may crash or run out of memory on any GPU, and the old command then returns.
-        is_trial = self._updates.is_on_trial(max(job.plans or [0]))
+        is_trial = self._updates.is_on_trial(generation)
         is_excused = is_trial and event.failure.severity is Severity.TRANSIENT
-        is_real = involved and job.plans and event.fault is None and not is_excused
-        if is_real and job.same_error.is_hopeless(event.failure, step, max(job.plans)):
-            reason = f"{ATTEMPTS} attempts of step {step} crashed with the same error"
-            return result + job.halt_for_crashes(reason, now)
+        is_excused |= job.failures.attempts.is_excused(event, generation, job.step_in_flight())
         if is_new and not is_excused:
             result += job.quarantine.record_failure(event.failure, now)
         if involved and job.plans:
@@ -284,6 +281,7 @@ class Controller:
     def _component_fault(self, event: ComponentFault, now: float) -> list[Effect]:
         """Record an injected fault."""
         self._job.failures.record_component_fault(event)
+        self._job.failures.attempts.record_other_cause()
         return [journal_entries.component_fault_entry(event)]
 
     def _node_alive(self, event: NodeAlive, now: float) -> list[Effect]:
@@ -356,6 +354,8 @@ class Controller:
                     result.append(ConnectionLostEntry(member=str(note.member), detail=note.detail))
                     is_building = job.phases.at_event is Phase.REBUILDING
                     job.suspect(note.member, now, note.detail if is_building else "")
+                    if isinstance(job, MegatronJob):
+                        job.record_lost_connection(note, now)
                 case FaultFired() | ForkServerLost() | DeviceNotice() if (
                     not job.failures.record_incident(note)
                 ):
@@ -369,6 +369,7 @@ class Controller:
                 case SignsDropped():
                     result.append(SignsDroppedEntry(node=note.node, count=note.count))
                 case FaultFired():
+                    job.failures.attempts.record_other_cause()
                     result.append(journal_entries.fault_entry(note))
                 case ForkServerLost():
                     result.append(journal_entries.fork_server_entry(note))
@@ -378,6 +379,7 @@ class Controller:
                     # A late report of an earlier generation.
                     continue
         job.stalls.record_stall(event.node, event.stall)
+        result += job.failures.attempts.judge_suspects(now)
         if isinstance(job, MegatronJob):
             return result
         # An update must be in the journal before a checkpoint of that update is finalized.

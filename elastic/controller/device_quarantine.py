@@ -10,12 +10,12 @@ store does not record when a GPU returned or when a node was lost.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.protocol.journal.failures import QuarantinedEntry, QuarantineOverEntry
 from everstep.elastic.protocol.messages import Failed
-from everstep.health.events import DeviceId, FailureEvent
+from everstep.health.events import DeviceId, FailureEvent, Severity
 from everstep.health.policy import QuarantineSettings
 from everstep.health.quarantine import Quarantine
 
@@ -26,6 +26,7 @@ class DeviceQuarantine:
     def __init__(self, settings: QuarantineSettings) -> None:
         self._quarantine = Quarantine(settings)
         self._journaled: frozenset[DeviceId] = frozenset()
+        self._excused: set[str] = set()
 
     def held(self, now: float) -> frozenset[DeviceId]:
         """Return the quarantined devices."""
@@ -33,8 +34,12 @@ class DeviceQuarantine:
 
     def record_failure(self, failure: FailureEvent, now: float) -> list[Effect]:
         """Record the failure of a device or its process, which may quarantine the device."""
-        device, quarantine = failure.device, self._quarantine
-        quarantine.failed(device, failure.severity, now)
+        return self.blame(failure.device, failure.severity, now)
+
+    def blame(self, device: DeviceId, severity: Severity, now: float) -> list[Effect]:
+        """Count one failure against a device, and return the journal entry of any quarantine."""
+        quarantine = self._quarantine
+        quarantine.failed(device, severity, now)
         if quarantine.allowed(device, now):
             return []
         self._journaled |= {device}
@@ -52,6 +57,10 @@ class DeviceQuarantine:
         """Record that a GPU has a ready worker process again after a failure."""
         self._quarantine.returned(device, now)
 
+    def excuse(self, failures: Iterable[FailureEvent]) -> None:
+        """Have `take_over` skip these failures, which the previous leader did not count."""
+        self._excused.update(failure.id for failure in failures)
+
     def take_over(
         self, failures: Sequence[Failed], is_ready: Callable[[DeviceId], bool], now: float
     ) -> None:
@@ -66,7 +75,8 @@ class DeviceQuarantine:
         for failed in in_order:
             # The clock of another host may be ahead.
             failure, at = failed.failure, min(failed.failure.at, now)
-            self._quarantine.failed(failure.device, failure.severity, at)
+            if failure.id not in self._excused:
+                self._quarantine.failed(failure.device, failure.severity, at)
             if failure.id != newest[failure.device] or is_ready(failure.device):
                 self._quarantine.returned(failure.device, at)
         self._journaled = self.held(now)

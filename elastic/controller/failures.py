@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from everstep.elastic.controller.attempts import Attempts
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.journal_entries import describe_first, failure_entry
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -31,6 +32,7 @@ class Failures:
 
     def __init__(self, job: Job) -> None:
         self._job = job
+        self.attempts = Attempts(job)
         self._incidents: set[Incident] = set()
         # By node and the life number of the agent into which the fault was injected.
         self._agent_faults: dict[tuple[int, int | None], ComponentFault] = {}
@@ -73,11 +75,13 @@ class Failures:
         return effects
 
     def failure_entry(self, failed: Failed | DeviceNotice) -> JournalEntry:
-        """Return the journal entry for a newly reported failure of a worker or a GPU."""
+        """Record a new failure of a worker or a GPU, and return its journal entry."""
         job = self._job
         placed = failed.member in job.involved() or not job.plans
         if isinstance(failed, DeviceNotice):
             placed = False
+        elif placed:
+            self.attempts.record_failure(failed)
         if placed and self._first_failure is None:
             self._first_failure = failed.failure
         return failure_entry(

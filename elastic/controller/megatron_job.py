@@ -17,6 +17,8 @@ Such a job has the same phases as any `Job`, with these differences:
 - **Guests are disabled** until the job's next start (`guest_refusal`) if a rank rejects them, after
   `GUEST_ATTEMPTS` plans in a row without a committed step, or before the job would halt for a
   repeated error. No GPU is blamed, and replicas that lost a GPU are then dropped.
+- **A layout that runs out of memory** is not used again until the job's next start, and neither
+  is a smaller one. Other errors that repeat halt the job (`attempts`, `script_errors`).
 - **The command may change** while the job runs (`updates`).
 - **The script ends the job** (`megatron_ending`).
 """
@@ -40,6 +42,7 @@ from everstep.elastic.controller.megatron_ending import MegatronEnding
 from everstep.elastic.controller.megatron_saves import CorruptSteps, MegatronSaves
 from everstep.elastic.controller.megatron_states import MegatronStates
 from everstep.elastic.controller.replacements import Replacements
+from everstep.elastic.controller.same_error import ErrorKind
 from everstep.elastic.controller.script_errors import ScriptErrors
 from everstep.elastic.controller.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.terminations import Terminations
@@ -63,6 +66,7 @@ from everstep.elastic.protocol.journal.recovery import WaitingForDevicesEntry
 from everstep.elastic.protocol.journal.training import StepsCorruptEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
+    ConnectionLost,
     Fence,
     GuestsRefused,
     PhaseDone,
@@ -80,7 +84,7 @@ from everstep.elastic.protocol.plan import NoPlan, PendingRerun, Plan
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import FaultKind
-from everstep.health.formatting import duration
+from everstep.health.formatting import counted, duration
 from everstep.health.hangs import Cause
 
 GUEST_ATTEMPTS = 3
@@ -160,6 +164,8 @@ class MegatronJob(Job):
             case ScriptRaised():
                 if is_current and self._restart_for is None:
                     self._restart_for = f"{note.member.device} raised {note.error}"
+                    if not self.is_announced:
+                        self.failures.attempts.record_other_cause()
                 return self._errors.record(note)
             case SnapshotInterval():
                 return self._states.record_interval(note)
@@ -169,6 +175,14 @@ class MegatronJob(Job):
             case SnapshotWritten():
                 self._states.writes.record(note)
         return []
+
+    def record_lost_connection(self, lost: ConnectionLost, now: float) -> None:
+        """Record an error of NCCL or gloo, which counts if the ranks could connect at their start.
+
+        Otherwise the network may be down for a while, and the job keeps trying.
+        """
+        if self.ran == lost.generation:
+            self.failures.attempts.record_error(ErrorKind.CONNECTION, lost.detail, now, lost.member)
 
     def _fail_trial(self, reason: str, traceback: str = "") -> None:
         """Record that the ranks failed with a new command from `everstep update`, which reverts it.
@@ -253,6 +267,7 @@ class MegatronJob(Job):
         if any(entry.generation >= min(self.plans) for entry in journaled.of(NoSnapshotsEntry)):
             self._states.takes_snapshots = False
         self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
+        self._require_memory()
         result = self._refusal.recall(self.plans, statuses, journaled)
         for status in statuses:
             if RecoveryPhase.RESHARD in status.phases and not self._is_guest(status.member):
@@ -317,10 +332,14 @@ class MegatronJob(Job):
         """
         hang, generation = self.stalls.hang, self.generation
         result = super().break_stall(awaited, now)
-        if hang is None or hang.cause is not Cause.STUCK or self.generation == generation:
+        if self.generation == generation:
             return result
+        named = [rank.device for rank in hang.named] if hang and hang.cause is Cause.STUCK else []
+        if self.ran == generation and self.stalls.is_in_step:
+            error = str(hang or "all ranks wait for each other")
+            self.failures.attempts.record_error(ErrorKind.HANG, error, now, devices=named)
         workers = self.members.workers()
-        stuck = (workers[rank.device] for rank in hang.named if rank.device in workers)
+        stuck = (workers[device] for device in named if device in workers)
         fences = [
             Send(Fence(member, FaultKind.HANG, str(hang), is_certain=True)) for member in stuck
         ]
@@ -329,7 +348,7 @@ class MegatronJob(Job):
     # Plans.
 
     def situation(self, now: float) -> Situation:
-        situation, plan = super().situation(now), self.plan
+        situation, plan = self.failures.attempts.avoiding(super().situation(now)), self.plan
         pending_rerun = plan.pending_rerun if plan and self._pending_rerun_is_open else None
         under_test = (
             {member.device for member in pending_rerun.suspects}
@@ -376,7 +395,7 @@ class MegatronJob(Job):
         """Make the next plan once all workers have stopped and all agents have reported."""
         if not self.plans:
             return super().plan_if_quiesced(now)
-        if self.quiescence.awaited or self._awaits_agents(now):
+        if self.quiescence.awaited or self._awaits_agents(now) or self.awaits_storage(now):
             return []
         return self.plan_now(now)
 
@@ -409,12 +428,15 @@ class MegatronJob(Job):
         result += self.updates.record_commit(state.step)
         result += self._judge_errors(state, now) + self._judge_recoveries()
         self.updates.prepare_plan()
+        result += self._judge_attempt(state)
         self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
         if self.ending is not None and (last := self._end.without_ranks(state, now)) is not None:
             return result + last
         is_leaving = self._terminations.hold_all_copies(state.holders)
         if is_leaving and (order := self._states.write(state, now)):
             return result + order
+        if self.ending is not None and self._save_fails_again:
+            return result + self._end.by_writing(state, self.failures.attempts.describe(), now)
         restart, situation = self._restart(state), self.situation(now)
         if self.ending is None:
             situation = self._terminations.without_them(situation)
@@ -423,11 +445,21 @@ class MegatronJob(Job):
             result += self._states.write(state, now)
         if (waits := self._replacements.wait(situation, restart, plan, now)) is not None:
             return result + waits
+        if isinstance(plan, Plan) and not self.ending and self.failures.attempts.is_hopeless(plan):
+            self._end.begin("halted", self.failures.attempts.describe())
+            self.failures.attempts.acquit()
+            return result + self.plan_now(now)
         if isinstance(plan, Plan):
             return result + self._end.store(now) + self._publish(plan, now)
         if self.ending is not None:
             return result + self._end.by_writing(state, plan.reason, now)
         return result + self._await_devices(state, plan.reason, now)
+
+    @property
+    def _save_fails_again(self) -> bool:
+        """Whether the ranks that were only to save a checkpoint had an error that repeats."""
+        snapshots = self.plan.snapshots if self.plan else None
+        return bool(snapshots and snapshots.saves_first and self.failures.attempts.repeated)
 
     def _plan_with(self, shape: JobShape, now: float) -> Plan | NoPlan:
         if not self.survives_a_pause:
@@ -457,6 +489,7 @@ class MegatronJob(Job):
         self._states.committed_before = committed
         self._restart_for = self._states.rollback = None
         self._replacements = Replacements(self)
+        self.failures.attempts.begin()
         self.watch_stalls()
         return result
 
@@ -485,6 +518,36 @@ class MegatronJob(Job):
             self._end.begin("halted", str(error))
             break
         return []
+
+    def _judge_attempt(self, state: State) -> list[Effect]:
+        """Rule out the latest plan's layout, if it may be the cause of an error that repeats."""
+        attempts = self.failures.attempts
+        result = attempts.close(max(state.step, self.committed) + 1)
+        if attempts.repeated and all(attempt.had_guests for attempt in attempts.repeated):
+            result += self._refuse_guests(f"while the job had guests, {attempts.describe()}")
+            attempts.acquit()
+        elif attempts.repeated and all(
+            attempt.kind == ErrorKind.MEMORY and attempt.missing_gpus
+            for attempt in attempts.repeated
+        ):
+            if self._has_guests:
+                result += self._refuse_guests(attempts.describe())
+            attempts.acquit()
+        self._require_memory()
+        return result
+
+    def _require_memory(self) -> None:
+        """Keep the job larger than every layout that ran out of memory.
+
+        With fewer replicas still, each GPU would hold at least as much.
+        """
+        shape, rules = self.shape, rules_of(self.shape)
+        for unfit in self.failures.attempts.unfit():
+            replicas = unfit.gpus // (shape.tensor * shape.stages)
+            if replicas >= rules.fewest_replicas:
+                why = f"it ran out of memory on {counted(unfit.gpus, 'GPU')} ({unfit.error})"
+                rules = dataclasses.replace(rules, fewest_replicas=replicas + 1, why_not_fewer=why)
+                self.shape = dataclasses.replace(shape, megatron=rules)
 
     def _judge_recoveries(self) -> list[Effect]:
         """Disable reduced TP if several restarts in a row with it have committed no step.
@@ -537,16 +600,6 @@ class MegatronJob(Job):
     def halt(self, reason: str, now: float) -> list[Effect]:
         """End a job that cannot continue, after saving its committed steps."""
         return self._end.halt(reason, now)
-
-    def halt_for_crashes(self, reason: str, now: float) -> list[Effect]:
-        """End the job because a step always crashes.
-
-        If the job has reduced-TP replicas, it first tries the step again without them.
-        """
-        if not self.plans[max(self.plans)].guests:
-            return super().halt_for_crashes(reason, now)
-        entries = self._refuse_guests(f"{reason} while the job had guests")
-        return entries + self.announce(reason, True, now)
 
     def _exhausted(self, cause: str, urgent: bool) -> str | None:
         """Count a recovery, and return the reason to halt if it exceeds a limit.

@@ -1,52 +1,95 @@
-"""The detection of a crash that follows a step from GPU to GPU, and so is a bug in the job.
+"""The comparison of a job's failed attempts, which finds errors that repeat. This module is pure.
 
-This module is pure. It covers errors that end a worker process, such as an exception in a layer, a
-device-side assert or a segmentation fault. Workers survive an exception in a data set, a loss
-function or a callback (`trainer.rerun.user_errors`). Errors that differ only in numbers, such as
-GPU indices, count as the same error.
+An *attempt* is the run of one plan. Errors that differ only in numbers, such as GPU indices, count
+as the same error. `elastic.controller.attempts` decides what follows from a repeated one.
 """
 
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from enum import StrEnum
 
-from everstep.health.events import DeviceId, FailureEvent, Severity
+from everstep.elastic.protocol.journal.failures import AttemptFailedEntry
+from everstep.elastic.protocol.messages import Failed
+from everstep.health.events import DeviceId, FaultKind, Severity
 
-ATTEMPTS = 3
-"""The number of attempts at one step that must crash with the same error to halt the job. Two GPUs
-can plausibly fail in a row, for example in a rack that overheats."""
+ATTEMPTS = 2
+"""The number of attempts that may fail with the same error before the job does something else."""
+MEMORY_STEPS = 100
+"""A layout that runs out of memory twice within this many steps does not fit. The steps may differ,
+because fragmentation and sequence lengths do."""
 
 _OF_HARDWARE = re.compile(r"\b(ECC|NVLink|Xid)\b", re.IGNORECASE)
 """The words by which exceptions of CUDA and NCCL name a hardware fault."""
+_OF_MEMORY = re.compile("MemoryError|out of memory|_ALLOC_FAILED|bad_alloc")
+
+
+class ErrorKind(StrEnum):
+    """The errors that software can cause. Each can lead to the later ones on other ranks."""
+
+    MEMORY = "memory"
+    ASSERT = "assert"
+    CRASH = "crash"
+    HANG = "hang"
+    CONNECTION = "connection"
+
+
+OF_SOFTWARE = (ErrorKind.MEMORY, ErrorKind.ASSERT)
+"""The errors for which no GPU is ever blamed."""
+
+
+def kind_of(failed: Failed) -> ErrorKind | None:
+    """Return a worker's error, or None after a kill, an injected fault or a hardware error."""
+    failure = failed.failure
+    if failed.fault is not None or failure.severity is Severity.FATAL:
+        return None
+    if not failure.crash or _OF_HARDWARE.search(failure.crash):
+        return None
+    if failure.kind is FaultKind.HANG:
+        return ErrorKind.HANG
+    if _OF_MEMORY.search(failure.crash):
+        return ErrorKind.MEMORY
+    return ErrorKind.ASSERT if "device-side assert" in failure.crash else ErrorKind.CRASH
+
+
+def without_numbers(error: str) -> str:
+    """Return the part of an error message that is the same on every rank and in every attempt."""
+    return re.sub(r"0x[0-9a-f]+|\d+", "", error)
 
 
 class SameError:
-    """A detector of crashes that repeat at one step, given the job's worker and node counts."""
+    """The `failed` attempts of a job with these numbers of workers and nodes, oldest first."""
 
     def __init__(self, workers: int, nodes: int) -> None:
         self._workers, self._nodes = workers, nodes
-        # By step and error, the devices that crashed in each generation.
-        self._crashes: defaultdict[tuple[int, str], dict[int, set[DeviceId]]] = defaultdict(dict)
+        self.failed: list[AttemptFailedEntry] = []
 
-    def is_hopeless(self, failure: FailureEvent, step: int, generation: int) -> bool:
-        """Record a crash, and return whether retrying the step is pointless.
+    def like(self, attempt: AttemptFailedEntry, steps: int) -> list[AttemptFailedEntry]:
+        """Return the attempts that failed as `attempt` did, at most `steps` steps away from it."""
+        error = without_numbers(attempt.error)
+        return [
+            other
+            for other in self.failed
+            if other.kind == attempt.kind
+            and abs(other.step - attempt.step) <= steps
+            and (other.kind != ErrorKind.CRASH or without_numbers(other.error) == error)
+        ]
 
-        It is pointless once the same error has ended `ATTEMPTS` attempts of the step. But if one
-        node crashed in every attempt, its hardware may be the cause, so the result is False unless
-        all other workers crashed too. In a single-node job, this exception applies to one GPU.
+    def suspects(
+        self, attempts: Sequence[AttemptFailedEntry], devices: Iterable[DeviceId]
+    ) -> frozenset[DeviceId]:
+        """Return those of `devices` that may have caused the error of all `attempts`.
+
+        These are the GPUs that had it every time, or else the GPUs of the one node that did.
         """
-        error = re.sub(r"\d+", "", failure.crash)
-        if not error or failure.severity is Severity.FATAL or _OF_HARDWARE.search(error):
-            return False
-        attempts = self._crashes[step, error]
-        attempts.setdefault(generation, set()).add(failure.device)
-        if len(attempts) < ATTEMPTS:
-            return False
-        suspects = (
-            {device.node if self._nodes > 1 else device.index for device in devices}
-            for devices in attempts.values()
-        )
-        return (
-            not set.intersection(*suspects) or len(set.union(*attempts.values())) >= self._workers
-        )
+        had_it = [frozenset(attempt.devices) for attempt in attempts]
+        if len(frozenset.union(*had_it)) >= self._workers:
+            return frozenset()
+        by_name = {str(device): device for device in devices}
+        found = [frozenset(by_name[name] for name in by_name.keys() & names) for names in had_it]
+        if (always := frozenset.intersection(*found)) or attempts[0].kind in OF_SOFTWARE:
+            return always
+        nodes = set.intersection(*({device.node for device in some} for some in found))
+        is_of_node = self._nodes > 1 and len(nodes) == 1
+        return frozenset(d for d in by_name.values() if is_of_node and d.node in nodes)

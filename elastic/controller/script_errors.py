@@ -9,11 +9,11 @@ error.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from everstep.elastic.controller.events import Effect
+from everstep.elastic.controller.same_error import without_numbers
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import ScriptErrorEntry
 from everstep.elastic.protocol.messages import ScriptRaised
@@ -97,5 +97,5 @@ class ScriptErrors:
         return found
 
     def _error(self, step: int, text: str) -> ScriptError:
-        key = step, re.sub(r"0x[0-9a-f]+|\d+", "", text)
+        key = step, without_numbers(text)
         return self._errors.setdefault(key, ScriptError(step, text))

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from everstep.elastic.protocol.topology import Member
+from everstep.health.classify import COMPUTATION
 from everstep.health.formatting import duration
 from everstep.health.hangs import Hang, diagnose
 from everstep.health.liveness import Stalled
@@ -32,6 +33,8 @@ class Stalls:
         self._watched = 0
         self.hang: Hang | None = None
         """The diagnosis of the hang, while all nodes are stalled."""
+        self.is_in_step = False
+        """Whether the latest deadlock was in the computation of a step, unlike one in a save."""
         self._all_stalled_at: float | None = None
 
     def watch(self, generation: int) -> None:
@@ -79,6 +82,7 @@ class Stalls:
             self.hang = diagnose([w for stall in stalls for w in stall.workers]) if names else None
         if now - self._all_stalled_at < grace_seconds:
             return None
+        self.is_in_step = longest.activity in COMPUTATION
         return (
             f"all workers wait for each other; {longest.device} has waited in {longest.activity} "
             f"of step {longest.step} for {duration(longest.waiting_seconds)}, more than "

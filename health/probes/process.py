@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import signal
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from everstep.health.liveness import Liveness
 
 PROC = Path("/proc")
 TAIL_BYTES, LOG_LINES = 1 << 20, 4
+ABORT_LINES = 200
+"""The most log lines between the message of a C++ exception and the abort that it causes."""
 STAT_BYTES = 512
 """A size that covers the first three fields of a process's ``stat`` file."""
 
@@ -55,7 +58,16 @@ def read_exit(device: DeviceId, incarnation: int, status: int, log: Path) -> Pro
         if line.startswith("Current thread"):
             telling = lines[number : number + LOG_LINES]
     said = tuple(filter(None, map(gist, telling)))
-    return ProcessExited(device, incarnation, status, last_words, _raised(error_file(log)), said)
+    raised = _raised(error_file(log)) or (_uncaught(lines) if status == -signal.SIGABRT else "")
+    return ProcessExited(device, incarnation, status, last_words, raised, said)
+
+
+def _uncaught(lines: list[str]) -> str:
+    """Return the C++ exception that aborted a process, such as a CUDA error in NCCL's watchdog."""
+    aborts = (number for number, line in enumerate(lines) if line.startswith("Fatal Python error"))
+    before = lines[: max(aborts, default=len(lines))][-ABORT_LINES:]
+    messages = [line.partition("what():")[2].strip() for line in before if "what():" in line]
+    return gist(messages[-1]) if messages else ""
 
 
 def error_file(log: Path) -> Path:

@@ -19,6 +19,7 @@ import torch
 from setproctitle import setproctitle
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.faults.in_worker import InjectedFault
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
@@ -178,6 +179,9 @@ def _report_of(error: BaseException, assignment: Assignment, step: int) -> Worke
     generation, member = assignment.plan.generation, assignment.spec.member
     if isinstance(error, GuestUnfit):
         return GuestsRefused(generation, member, str(error))
+    if isinstance(error, StorageUnreadable):
+        wanted = assignment.plan.checkpoint or CheckpointId(assignment.plan.resume_step - 1, 0)
+        return CheckpointRefused(generation, member, wanted, str(error), is_damaged=False)
     if isinstance(error, CheckpointUnusable):
         assert assignment.plan.checkpoint is not None
         return CheckpointRefused(generation, member, assignment.plan.checkpoint, _describe(error))

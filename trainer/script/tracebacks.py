@@ -13,7 +13,7 @@ FRAMES = 5
 USER_ERRORS: Final = (Exception, SystemExit)
 _OF_A_DEVICE: Final = re.compile(
     r"(CUDA|cuDNN|cuBLAS) [eE]rror|CUBLAS_STATUS|Triton Error \[CUDA\]"
-    "|CUDA out of memory|can't allocate memory"
+    "|CUDA out of memory|Cuda failure.*out of memory|can't allocate memory"
 )
 
 

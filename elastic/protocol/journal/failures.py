@@ -60,6 +60,36 @@ class FailureEntry(JournalEntry, frozen=True, kw_only=True, tag="failure"):
     """The host name or Kubernetes node of the GPU or node that failed."""
 
 
+class AttemptFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="attempt_failed"):
+    """A plan failed with an error that software can cause. If the error repeats, the job tries
+    other GPUs or another layout, or halts."""
+
+    identified_by = ("generation",)
+
+    generation: int
+    """The generation number of the plan."""
+    step: int
+    """The first step that was not committed. On Megatron's loop, the ranks may be in the next."""
+    kind: str
+    """`memory`, `assert` (a device-side assert), `crash`, `hang` or `connection`."""
+    error: str
+    """The error that came first, without those that it caused on other ranks."""
+    member: str | None
+    """The worker that reported the error, or null after a deadlock."""
+    log: str | None
+    """That worker's log in the run directory, or null."""
+    detected_at: float
+    """The time at which the error was detected."""
+    devices: Sequence[str]
+    """The GPUs that had this kind of error."""
+    gpus: int
+    """The number of GPUs that the plan used."""
+    missing_gpus: int
+    """The number of GPUs that the plan lacked."""
+    had_guests: bool
+    """Whether the plan had reduced-TP replicas on Megatron's loop."""
+
+
 class WorkerStack(Struct, frozen=True, kw_only=True):
     """The stack snapshot of one worker during a hang."""
 

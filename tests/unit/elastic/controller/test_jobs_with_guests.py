@@ -187,7 +187,7 @@ def test_an_error_that_repeats_with_guests_is_tried_without_them_before_the_job_
 
 def test_a_crash_that_repeats_with_guests_is_tried_without_them():
     stage = with_guest(MegatronStage(SHAPE))
-    for rank in (GUEST_RANK, 0, GUEST_RANK + 1):
+    for rank in (GUEST_RANK, 0):
         member = stage.ready.pop(stage.ranks[rank].device)
         crash = failed(member, stage.now)
         error = "CUDA error: misaligned address"
@@ -196,7 +196,7 @@ def test_a_crash_that_repeats_with_guests_is_tried_without_them():
         stage.replace(member)
         stage.answer()
     assert not stage.plan.guests and not stage.plan.snapshots.saves_first
-    assert "crashed with the same error" in stage.plan.snapshots.why_no_guests
+    assert "misaligned address" in stage.plan.snapshots.why_no_guests
 
 
 def test_guests_are_given_up_if_no_generation_with_them_commits_a_step():

@@ -1,75 +1,301 @@
-"""A crash that follows its step from GPU to GPU halts the job."""
+"""An error that repeats changes the plan or halts the job, and only a bad GPU is blamed for it."""
 
-from signal import SIGKILL, SIGSEGV
+from dataclasses import replace
+from functools import partial
+from signal import SIGABRT, SIGKILL, SIGSEGV
 
 import pytest
-from builders import committed
-from stage import running
+from builders import committed, job_shape, stall
+from megatron_stage import LIMITS, SAVES, MegatronStage
+from stage import Stage
 
+from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.controller.events import Finish
-from everstep.elastic.controller.same_error import SameError
-from everstep.elastic.protocol.messages import Failed, RecoveryPhase
-from everstep.health.classify import ProcessExited, classify
+from everstep.elastic.controller.saves import NO_SAVES
+from everstep.elastic.protocol.messages import ConnectionLost, Failed, NodeAlive, WriteSnapshot
+from everstep.health.classify import NoProgress, ProcessExited, classify
 from everstep.health.events import DeviceId
+from everstep.health.heartbeat import Activity
+from everstep.health.probes.process import read_exit
+
+MEMORY = "OutOfMemoryError: CUDA out of memory. Tried to allocate 1.50 GiB."
+ASSERT = "AcceleratorError: CUDA error: device-side assert triggered"
+ECC = "AcceleratorError: CUDA error: uncorrectable ECC error encountered"
+GPU, SPARE = DeviceId(1, 0), DeviceId(3, 0)
 
 
-def crash(index, raised="IndexError", status=1, node=0):
-    exited = ProcessExited(DeviceId(node, index), 1, status, "", raised)
-    return classify(exited, device_healthy=True, now=0)
+@pytest.fixture(params=[False, True], ids=["one leader", "new leaders"])
+def successors(request):
+    return request.param
 
 
-def verdicts(*attempts, workers=8, nodes=1, steps=(5,) * 9):
-    """After each attempt, which is a list of the crashes in one generation."""
-    errors = SameError(workers, nodes)
-    return [
-        [errors.is_hopeless(each, steps[generation], generation) for each in crashes][-1]
-        for generation, crashes in enumerate(attempts)
-    ]
+@pytest.fixture
+def start(successors):
+    return partial(training, successors=successors)
 
 
-def test_the_third_attempt_is_the_last_whatever_the_numbers_in_the_error():
-    attempts = [[crash(index, f"OutOfMemoryError: GPU {index}")] for index in (0, 1, 0)]
-    assert verdicts(*attempts) == [False, False, True]
-    assert verdicts(*([crash(index, "", -SIGSEGV)] for index in range(3)))[-1]
+def training(**options):
+    stage = MegatronStage(**options)
+    stage.commit(4)
+    return stage
 
 
-def test_gpus_that_fail_in_turn_are_not_taken_for_a_bug():
-    assert not any(verdicts(*([crash(index)] for index in range(3)), nodes=2))
-    assert verdicts(*([crash(0, node=node)] for node in (0, 0, 1)), nodes=2)[-1]
-    ecc = "AcceleratorError: CUDA error: uncorrectable ECC error encountered"
-    assert not any(verdicts(*([crash(0, ecc, node=node)] for node in range(3)), nodes=3))
+def failure(member, error, now=0.0, fault=None):
+    """`error` is an exception, a signal, or the activity in which the worker hangs."""
+    if isinstance(error, Activity):
+        signal = NoProgress(*member, error, 5, 99.0, stall().deadline)
+    elif isinstance(error, str):
+        signal = ProcessExited(*member, 1, "", error)
+    else:
+        signal = ProcessExited(*member, -error, "")
+    return Failed(classify(signal, device_healthy=True, now=now), fault, None, None)
 
 
-def test_many_gpus_that_fail_at_once_are_one_attempt():
-    assert not any(verdicts([crash(index) for index in range(6)], [crash(6), crash(7)]))
+def crash(stage, errors, fault=None):
+    """These ranks fail in this order and get new workers. The next plan starts, if there is one."""
+    ranks, before = stage.ranks, stage.plan.generation
+    for rank, error in errors.items():
+        stage.now += 0.01
+        stage.handle(failure(ranks[rank], error, stage.now, fault))
+        stage.replace(ranks[rank])
+    stage.answer()
+    if stage.plan.generation > before:
+        stage.run()
 
 
-def test_a_gpu_that_always_crashes_is_no_bug_of_the_job_unless_all_do():
-    assert not any(verdicts(*[[crash(0)]] * 5))
-    assert verdicts(*[[crash(0), crash(1)]] * 3, workers=2)[-1]
+def saves_and_halts(stage):
+    assert stage.plan.snapshots.saves_first
+    step = stage.plan.resume_step - 1
+    stage.finalize(step)
+    stage.script_ends(step, is_early=True)
+    assert stage.finish.outcome == "halted" and not stage.entries("quarantined")
+    return stage.finish.reason
+
+
+def without_a_replica(stage):
+    lost = stage.kill(GPU)
+    stage.answer()
+    stage.run()
+    assert len(stage.ranks) == 4
+    return lost
+
+
+@pytest.mark.parametrize("error", [MEMORY, ASSERT])
+def test_a_software_error_halts_the_second_time_if_there_is_no_spare(start, error):
+    stage = start()
+    for _ in range(2):
+        crash(stage, {2: error})
+    assert error.rstrip(".") in saves_and_halts(stage)
+
+
+@pytest.mark.parametrize("error", [MEMORY, ASSERT, SIGABRT, SIGSEGV, Activity.COMPUTING])
+def test_an_error_that_follows_its_rank_to_a_spare_halts(start, error):
+    stage = start(spares=1)
+    for device in GPU, GPU, SPARE:
+        assert stage.ranks[2].device == device and not stage.plan.snapshots.saves_first
+        crash(stage, {2: error})
+    assert "first on node1/0#1" in saves_and_halts(stage)
+
+
+def test_the_halt_names_the_real_error_and_not_the_aborts_that_it_caused(start):
+    stage = start()
+    crash(stage, {0: SIGABRT, 2: ASSERT, 4: SIGABRT})
+    stage.commit(5)
+    crash(stage, {0: SIGABRT, 5: ASSERT})
+    reason = saves_and_halts(stage)
+    assert "device-side assert" in reason and "node1/0" in reason and "SIGABRT" not in reason
+
+
+def test_an_abort_is_named_by_the_exception_in_its_log(tmp_path):
+    log = tmp_path / "worker.log"
+    log.write_text(f"terminate called\n  what():  {ECC}\nframe #0\nFatal Python error: Aborted\n")
+    assert read_exit(GPU, 1, -SIGABRT, log).raised == ECC
+    assert read_exit(GPU, 1, -SIGKILL, log).raised == ""
+
+
+def test_the_agents_write_the_snapshot_if_the_error_also_prevents_the_save(start):
+    stage = start()
+    for _ in range(3):
+        crash(stage, {2: MEMORY})
+    assert stage.sent(WriteSnapshot) and len(stage.entries("plan")) == 3
+
+
+@pytest.mark.parametrize("spares", [0, 1])
+def test_a_gpu_is_quarantined_once_its_step_succeeds_without_it(start, spares):
+    stage = start(spares=spares)
+    for _ in range(2):
+        crash(stage, {2: SIGABRT})
+    assert GPU not in {rank.device for rank in stage.ranks} and not stage.entries("quarantined")
+    stage.commit(6)
+    assert [entry["device"] for entry in stage.entries("quarantined")] == [str(GPU)]
+
+
+def test_crashes_on_one_node_are_tried_without_that_node(start):
+    stage = start()
+    for rank in 2, 3:
+        crash(stage, {rank: SIGSEGV})
+    assert {rank.device.node for rank in stage.ranks} == {0, 2}
+    assert not stage.plan.snapshots.saves_first
 
 
 @pytest.mark.parametrize(
-    ("attempts", "steps"),
-    [
-        ([[crash(index)] for index in range(3)], (5, 6, 7)),
-        ([[crash(0, "KeyError")], [crash(1, "OSError")], [crash(2, "KeyError")]], (5, 5, 5)),
-        ([[crash(index, "", -SIGKILL)] for index in range(3)], (5, 5, 5)),
-    ],
-    ids=["other steps", "other errors", "kills"],
+    ("error", "fault"), [(ECC, None), (SIGKILL, None), (MEMORY, 1)], ids=["ECC", "kill", "injected"]
 )
-def test_unrelated_crashes_are_recovered_from(attempts, steps):
-    assert not any(verdicts(*attempts, steps=steps))
+def test_failures_that_are_not_of_software_quarantine_and_never_halt(start, error, fault):
+    stage = start()
+    for _ in range(3):
+        crash(stage, {2: error}, fault)
+    assert len(stage.entries("quarantined")) == 1 and not stage.entries("attempt_failed")
 
 
-def test_the_job_halts_in_any_step_and_names_the_error():
-    stage = running(tensor=1, replicas=4)
+@pytest.mark.parametrize(
+    "attempts",
+    [
+        [{0: SIGABRT, 1: SIGKILL}, {2: SIGKILL, 4: SIGABRT}],
+        [{0: "KeyError"}, {2: "OSError"}],
+        [{0: Activity.SAVING}, {2: Activity.SAVING}],
+        [{0: SIGABRT, 2: SIGABRT, 4: SIGABRT}],
+    ],
+    ids=["aborts after kills", "other errors", "slow storage", "all at once"],
+)
+def test_unrelated_errors_in_one_step_are_recovered_from(start, attempts):
+    stage = start()
+    for errors in attempts:
+        crash(stage, errors)
+    assert len(stage.ranks) == 6 and not stage.plan.snapshots.saves_first
+
+
+@pytest.mark.parametrize(("error", "ranks"), [(MEMORY, 6), (SIGSEGV, 4)])
+def test_errors_in_different_steps_quarantine_unless_they_are_of_software(start, error, ranks):
+    stage = start()
+    for step in 10, 20, 30:
+        stage.commit(step)
+        crash(stage, {2: error})
+    assert len(stage.ranks) == ranks and not stage.plan.snapshots.saves_first
+
+
+@pytest.mark.parametrize("steps_between", [0, 20])
+def test_the_job_waits_for_gpus_if_fewer_replicas_do_not_fit(start, steps_between):
+    stage = start()
+    without_a_replica(stage)
+    crash(stage, {0: MEMORY})
+    stage.commit(4 + steps_between)
+    crash(stage, {0: MEMORY})
+    assert "ran out of memory on 4 GPUs" in stage.entries("waiting_for_devices")[0]["reason"]
+    assert len(stage.entries("plan")) == 3 and not stage.entries("quarantined")
+
+
+def test_a_new_leader_remembers_the_layout_that_did_not_fit(start):
+    stage = start(checkpoints=NO_SAVES)
+    lost = without_a_replica(stage)
+    for _ in range(2):
+        crash(stage, {0: MEMORY})
+    stage.replace(lost)
+    stage.run()
+    stage.commit(500)
+    whole = stage.plan
+    assert len(stage.ranks) == 6
+    stage.succeed()
+    stage.lose_node(2)
+    stage.answer()
+    assert stage.plan == whole and stage.entries("waiting_for_devices")[-1]["step"] == 500
+
+
+def lose_connection(stage):
+    stage.report(0, ConnectionLost(stage.plan.generation, stage.ranks[0], "ncclInternalError"))
+
+
+def deadlock(stage):
+    for node in range(3):
+        stalled = replace(stall(node, stage.plan.generation), activity=Activity.COMPUTING)
+        stage.report(node, stall=stalled)
+
+
+def recover_from(stage, trouble):
+    trouble(stage)
+    while stage.controller.generation == stage.plan.generation:
+        stage.wait()
+    for node in range(3):
+        stage.handle(NodeAlive(stage.controller.generation, node))
+    stage.answer()
+
+
+@pytest.mark.parametrize(
+    ("trouble", "error"), [(lose_connection, "ncclInternalError"), (deadlock, "wait")]
+)
+def test_a_collective_that_fails_twice_in_one_step_halts(trouble, error):
+    stage = training()
+    for _ in range(2):
+        recover_from(stage, trouble)
+        stage.run()
+    assert error in saves_and_halts(stage)
+
+
+def test_the_job_keeps_trying_while_its_ranks_cannot_connect():
+    stage = training()
+    for _ in range(3):
+        recover_from(stage, lose_connection)
+    assert not stage.plan.snapshots.saves_first
+
+
+# everstep's loop.
+
+
+def own_loop(successors, **shape):
+    stage = Stage(job_shape(**shape), LIMITS, checkpoints=SAVES)
+    stage.found()
+    stage.start()
     stage.steps(3)
-    for node in range(2):
-        stage.handle(Failed(crash(0, node=node), None, None, None))
-        stage.answers(dict.fromkeys(stage.placed[1:], committed(3)))
-        stage.phases(*RecoveryPhase)
-    effects = stage.handle(Failed(crash(0, node=2), None, None, None))
-    (finish,) = (each for each in effects if isinstance(each, Finish))
-    assert finish.outcome == "halted"
-    assert "3 attempts of step 4 crashed" in finish.reason and "IndexError" in finish.reason
+    stage.successors = successors
+    return stage
+
+
+def crash_workers(stage, members, error):
+    survivors = [member for member in stage.placed if member not in members]
+    for member in members:
+        stage.handle(failure(member, error))
+    for member in members:
+        stage.returns(*member.device, member.incarnation + 1)
+    stage.answers(dict.fromkeys(survivors, committed(3)))
+    stage.phases()
+
+
+def finish_of(stage):
+    assert "quarantined" not in [getattr(outcome, "event", "") for outcome in stage.outcomes]
+    (finish,) = (outcome for outcome in stage.outcomes if isinstance(outcome, Finish))
+    return finish
+
+
+def test_the_survivors_save_before_the_job_halts(successors):
+    stage = own_loop(successors, tensor=1, replicas=4)
+    for replica in range(2):
+        crash_workers(stage, [stage.placed[replica]], "IndexError")
+    assert stage.plan.only_saves
+    checkpoint = CheckpointId(3, stage.plan.generation)
+    stage.written(checkpoint, stage.placed)
+    stage.finalized(checkpoint)
+    finish = finish_of(stage)
+    assert finish.outcome == "halted" and "IndexError" in finish.reason
+
+
+def test_an_abort_in_every_worker_halts_after_one_rollback():
+    stage = own_loop(False)
+    for _ in range(2):
+        stage.steps(3)
+        crash_workers(stage, stage.placed, SIGABRT)
+    assert "2 attempts to get past step 4" in finish_of(stage).reason
+
+
+def test_a_reduced_tp_replica_that_does_not_fit_is_dropped_until_its_gpu_returns(successors):
+    stage = own_loop(successors, replicas=3)
+    stage.failed(stage.placed[-1])
+    stage.answers(dict.fromkeys(stage.placed[:-1], committed(3)))
+    stage.phases()
+    for _ in range(2):
+        assert len(stage.placed) == 5
+        crash_workers(stage, stage.placed[-1:], MEMORY)
+    stage.steps(4)
+    assert len(stage.placed) == 4 and stage.controller.generation == stage.plan.generation
+    stage.returns(2, 1, 2)
+    stage.answers(dict.fromkeys(stage.placed, committed(5)))
+    assert len(stage.placed) == 6 and not stage.plan.only_saves
