@@ -1,4 +1,4 @@
-"""Finds the checkpoint that Megatron would load from a directory, without importing torch.
+"""Finds and sets the checkpoint that Megatron would load from a directory, without importing torch.
 
 Megatron names its newest complete checkpoint in a text file, the tracker. From version 0.21 on, it
 first writes the iteration into a torch file too, and prefers that file if it exists. Megatron
@@ -7,13 +7,23 @@ Bridge writes only the torch file.
 
 from __future__ import annotations
 
+import io
+import os
+import re
 import zipfile
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+from uuid import uuid4
 
 TRACKER: Final = "latest_checkpointed_iteration.txt"
 TRAIN_STATE: Final = "latest_train_state.pt"
+METADATA, BACKENDS = ".metadata", "metadata.json"
+"""The files that a save in one of the distributed formats writes last."""
+
+
+class DamagedTracker(OSError):
+    """Raised for a tracker that names no iteration, as after a write to a full disk."""
 
 
 def latest_iteration(folder: str | Path) -> int | None:
@@ -30,11 +40,79 @@ def latest_iteration(folder: str | Path) -> int | None:
     if (iteration := _step_in(Path(folder, TRAIN_STATE))) is not None:
         return iteration
     if text is not None and not text.isdecimal():
-        raise OSError(
+        raise DamagedTracker(
             f"{folder}/{TRACKER} contains {text[:40]!r}, which is not an iteration. Write the "
             "iteration of the newest complete checkpoint into that file."
         )
     return None if text is None else int(text)
+
+
+def tracked_iteration(save: str | Path) -> int | None:
+    """Return `latest_iteration`, or None if the tracker is damaged. Raises OSError."""
+    with suppress(DamagedTracker):
+        return latest_iteration(save)
+    return None
+
+
+def folder_of(save: str | Path, iteration: int) -> Path:
+    """Return the directory of an iteration's checkpoint."""
+    return Path(save, f"iter_{iteration:07}")
+
+
+def iterations(save: str | Path) -> list[int]:
+    """Return the iterations that have a directory, complete or not, in order. Raises OSError."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        names = (re.fullmatch(r"iter_(\d{7,})", path.name) for path in Path(save).iterdir())
+        return sorted(int(name[1]) for name in names if name)
+    return []
+
+
+def complete_iterations(save: str | Path) -> list[int]:
+    """Return the iterations whose own files show that their save has finished. Raises OSError."""
+    return [
+        number
+        for number in iterations(save)
+        if any((folder_of(save, number) / name).exists() for name in (METADATA, BACKENDS))
+    ]
+
+
+def point_tracker_at(save: str | Path, iteration: int | None) -> None:
+    """Make both tracker files name `iteration`, or remove them if it is None. Raises OSError."""
+    state = None
+    if iteration is not None:
+        with suppress(FileNotFoundError):
+            state = (folder_of(save, iteration) / "train_state.pt").read_bytes()
+    _replace(Path(save, TRACKER), None if iteration is None else b"%d" % iteration)
+    _replace(Path(save, TRAIN_STATE), state)
+
+
+def mend_tracker(save: str | Path, iteration: int) -> None:
+    """Point a missing or damaged tracker at `iteration`, if that has a directory. Raises OSError.
+
+    Many ranks may do this at once, but not during a save.
+    """
+    text, state = Path(save, TRACKER), Path(save, TRAIN_STATE)
+    is_empty = text.exists() and not text.read_bytes().strip()
+    is_torn = state.exists() and _step_in(state) is None
+    tracked = tracked_iteration(save)
+    if (tracked is None or is_empty or is_torn) and folder_of(save, iteration).is_dir():
+        point_tracker_at(save, tracked or iteration)
+
+
+def _replace(path: Path, content: bytes | None) -> None:
+    """Replace a file atomically, or remove it if `content` is None."""
+    if content is None:
+        path.unlink(missing_ok=True)
+        return
+    partial = path.with_name(f"{path.name}.{uuid4().hex}.partial")
+    try:
+        with partial.open("wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(path)
+    finally:
+        partial.unlink(missing_ok=True)
 
 
 def _step_in(train_state: Path) -> int | None:
@@ -44,7 +122,8 @@ def _step_in(train_state: Path) -> int | None:
     """
     with (
         suppress(FileNotFoundError, NotADirectoryError, zipfile.BadZipFile),
-        zipfile.ZipFile(train_state) as archive,
+        # zipfile would report an I/O error as a bad archive.
+        zipfile.ZipFile(io.BytesIO(train_state.read_bytes())) as archive,
     ):
         for entry in archive.infolist():
             if entry.filename.endswith("/data/0") and entry.file_size == 8:

@@ -48,7 +48,7 @@ from everstep.elastic.controller.slow_user_code import SlowUserCode
 from everstep.elastic.controller.stage_updates import NO_STAGING, StageUpdates, Staging
 from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.controller.start import can_start
-from everstep.elastic.controller.tiers import Tiers
+from everstep.elastic.controller.tiers import NO_NEW_START, Tiers
 from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, preferred_devices
 from everstep.elastic.planning.pace import Pipeline
@@ -75,7 +75,7 @@ from everstep.elastic.protocol.messages import (
     WholePlan,
     WorkerStatus,
 )
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.plan import NoPlan, Plan, StateSource
 from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, publication
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -328,6 +328,11 @@ class Job:
             and (waits := self.shortage.await_disks(plan.resume_step, now)) is not None
         ):
             return waits
+        # The user's settings ask for a rollback after an anomaly, however far it goes.
+        is_new_start = plan.state_source is StateSource.INITIALIZE
+        if is_new_start and self.tiers.has_saved and not self.pending_reruns.rollback:
+            location = self.checkpoint_settings.location
+            return self.halt(f"no checkpoint in {location} can be loaded; {NO_NEW_START}", now)
         if plan.checkpoint is not None and plan.checkpoint == self.tiers.newest_on_disks():
             plan = replace(plan, sources=sources(self.members.parts, plan.checkpoint))
         return self._publish(plan, now)

@@ -6,9 +6,9 @@ The ranks load the latest of these states:
 - a checkpoint that the first rank reported or that the job started from,
 - a snapshot that the agents wrote to disk.
 
-If none of these exists, the script's own flags decide what is loaded. The agents keep the loaded
-snapshot until the new ranks have committed a new one. If the loaded snapshot has no backup copies,
-they also keep the snapshot before it.
+If none of these exists, the script's own flags decide what is loaded, but a run that has saved
+never returns to its initial weights. The agents keep the loaded snapshot until the new ranks have
+committed a new one. If that snapshot has no backup copies, they also keep the one before it.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.megatron_saves import CorruptSteps, MegatronSaves
 from everstep.elastic.controller.snapshot_writes import SnapshotWrites
+from everstep.elastic.controller.tiers import NO_NEW_START
 from everstep.elastic.planning.full_replicas import rules_of
 from everstep.elastic.planning.megatron_planner import State, newest_state, states_in_memory
 from everstep.elastic.protocol.journal.checkpoints import NoSnapshotsEntry, SnapshotIntervalEntry
@@ -102,12 +103,12 @@ class MegatronStates:
             return state
         newest = max(self.committed, plan.resume_step - 1 if plan else -1)
         lost = self.rollback[1] if self.rollback else f"no snapshot of step {newest} is left"
-        if rules.saved is not None or rules.snapshot_on_disk is not None:
-            location, written = self._location, rules.snapshot_on_disk
-            reason = f"{lost}, and no known checkpoint in {location} can be loaded"
-            if written and self._is_refused(written):
-                reason += f"; remove {written.folder_in(location)} to start without that snapshot"
-            return NoPlan(reason)
+        has_resumed = rules.saved is not None or rules.snapshot_on_disk is not None
+        has_saved = plan is not None and (self._job.tiers.has_saved or bool(self.writes.written))
+        if has_resumed or (has_saved and not rules.first_step):
+            return NoPlan(
+                f"{lost}, and no known checkpoint in {self._location} can be loaded; {NO_NEW_START}"
+            )
         if newest >= rules.first_step and not self._saves.is_on:
             return NoPlan(f"{lost}, and there are no checkpoints, because the script has no --save")
         return State(rules.first_step - 1)

@@ -31,6 +31,11 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 
+NO_NEW_START = (
+    "a run that has saved does not return to its initial weights, so bring a checkpoint back, or "
+    "start a new run in other directories"
+)
+
 
 class Tiers(dict[Tier, Saves]):
     """The checkpoint saves of a job, by storage tier (shared or node-local).
@@ -44,6 +49,19 @@ class Tiers(dict[Tier, Saves]):
         self[Tier.SHARED] = Saves(settings, workers, now, Tier.SHARED)
         self[Tier.LOCAL] = Saves(settings.of_local_tier(), workers, now, Tier.LOCAL)
         self._members = members
+        self._ignored = settings.ignore
+        # The latest generations that are known to have saved, and to have started at step 0.
+        self._saved_in, self._started_in = -1, 0
+
+    @property
+    def has_saved(self) -> bool:
+        """Whether the run has saved a checkpoint, even one that is damaged or gone by now."""
+        return self._saved_in >= self._started_in or any(saves.newest for saves in self.values())
+
+    def record_saved(self, checkpoint: CheckpointId) -> None:
+        """Record that a checkpoint once existed, unless the user has told the job to ignore it."""
+        if checkpoint.folder not in self._ignored:
+            self._saved_in = max(self._saved_in, checkpoint.generation)
 
     def newest(self) -> CheckpointId | None:
         """Return the latest known checkpoint of either tier, or `INITIAL` if there is none.
@@ -79,6 +97,8 @@ class Tiers(dict[Tier, Saves]):
         `generation` is the number of the recovery that rolled back. Checkpoints saved since that
         recovery stay valid.
         """
+        if step == 0:
+            self._started_in = max(self._started_in, generation)
         for saves in self.values():
             saves.discard_steps(generation, step)
 
@@ -86,6 +106,7 @@ class Tiers(dict[Tier, Saves]):
         """Never roll back to a checkpoint that a worker has found damaged."""
         if not refused.is_damaged or not self[refused.tier].exclude(refused.checkpoint):
             return []
+        self.record_saved(refused.checkpoint)
         step, generation = refused.checkpoint
         return [
             CheckpointRefusedEntry(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -11,11 +12,13 @@ from typing import Any, Final
 import msgspec
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.checkpoint.retries import is_transient
 from everstep.elastic.config.yaml_file import YamlRefused, read_yaml
 from everstep.elastic.protocol.data_order import merged
-from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, SnapshotWrittenEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry, FaultInjectedEntry
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry, WorkersReadyEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry, TakenBackEntry
 from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
 from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE
@@ -56,6 +59,8 @@ class EarlierRun:
     update: Mapping[str, Any] | None = None
     """The id, step and settings of the latest `everstep update` that was applied since the last
     start."""
+    has_saved: bool = False
+    """Whether the run has saved a checkpoint or a snapshot since it last was at its beginning."""
 
 
 class _Line(msgspec.Struct):
@@ -74,13 +79,19 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     lives: dict[int, int] = {}
     on_disks: set[CheckpointId] = set()
     left_out: list[Range] = []
+    first_step, has_saved = None, False
     for entry in read_journal(run_dir):
+        has_saved |= isinstance(entry, CheckpointEntry | SnapshotWrittenEntry)
         match entry:
             case StartEntry():
                 begun, code = entry, entry.code or {}
                 stages = (entry.settings or {}).get(STAGES)
             case RestartEntry():
                 code, stages, update = entry.code or {}, entry.stages or None, None
+            case PlanEntry() if first_step is None:
+                first_step = entry.resume_step
+            case TakenBackEntry() if entry.step <= (first_step or 0):
+                has_saved = False
             case UpdateAppliedEntry():
                 update = {"id": entry.id, "step": entry.step, "settings": entry.settings}
             case FaultInjectedEntry():
@@ -99,7 +110,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     return EarlierRun(
         job=begun.job or None,
         settings=begun.settings or {},
-        config=read_config(run_dir),
+        config=_read_config(run_dir),
         committed_steps=max((line.step for _, line in steps), default=-1) + 1,
         completed=read_summary(run_dir).get("outcome") == "completed",
         fired=frozenset(fired),
@@ -109,14 +120,24 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
         code=code,
         stages=stages,
         update=update,
+        has_saved=has_saved,
     )
 
 
 def read_config(run_dir: Path) -> Mapping[str, Any]:
     """Return the settings of a run's last start by section, or {} if they cannot be read."""
+    with suppress(OSError):
+        return _read_config(run_dir)
+    return {}
+
+
+def _read_config(run_dir: Path) -> Mapping[str, Any]:
+    """Do what `read_config` does, but raise OSError if the storage fails."""
     try:
         found = read_yaml(run_dir / INPUTS[0])
-    except YamlRefused:
+    except YamlRefused as error:
+        if isinstance(cause := error.__context__, OSError) and is_transient(cause):
+            raise cause from None
         return {}
     return found if isinstance(found, dict) else {}
 

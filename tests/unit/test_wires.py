@@ -31,7 +31,7 @@ EXCEPTIONS = {
     "everstep.trainer.weights.torch_dist": {"pickle"},
 }
 """They only write pickles: into such a pipe, and as `.metadata` for readers of PyTorch."""
-INERT = {"everstep.trainer.weights.torch_records": {"pickle"}}
+INERT = {"everstep.trainer.model.torch_records": {"pickle"}}
 """It reads that of Megatron, and gives it nothing to call: tests/e2e/weights tries that."""
 
 

@@ -21,7 +21,14 @@ from msgspec import structs
 
 from everstep.elastic.checkpoint.folder import folders
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
+from everstep.elastic.checkpoint.megatron_tracker import (
+    TRACKER,
+    complete_iterations,
+    iterations,
+    latest_iteration,
+    tracked_iteration,
+)
+from everstep.elastic.checkpoint.retries import is_transient, retried
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart
 from everstep.elastic.planning.command_shape import command_shape
@@ -122,34 +129,50 @@ class MegatronStart(Resumable):
         return f"This is a new run. {how}" if self.source else None
 
 
-def look_at_save(config: RunConfig, run_dir: Path, *, new: bool | None) -> MegatronStart:
+class _NothingSaved(OSError):
+    """Raised if nothing is left of what a run has saved, as when its storage is not mounted."""
+
+
+def look_at_save(
+    config: RunConfig, run_dir: Path, *, new: bool | None, seconds: float
+) -> MegatronStart:
     """Find the iteration and the checkpoint from which the job starts. Raises NotResumable.
 
     With `new=True`, it is an error if `run_dir` already contains a run. The processes of a
-    multi-node job pass `new=None`, because their job may already be running.
+    multi-node job pass `new=None`, because their job may already be running. I/O errors are
+    retried for `seconds`.
     """
-    earlier = None
-    if new is not None:
-        earlier = earlier_run(run_dir, new)
-    else:
-        with suppress(OSError):
-            earlier = read_earlier(run_dir)
+    earlier = None if new is None else earlier_run(run_dir, new, seconds)
+
+    def look() -> MegatronStart:
+        return _start(config, run_dir, read_earlier(run_dir) if new is None else earlier)
+
+    def may_pass(error: OSError) -> bool:
+        # A controller must not give up on a job that is training while its mount is away.
+        return is_transient(error) or (new is None and isinstance(error, _NothingSaved))
+
     try:
-        return _start(config, run_dir, earlier)
+        return retried(look, "Looking for the checkpoint to start from", seconds, may_pass)
+    except _NothingSaved as error:
+        raise Unreadable(str(error)) from None
     except OSError as error:
-        raise Unreadable(f"The checkpoints in --save or --load cannot be read: {error}") from None
+        remedy = ". Start the job again when the storage works." * is_transient(error)
+        raise Unreadable(
+            f"The run or its checkpoints in --save or --load cannot be read: {error}{remedy}"
+        ) from None
 
 
 def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> MegatronStart:
     """Return the job's first iteration and checkpoint, given the `earlier` run. Raises OSError."""
     load = config.megatron.load
     save = config.checkpoint.location if config.checkpoint.is_on else ""
-    saved = latest_iteration(save) if save else None
-    found = MegatronStart(earlier, save=save, saved=saved)
     history = History(run_dir) if earlier is not None else History()
+    saved = _latest_in(save, history) if save else None
+    found = MegatronStart(earlier, save=save, saved=saved)
     is_same_job = earlier is not None and earlier.job == config.job
     # If --load equals --save, the checkpoint may be the user's initial one.
-    if saved and is_same_job and (not _is_same(load.folder, save) or history.checkpoints):
+    may_be_initial = _is_same(load.folder, save) and not history.checkpoints
+    if saved and is_same_job and not (may_be_initial and tracked_iteration(save)):
         found = _resumed(found, saved, history, load)
     else:
         iteration, source = _as_flags_say(load)
@@ -160,12 +183,59 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
         source = written.folder_in(save)
         found = replace(found, iteration=written.step + 1, source=source, snapshot_on_disk=written)
     if found.checkpoint or found.snapshot_on_disk:
-        found = replace(found, notes=(*found.notes, *_non_persistent(found, load)))
+        notes = (*found.notes, *_non_persistent(found, load), *_ignored_step(found, load))
+        found = replace(found, notes=notes)
+    elif save and _other_save(found, run_dir) is None and not found.is_done(config):
+        _check_nothing_is_lost(found, history, run_dir)
     if earlier is not None and history.update is not None:
         found = _with_update(found, config, earlier.config, history.update)
     elif earlier is not None and (found.checkpoint or found.snapshot_on_disk):
         _check_learning_rate(earlier.config.get("script", {}).get("arguments", ()), config)
     return found
+
+
+def _latest_in(save: str, history: History) -> int | None:
+    """Return the iteration in the tracker or, if that is lost, the run's newest. Raises OSError."""
+    if (tracked := tracked_iteration(save)) is not None:
+        return tracked
+    if not history.generation and not history.checkpoints:
+        return latest_iteration(save)
+    journaled = history.checkpoints.keys() & iterations(save)
+    return max((*journaled, *complete_iterations(save)), default=None)
+
+
+def _check_nothing_is_lost(found: MegatronStart, history: History, run_dir: Path) -> None:
+    """Raise an error if a job that starts as its flags say would give up what the run has saved."""
+    earlier, save = found.earlier, found.save
+    anew = "To start again from the initial weights, choose another --save and --run-dir."
+    if found.is_own_save:
+        if not found.iteration:
+            raise NotResumable(f"All checkpoints in {save} may have corrupt weights. {anew}")
+    elif earlier is not None and earlier.has_saved:
+        raise _NothingSaved(
+            f"The run in {run_dir} has saved its state, but {save} has none of it. Check that the "
+            f"storage is mounted. {anew}"
+        )
+    elif earlier and earlier.committed_steps and history.first_iteration and not found.source:
+        raise _NothingSaved(
+            f"The run in {run_dir} began after iteration {history.first_iteration}, but --load has "
+            f"no checkpoint. Check that the storage is mounted. {anew}"
+        )
+    elif found.saved is None and earlier is None and (there := iterations(save)):
+        raise NotResumable(
+            f"{save} has a directory for iteration {there[-1]}, but no {TRACKER}. Write the "
+            f"iteration of the newest complete checkpoint into that file. {anew}"
+        )
+
+
+def _ignored_step(found: MegatronStart, load: LoadConfig) -> Iterator[str]:
+    """Yield a note if a resume ignores --ckpt-step."""
+    if load.step and load.step != found.iteration:
+        yield (
+            f"--ckpt-step {load.step} is ignored, because it applies only to a run's first start. "
+            f"To roll back to iteration N, give --load {found.save} --ckpt-step N with a new "
+            "--save and, if you set one, a new --run-dir."
+        )
 
 
 def _check_learning_rate(before: Sequence[str], config: RunConfig) -> None:

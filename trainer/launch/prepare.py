@@ -45,6 +45,7 @@ from everstep.trainer.launch.megatron_start import (
 from everstep.trainer.launch.new_stage import staged
 from everstep.trainer.launch.preflight import LOOPBACK, Start, missing
 from everstep.trainer.launch.resume import (
+    BRIEF_SECONDS,
     NotResumable,
     Resumable,
     Unreadable,
@@ -117,14 +118,16 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
     """Check the machine, find what to resume from, and build the `RunSpec`. Raises RunRefused."""
     if (begun := loop_of_run(run_dir)) and role.existing is not Existing.REPLACE:
         _check_loop(config, begun, run_dir)
-    problems, found = _preflight(config, faults, run_dir, role), Resumable()
+    found, refusal = Resumable(), None
     try:
+        # This comes first, because it waits for storage that the preflight checks need too.
         found = _look(config, run_dir, role)
-    except Unreadable as error:
-        # An unreadable location is usually unwritable too, which the preflight checks report.
-        problems = problems or [str(error)]
     except NotResumable as error:
-        problems.append(str(error))
+        refusal = error
+    problems = _preflight(config, faults, run_dir, role)
+    # An unreadable location is usually unwritable too, which the preflight checks report.
+    if refusal is not None and not (problems and isinstance(refusal, Unreadable)):
+        problems.append(str(refusal))
     # For a launched process, the launcher has compared the job with what was found.
     compared = Resumable() if role.is_launched else found
     config = as_begun(config, compared if role.existing else replace(compared, earlier=None))
@@ -157,8 +160,8 @@ def newest_saved(config: RunConfig, run_dir: Path) -> CheckpointId | None:
     """Return the checkpoint from which the job would resume if it were started again now."""
     if not config.on_megatron_loop:
         return look_at_newest(config, run_dir).newest
-    with suppress(Unreadable):
-        return look_at_save(config, run_dir, new=None).newest
+    with suppress(NotResumable):
+        return look_at_save(config, run_dir, new=None, seconds=BRIEF_SECONDS).newest
     return None
 
 
@@ -193,7 +196,7 @@ def _look(config: RunConfig, run_dir: Path, role: Role) -> Resumable:
         if not (role.has_controller or role.reads_run):
             return Resumable()
         new = None if role.existing is None else role.existing is Existing.REFUSE
-        return look_at_save(config, run_dir, new=new)
+        return look_at_save(config, run_dir, new=new, seconds=config.checkpoint.timeout_seconds)
     if role.existing is not None:
         return look(config, run_dir, new=role.existing is Existing.REFUSE)
     if role.is_launched:

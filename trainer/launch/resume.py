@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,6 +29,7 @@ from everstep.elastic.checkpoint.manifest import (
 )
 from everstep.elastic.checkpoint.node_directory import list_local_checkpoints
 from everstep.elastic.checkpoint.node_local import complete_checkpoints
+from everstep.elastic.checkpoint.retries import retried
 from everstep.elastic.config.differences import differing
 from everstep.elastic.launch.code import Code, changed_files
 from everstep.elastic.launch.restart import Restart
@@ -46,6 +48,8 @@ from everstep.trainer.model.revisions import REVISION, refusals, revised
 
 MOST_DIFFERENCES: Final = 10
 """The most tensors to list when a checkpoint's tensors differ from the model's."""
+BRIEF_SECONDS: Final = 2.0
+"""The time for which a process retries a read that it can do without."""
 KEEP_WEIGHTS: Final = (
     "To start a new run from the trained weights, with a new optimizer state, give it another "
     "--run-dir and set checkpoint.initial to this run's directory."
@@ -201,14 +205,21 @@ def look(config: RunConfig, run_dir: Path, *, new: bool) -> Resumable:
 
     If `new` is true, there must be neither a run nor a checkpoint. Raises NotResumable.
     """
-    earlier = earlier_run(run_dir, new)
-    found = _checkpoints(config, run_dir)
+    seconds = config.checkpoint.timeout_seconds
+    earlier = earlier_run(run_dir, new, seconds)
+    found = _checkpoints(config, run_dir, seconds)
     if new and found:
         raise NotResumable(
             f"--new: {found[0].location} already has checkpoints, such as {name(found[0])}. Choose "
             "another checkpoint.location, or remove --new to resume from them."
         )
     there = Resumable(earlier, found, _whole_on_disks(config, run_dir, earlier))
+    if earlier and earlier.has_saved and not (there.newest or there.is_done(config)):
+        raise NotResumable(
+            f"The run in {run_dir} has saved checkpoints, but "
+            f"{config.checkpoint.under(run_dir).location} has no complete one. Check that the "
+            "storage is mounted. To start again from the initial weights, choose another --run-dir."
+        )
     latest, from_step = _newest(there, config), config.checkpoint.from_step
     if from_step is None:
         return latest
@@ -241,10 +252,11 @@ def look_at_newest(config: RunConfig, run_dir: Path) -> Resumable:
     config = config.model_copy(update={"checkpoint": checkpoint})
     earlier: EarlierRun | None = None
     found: tuple[Checkpoint, ...] = ()
+    seconds = min(BRIEF_SECONDS, checkpoint.timeout_seconds)
     with suppress(OSError):
-        earlier = read_earlier(run_dir)
+        earlier = retried(partial(read_earlier, run_dir), f"Reading {run_dir}", seconds)
     with suppress(Unreadable):
-        found = _checkpoints(config, run_dir)
+        found = _checkpoints(config, run_dir, seconds)
     return _newest(Resumable(earlier, found, is_multi_node=True), config)
 
 
@@ -380,14 +392,14 @@ def _whole_on_disks(
     return frozenset()
 
 
-def earlier_run(run_dir: Path, new: bool) -> EarlierRun | None:
+def earlier_run(run_dir: Path, new: bool, seconds: float) -> EarlierRun | None:
     """Return the run in a launcher's directory, if there is one. Raises NotResumable.
 
-    If `new` is true, the directory must not have a run.
+    If `new` is true, the directory must not have a run. I/O errors are retried for `seconds`.
     """
     earlier: EarlierRun | None = None
     try:
-        earlier = read_earlier(run_dir)
+        earlier = retried(partial(read_earlier, run_dir), f"Reading {run_dir}", seconds)
         if new or earlier is None:
             check_free(run_dir)
     except RunDirTaken as error:
@@ -396,15 +408,16 @@ def earlier_run(run_dir: Path, new: bool) -> EarlierRun | None:
         raise NotResumable(f"--new: {error} To resume that run, remove --new.") from None
     except OSError as error:
         raise NotResumable(
-            f"--run-dir {run_dir} cannot be read ({error.strerror}). Choose another directory."
+            f"--run-dir {run_dir} cannot be read ({error.strerror}). Start the job again when "
+            "the storage works, or choose another directory."
         ) from None
     return earlier
 
 
-def _checkpoints(config: RunConfig, run_dir: Path) -> tuple[Checkpoint, ...]:
+def _checkpoints(config: RunConfig, run_dir: Path, seconds: float) -> tuple[Checkpoint, ...]:
     location = config.checkpoint.under(run_dir).location
     try:
-        return list_checkpoints(location)
+        return retried(partial(list_checkpoints, location), f"Reading {location}", seconds)
     except NewerFormat as error:
         raise NotResumable(
             f"The job cannot resume, because {error}. Use the version that wrote the checkpoint, "
@@ -412,7 +425,8 @@ def _checkpoints(config: RunConfig, run_dir: Path) -> tuple[Checkpoint, ...]:
         ) from None
     except (OSError, ValueError, ImportError) as error:
         raise Unreadable(
-            f"checkpoint.location: {location} cannot be read ({error}). Choose another location."
+            f"checkpoint.location: {location} cannot be read ({error}). Start the job again when "
+            "the storage works, or choose another location."
         ) from None
 
 

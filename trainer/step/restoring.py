@@ -10,13 +10,14 @@ In the last all-reduce, each reader adds a digest of what it has read. The sum m
 of the saved weights. The checkpoint's checksums show that each chunk is intact, and the digest
 shows that each chunk was loaded into the right position.
 
-A rank that finds the checkpoint unusable rejects it. The other ranks need not be told, because they
-wait for that rank until the controller reconfigures the job.
+A rank that finds the checkpoint damaged rejects it, and reports any other failure as unreadable, so
+that the controller tries it again. The other ranks need not be told, because they wait for that
+rank until the controller reconfigures the job.
 
 A checkpoint on a node's local disk is served by that node's agent. If the agent dies, the disk may
 be intact, so this counts as a lost peer and not as a bad checkpoint. The next plan has the address
 of the restarted agent. If the addresses in that plan are unchanged, the agents are unreachable and
-the checkpoint is rejected.
+the checkpoint counts as unreadable.
 """
 
 from __future__ import annotations
@@ -24,12 +25,13 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import torch
 import torch.distributed as dist
 
-from everstep.elastic.checkpoint.folder import Checkpoint, join, read_manifest
+from everstep.elastic.checkpoint.folder import Checkpoint, folders, join, read_manifest
 from everstep.elastic.checkpoint.manifest import (
     DamagedCheckpoint,
     Manifest,
@@ -37,6 +39,7 @@ from everstep.elastic.checkpoint.manifest import (
     differences,
 )
 from everstep.elastic.checkpoint.node_local import CheckpointSource
+from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.checkpoint.served_files import served_checkpoint
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.worker.trainable import CheckpointUnusable
@@ -65,7 +68,7 @@ class Restoring:
     tensors: Sequence[TensorRecord]
     """The parameters of the job's model."""
     silence_seconds: float
-    """The time without any data from storage after which a checkpoint is rejected."""
+    """The time without any data from storage after which a checkpoint counts as unreadable."""
     device: torch.device
     token: str
     """The job's authentication token, for files that agents serve."""
@@ -85,9 +88,9 @@ class Restoring:
         in the first EP group. Returns the checkpoint's manifest, or None if this worker read
         nothing.
 
-        Every rank that takes part in resharding must call this. Raises CheckpointUnusable, or
-        RuntimeError if a peer or a node that serves the checkpoint is lost. The contents of
-        `states` are then undefined.
+        Every rank that takes part in resharding must call this. Raises CheckpointUnusable,
+        StorageUnreadable, or RuntimeError if a peer or a node that serves the checkpoint is lost.
+        The contents of `states` are then undefined.
         """
         reading = None
         states = states if plan.reads(place) else ()
@@ -117,7 +120,7 @@ class Restoring:
         reading.start()
         try:
             total = self._await_readers(reading)
-        except CheckpointUnusable as error:
+        except (CheckpointUnusable, StorageUnreadable) as error:
             raise ValueError(str(error)) from None
         finally:
             reading.abandoned = True
@@ -141,7 +144,7 @@ class Restoring:
     def _wait(self, reading: _Reading) -> bool:
         """Wait up to `ROUND_SECONDS`, and return whether this rank has finished reading.
 
-        Raises CheckpointUnusable if the read failed, and DistNetworkError if an agent was lost.
+        Raises the errors of `read`.
         """
         # Count this as waiting, as for a peer, so that this rank is not blamed for slow storage.
         self.groups.observer.wait(time.monotonic())
@@ -149,12 +152,10 @@ class Restoring:
             done = reading.done.wait(ROUND_SECONDS)
         finally:
             self.groups.observer.resume(time.monotonic())
-        if reading.lost_agent is not None:
-            raise dist.DistNetworkError(reading.lost_agent)
         if reading.problem is not None:
-            raise CheckpointUnusable(reading.problem)
+            raise reading.problem
         if not done and time.monotonic() - reading.advanced_at > self.silence_seconds:
-            raise CheckpointUnusable(
+            raise StorageUnreadable(
                 f"no data arrived from {reading.source} for {duration(self.silence_seconds)} "
                 "(health.progress_initial_seconds)"
             )
@@ -168,8 +169,8 @@ class _Abandoned(Exception):
 class _Reading(threading.Thread):
     """The thread that loads this rank's dense `states` and its `experts` from a checkpoint.
 
-    The event `done` is set when the thread ends, even if it failed. `problem` or `lost_agent` then
-    describes the failure. `digest` is this rank's term, a signed integer, of the checksum of the
+    The event `done` is set when the thread ends, even if it failed. `problem` is then the
+    exception to raise. `digest` is this rank's term, a signed integer, of the checksum of the
     loaded weights. It is computed only if the manifest has such a checksum. `source` names the
     storage in messages.
     """
@@ -184,8 +185,7 @@ class _Reading(threading.Thread):
     ) -> None:
         super().__init__(name="restore", daemon=True)
         self.done = threading.Event()
-        self.problem: str | None = None
-        self.lost_agent: str | None = None
+        self.problem: Exception | None = None
         self.manifest: Manifest | None = None
         self.digest = 0
         self.advanced_at = time.monotonic()
@@ -207,11 +207,19 @@ class _Reading(threading.Thread):
             reason = f"{type(error).__name__}: {error}"
             if isinstance(error, ConnectionError) and sources and sources not in lost:
                 lost.add(sources)
-                self.lost_agent = reason
+                self.problem = dist.DistNetworkError(reason)
+            elif isinstance(error, DamagedCheckpoint | FileNotFoundError) and self._is_mounted():
+                self.problem = CheckpointUnusable(reason)
             else:
-                self.problem = reason
+                self.problem = StorageUnreadable(reason)
         finally:
             self.done.set()
+
+    def _is_mounted(self) -> bool:
+        """Return whether the storage shows any checkpoint. If not, a missing file is no proof."""
+        with suppress(Exception):
+            return bool(self._plan.sources or folders(self._job.location))
+        return False
 
     def _read(self) -> None:
         job = self._job
@@ -219,12 +227,12 @@ class _Reading(threading.Thread):
         folder, manifest = checkpoint.folder, checkpoint.manifest
         if unlike := differences(manifest.tensors, job.tensors):
             more = f"; and {len(unlike) - NAMED} more" if len(unlike) > NAMED else ""
-            raise DamagedCheckpoint(
+            raise ValueError(
                 f"{folder} belongs to a different model: {'; '.join(unlike[:NAMED])}{more}"
             )
         if manifest.position not in (None, self._plan.first_sample):
-            raise DamagedCheckpoint(
-                f"{folder} resumes at sample {manifest.position}, but the plan resumes at sample "
+            raise ValueError(
+                f"{folder} resumes at sample {manifest.position}, but this run expects sample "
                 f"{self._plan.first_sample}"
             )
         self._advance()

@@ -31,6 +31,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointEntry,
     CheckpointLocationFailsEntry,
     CheckpointRefusedEntry,
+    CheckpointUnreadableEntry,
     NoSnapshotsEntry,
     SnapshotDamagedEntry,
     SnapshotIntervalEntry,
@@ -133,6 +134,10 @@ SENTENCES: dict[type[JournalEntry], str] = {
     PlanEntry: "Generation {generation}: {action}, {reason}",
     RunningEntry: "Generation {generation} is running",
     CheckpointRefusedEntry: "The checkpoint of step {step}{where} cannot be loaded: {reason}",
+    CheckpointUnreadableEntry: (
+        "WARNING: {member} cannot read the checkpoint. The job keeps trying for {seconds:.0f} s: "
+        "{reason}"
+    ),
     ForkServerLostEntry: (
         "The fork server of node{node} exited ({reason}). Running workers continue, but the node "
         "cannot start workers until a new fork server is ready"

@@ -6,8 +6,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
-from everstep.trainer.views.plan_formatting import amount
-from everstep.trainer.weights.megatron_checkpoints import (
+from everstep.trainer.model.megatron_checkpoints import (
     Stored,
     is_checkpoint,
     save_directory,
@@ -15,6 +14,7 @@ from everstep.trainer.weights.megatron_checkpoints import (
     stored_in,
     verify,
 )
+from everstep.trainer.views.plan_formatting import amount
 
 HEADINGS = ("checkpoint", "iteration", "written", "size", "format", "state")
 

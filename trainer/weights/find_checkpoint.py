@@ -12,7 +12,7 @@ from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.config.limits import read_limited
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import load
-from everstep.trainer.weights.megatron_checkpoints import (
+from everstep.trainer.model.megatron_checkpoints import (
     SNAPSHOT,
     TORCH_DIST,
     is_checkpoint,

@@ -15,11 +15,12 @@ from typing import Any, Final
 
 import yaml
 
+from everstep.elastic.checkpoint.megatron_tracker import METADATA
 from everstep.elastic.config.limits import read_limited
 from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.model.megatron_checkpoints import COMMON_ENTRY, COMMON_FILE
+from everstep.trainer.model.torch_records import read_records, read_saved
 from everstep.trainer.weights.hf_config import hf_config
-from everstep.trainer.weights.megatron_checkpoints import COMMON_ENTRY, COMMON_FILE, METADATA
-from everstep.trainer.weights.torch_records import read_records, read_saved
 
 DEFAULT_ROPE_FACTOR: Final = 8.0
 _OWN_LAYERS: Final = (

@@ -24,10 +24,10 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.definition import OWN_OPTIONS
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.metadata import model_metadata
+from everstep.trainer.model.torch_records import read_records
 from everstep.trainer.weights.hf_names import Cut
 from everstep.trainer.weights.megatron_flags import WITHOUT_FLAG, Flags, flags_of
 from everstep.trainer.weights.sources import Saved, WeightSource
-from everstep.trainer.weights.torch_records import read_records
 
 FLAGS: Final = "megatron_flags.txt"
 _LAYERS: Final = "decoder.layers."

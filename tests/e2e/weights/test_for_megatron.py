@@ -14,8 +14,8 @@ from everstep.ntp.model.measure import measure
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
+from everstep.trainer.model.torch_records import read_records
 from everstep.trainer.weights.torch_dist import FLAGS, write_torch_dist
-from everstep.trainer.weights.torch_records import read_records
 
 SIZES = {"num_layers": 2, "hidden_size": 32, "num_attention_heads": 4}
 MIXTRAL = {

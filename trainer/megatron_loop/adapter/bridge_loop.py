@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +13,9 @@ from torch import Tensor
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.trainer.megatron_loop.adapter.bridge_library import bridge, edit_config
 from everstep.trainer.megatron_loop.adapter.loop import (
-    CheckpointUnusable,
     Listener,
     Logged,
     TrainingLoop,
-    loading_checkpoint,
 )
 from everstep.trainer.megatron_loop.adapter.optimizer_state import IS_RELOADED
 from everstep.trainer.megatron_loop.adapter.state import TrainingState
@@ -81,6 +80,18 @@ class BridgeLoop(TrainingLoop):
         around(setup, "_update_model_config_funcs", self._model_built)
         self._bridge.around("checkpoint_and_decide_exit", self._end_step)
 
+    def around_loads(self, wrapper: Callable[[Call], Any]) -> None:
+        """Wrap the calls in which Bridge looks for a checkpoint and loads it."""
+        from megatron.bridge.training import setup
+
+        def should_load(call: Call) -> Any:
+            around(self._manager, "load", wrapper)
+            return wrapper(call)
+
+        around(setup, "_should_load_checkpoint", should_load)
+        around(setup, "_load_checkpoint_from_path", wrapper)
+        around(setup, "maybe_load_dataloader_state", wrapper)
+
     def load_nothing(self) -> None:
         """Make Bridge load nothing except a PEFT base model, because a snapshot has the state."""
         from megatron.bridge.training import setup
@@ -98,20 +109,9 @@ class BridgeLoop(TrainingLoop):
             checkpoint.finetune = checkpoint.load_main_params_from_ckpt = False
             checkpoint.load_optim = checkpoint.load_rng = True
 
-        def load(call: Call) -> Any:
-            with loading_checkpoint():
-                loaded = call()
-            if (found := self._bridge.counters().step) != iteration:
-                raise CheckpointUnusable(f"Megatron Bridge loaded iteration {found} instead")
-            return loaded
-
-        def should_load(call: Call) -> bool:
-            """Force the load. Bridge would start from scratch if its tracker files were gone."""
-            around(self._manager, "load", load)
-            return True
-
         edit_config(edit)
-        around(setup, "_should_load_checkpoint", should_load)
+        # Bridge would start from scratch if it did not see its tracker files.
+        around(setup, "_should_load_checkpoint", lambda _: True)
 
     def load_as_at_job_start(self, iteration: int) -> None:
         """Make Bridge load the checkpoint of `iteration`, from which the job first started.

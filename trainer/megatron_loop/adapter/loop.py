@@ -8,8 +8,8 @@ from __future__ import annotations
 import inspect
 from abc import ABC, abstractmethod
 from argparse import Namespace
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 from unittest.mock import patch
@@ -22,8 +22,6 @@ from everstep.trainer.megatron_loop.adapter.external_loaders import warn_of_chec
 from everstep.trainer.megatron_loop.adapter.state import TrainingState, counters
 from everstep.trainer.megatron_loop.adapter.tokens import tokens_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, edit_arguments
-from everstep.trainer.megatron_loop.errors import is_lost_peer
-from everstep.trainer.script.tracebacks import is_device_error
 
 PRIVATE = (
     "megatron.training.training:_TRAIN_START_TIME",
@@ -43,7 +41,7 @@ PRIVATE = (
 
 
 class CheckpointUnusable(RuntimeError):
-    """Raised when Megatron cannot load the checkpoint that the controller chose to resume from."""
+    """Raised when the checkpoint that the controller chose to resume from is proven damaged."""
 
 
 class Logged(NamedTuple):
@@ -117,18 +115,6 @@ def _saves_only_progress(args: Namespace) -> bool:
 
     is_frozen = getattr(args, "freeze_all_layers", False)
     return is_frozen and hasattr(checkpointing, "read_frozen_resume_iteration")
-
-
-@contextmanager
-def loading_checkpoint() -> Iterator[None]:
-    """Convert the errors that a checkpoint causes in the block to CheckpointUnusable."""
-    try:
-        yield
-    # torch's CheckpointException does not derive from Exception, and Megatron exits on some errors.
-    except BaseException as error:
-        if is_lost_peer(error) or is_device_error(error):
-            raise
-        raise CheckpointUnusable(f"{type(error).__name__}: {error}") from error
 
 
 class TrainingLoop(ABC):
@@ -227,6 +213,10 @@ class MegatronLoop(TrainingLoop):
         around(training, "training_log", self._log)
         around(training, "checkpoint_and_decide_exit", self._end_step)
 
+    def around_loads(self, wrapper: Callable[[Call], Any]) -> None:
+        """Wrap the calls in which Megatron looks for a checkpoint and loads it."""
+        around(self._training, "load_checkpoint", wrapper)
+
     def load_nothing(self) -> None:
         """Make Megatron load no checkpoint, because the state comes from a snapshot."""
 
@@ -255,11 +245,8 @@ class MegatronLoop(TrainingLoop):
             args.pretrained_checkpoint = args.override_ckpt_iteration = None
 
         def load(call: Call) -> Any:
-            with loading_checkpoint(), self._without_non_persistent_checkpoints():
-                loaded = call()
-            if loaded[0] != iteration:
-                raise CheckpointUnusable(f"Megatron loaded iteration {loaded[0]} instead")
-            return loaded
+            with self._without_non_persistent_checkpoints():
+                return call()
 
         self._edit_own_loads(edit, load)
 

@@ -49,7 +49,8 @@ def read_saved(content: bytes, path: Path) -> Any:
 
 def read_records(path: Path) -> Any:
     """Read `.metadata` as an object with the fields of PyTorch's Metadata. Raises ModelRefused."""
-    with path.open("rb") as file:
+    # The file is read first, so that an I/O error is not taken for damage.
+    with io.BytesIO(path.read_bytes()) as file:
         try:
             found = _Records(file).load()
         except Exception as error:  # a damaged pickle raises anything

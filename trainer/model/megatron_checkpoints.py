@@ -12,23 +12,29 @@ import json
 import re
 import zipfile
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
-from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, latest_iteration
+from everstep.elastic.checkpoint.megatron_tracker import (
+    BACKENDS,
+    METADATA,
+    TRACKER,
+    TRAIN_STATE,
+    latest_iteration,
+)
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import INPUTS
 from everstep.elastic.snapshots import files
-from everstep.elastic.snapshots.checksums import BLOCK_BYTES
+from everstep.elastic.snapshots.checksums import BLOCK_BYTES, Damaged
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.weights.torch_records import read_records
+from everstep.trainer.model.torch_records import read_records
 
 TORCH_DIST, TORCH_DCP, TORCH, SNAPSHOT = "torch_dist", "torch_dcp", "torch", "snapshot"
 """The checkpoint formats. fsdp_dtensor has the files of torch_dcp, and agents write snapshots."""
-METADATA, BACKENDS, MANIFEST = ".metadata", "metadata.json", "integrity.json"
+MANIFEST = "integrity.json"
 COMMON_FILE, COMMON_ENTRY = "common.pt", "common_state/shard_0_1"
 """Where a checkpoint keeps its arguments and iteration counters: a file in older Megatron versions,
 and an entry of the distributed checkpoint in newer ones."""
@@ -125,8 +131,11 @@ def stored_at(folder: Path, is_newest: bool = False) -> Stored:
     return Stored(folder, iteration, "", False, is_newest)
 
 
-def verify(stored: Stored) -> Verdict:
-    """Read a complete checkpoint or snapshot in full, and report any corruption."""
+def verify(stored: Stored, in_full: Callable[[Path], bool] = lambda _: True) -> Verdict:
+    """Read a complete checkpoint or snapshot, and report any corruption. Raises OSError.
+
+    A checkpoint's large files are only checked for truncation unless `in_full` selects them.
+    """
     folder = stored.folder
     if stored.format == SNAPSHOT:
         damages = [
@@ -137,15 +146,17 @@ def verify(stored: Stored) -> Verdict:
         return Verdict(damages, "every byte, by its checksums")
     if not folder.is_dir():
         return Verdict([f"{folder}: missing, although {TRACKER} names it"], "")
-    damages, intact = _of_manifest(folder)
+    damages, intact = _of_manifest(folder, in_full)
     for path in sorted({*folder.glob("*.pt"), *folder.glob("mp_rank_*/*.pt")} - intact):
-        with path.open("rb") as file:
-            damages += [f"{path}: {problem}" for problem in _of_archive(file)]
+        problems = _of_file(path, path.parent == folder or in_full(path))
+        damages += [f"{path}: {problem}" for problem in problems]
     if stored.format == TORCH:
-        empty = (rank for rank in sorted(folder.glob("mp_rank_*")) if not any(rank.glob("*.pt")))
+        ranks = sorted(folder.glob("mp_rank_*"))
+        # Unlike `glob`, `iterdir` raises if a directory cannot be read.
+        empty = (rank for rank in ranks if all(path.suffix != ".pt" for path in rank.iterdir()))
         damages += [f"{rank / 'model_optim_rng.pt'}: missing" for rank in empty]
         return Verdict(damages, "the existing files, by CRC-32; this format has no list of files")
-    damages += _of_shards(folder, intact)
+    damages += _of_shards(folder, intact, in_full)
     if intact:
         checked = f"every byte of the files in {MANIFEST}, by SHA-256"
     else:
@@ -161,7 +172,7 @@ def _snapshots(save: Path) -> list[Stored]:
     ]
 
 
-def _of_manifest(folder: Path) -> tuple[list[str], set[Path]]:
+def _of_manifest(folder: Path, in_full: Callable[[Path], bool]) -> tuple[list[str], set[Path]]:
     """Check Megatron's integrity manifest, and return the problems and the files that match it."""
     try:
         manifest = json.loads((folder / MANIFEST).read_bytes())
@@ -175,6 +186,8 @@ def _of_manifest(folder: Path) -> tuple[list[str], set[Path]]:
         if not (path := folder / Path(name).name).is_file():
             damages.append(f"{path}: missing")
             continue
+        if not in_full(path):
+            continue
         with path.open("rb") as file:
             if hashlib.file_digest(file, "sha256").hexdigest() == expected:
                 intact.add(path)
@@ -183,7 +196,7 @@ def _of_manifest(folder: Path) -> tuple[list[str], set[Path]]:
     return damages, intact
 
 
-def _of_shards(folder: Path, intact: set[Path]) -> Iterator[str]:
+def _of_shards(folder: Path, intact: set[Path], in_full: Callable[[Path], bool]) -> Iterator[str]:
     """Yield the problems in the files of torch.distributed.checkpoint, except the `intact`
     files."""
     by_file: defaultdict[Path, list[tuple[str, Any]]] = defaultdict(list)
@@ -202,16 +215,19 @@ def _of_shards(folder: Path, intact: set[Path]) -> Iterator[str]:
         needed = [BACKENDS] if COMMON_ENTRY in keys else [BACKENDS, COMMON_FILE]
         yield from (f"{folder / name}: missing" for name in needed if not (folder / name).exists())
     for path in sorted(by_file.keys() - intact):
-        yield from (f"{path}: {problem}" for problem in _of_shard(path, by_file[path]))
+        problems = _of_shard(path, by_file[path], in_full(path))
+        yield from (f"{path}: {problem}" for problem in problems)
 
 
-def _of_shard(path: Path, items: list[tuple[str, Any]]) -> Iterator[str]:
+def _of_shard(path: Path, items: list[tuple[str, Any]], in_full: bool) -> Iterator[str]:
     if not path.is_file():
         yield "missing"
         return
     size, needed = path.stat().st_size, max(place.offset + place.length for _, place in items)
     if size < needed:
         yield f"truncated: it has {size:,} of {needed:,} bytes"
+        return
+    if not in_full:
         return
     with path.open("rb") as file:
         for key, place in sorted(items, key=lambda item: item[1].offset):
@@ -222,11 +238,32 @@ def _of_shard(path: Path, items: list[tuple[str, Any]]) -> Iterator[str]:
                     yield f"{key}, from byte {place.offset:,}: {problem}"
 
 
-def _of_archive(file: IO[bytes]) -> Iterator[str]:
+class _WatchedFile(io.BufferedReader):
+    """A file that remembers a failed read, which zipfile may report as a bad archive."""
+
+    failure: OSError | None = None
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        try:
+            return super().read(size)
+        except OSError as error:
+            self.failure = error
+            raise
+
+
+def _of_file(path: Path, in_full: bool) -> list[str]:
+    with _WatchedFile(io.FileIO(path)) as file:
+        problems = list(_of_archive(file, in_full))
+    if file.failure is not None:
+        raise file.failure
+    return problems
+
+
+def _of_archive(file: IO[bytes], in_full: bool = True) -> Iterator[str]:
     try:
         with zipfile.ZipFile(file) as archive:
             # torch can be told to compute no checksums.
-            for entry in (info for info in archive.infolist() if info.CRC):
+            for entry in (info for info in archive.infolist() if info.CRC and in_full):
                 with archive.open(entry) as part:
                     while part.read(BLOCK_BYTES):
                         pass
@@ -241,5 +278,5 @@ def _of_snapshot_shard(path: Path) -> Iterator[str]:
             checksums.verify_index(file.read(checksums.index_size))
             for number, block in enumerate(iter(lambda: file.read(BLOCK_BYTES), b"")):
                 checksums.verify_block(number, memoryview(block))
-    except OSError as error:
+    except Damaged as error:
         yield f"{path}: {error}"

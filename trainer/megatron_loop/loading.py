@@ -1,0 +1,89 @@
+"""Makes Megatron load what the plan names, and keeps --save consistent with that state."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from everstep.elastic.checkpoint.megatron_tracker import folder_of, mend_tracker, tracked_iteration
+from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
+from everstep.elastic.checkpoint.skipped import set_aside
+from everstep.trainer.megatron_loop.adapter.bridge_loop import BridgeLoop
+from everstep.trainer.megatron_loop.adapter.loop import MegatronLoop
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.load_errors import diagnosed
+
+T = TypeVar("T")
+
+
+def prepare_load(assignment: Assignment, loop: BridgeLoop | MegatronLoop) -> None:
+    """Choose what Megatron loads. Call this before the script runs. Raises StorageUnreadable."""
+    plan, save, folder = assignment.plan, assignment.config.checkpoint.location, None
+    if assignment.snapshots.restore is not None:
+        loop.load_nothing()
+    elif plan.checkpoint is not None:
+        # Megatron reads its tracker even if it is told which iteration to load.
+        _in_save(assignment, partial(mend_tracker, save, plan.resume_step))
+        loop.load_checkpoint(plan.resume_step)
+        folder = folder_of(save, plan.resume_step)
+    elif _loads_from_save(assignment):
+        loop.load_as_at_job_start(plan.resume_step)
+
+    def load(call: Call) -> Any:
+        with diagnosed(folder):
+            return call()
+
+    loop.around_loads(load)
+
+
+def finish_load(assignment: Assignment, iteration: int) -> None:
+    """Check that the rank has loaded a state, and move the newer checkpoints that it has skipped.
+
+    They stay until now, so a job that can load nothing leaves them where they are. No rank can save
+    a later iteration before rank 0 is done with this. Raises StorageUnreadable.
+    """
+    plan, config, flags = assignment.plan, assignment.config, assignment.config.megatron.load
+    if plan.resume_step and not iteration:
+        raise StorageUnreadable(
+            f"Megatron found no checkpoint of iteration {plan.resume_step} in {flags.folder}"
+        )
+    if plan.rolls_back and iteration != plan.resume_step:
+        raise RuntimeError(f"Megatron loaded iteration {iteration} instead of {plan.resume_step}.")
+    if assignment.rank or not config.checkpoint.is_on:
+        return
+    if assignment.snapshots.holders and not plan.rolls_back:
+        # Nothing is skipped, and a recovery from memory must not depend on storage.
+        return
+    # The initial weights of such a run are in --save, under the iteration of another run.
+    has_initial = (flags.finetune or flags.iteration is not None) and _loads_from_save(assignment)
+    if has_initial and plan.checkpoint is None:
+        return
+    save = config.checkpoint.location
+    if not iteration and (saved := _in_save(assignment, partial(tracked_iteration, save))):
+        raise RuntimeError(
+            f"The job would start from its initial weights, but {save} now has a checkpoint of "
+            f"iteration {saved}. Start the job again to resume from it."
+        )
+    move = partial(set_aside, save, iteration, only_tracked=has_initial)
+    for folder in _in_save(assignment, move):
+        print(
+            f"WARNING: The job resumes after iteration {iteration}, so a newer checkpoint was "
+            f"moved to {folder}. It stays there until you delete it."
+        )
+
+
+def _loads_from_save(assignment: Assignment) -> bool:
+    load, saves = assignment.config.megatron.load.folder, assignment.config.checkpoint
+    return bool(load and saves.is_on and os.path.realpath(load) == os.path.realpath(saves.location))
+
+
+def _in_save(assignment: Assignment, operation: Callable[[], T]) -> T:
+    settings = assignment.config.checkpoint
+    seconds = min(IN_RANK_SECONDS, settings.timeout_seconds)
+    try:
+        return retried(operation, f"Access to {settings.location}", seconds)
+    except OSError as error:
+        raise StorageUnreadable(str(error)) from error
