@@ -83,7 +83,7 @@ from everstep.health.formatting import duration
 
 
 class Job:
-    """The controller's state of a job on everstep's loop, and the base class of `MegatronJob`.
+    """The controller's state of a job, and the base class of `EverstepJob` and `MegatronJob`.
 
     The state is built from the store. `plans` has the most recent plans, by generation number.
     """
@@ -617,10 +617,6 @@ class Job:
             return self.ending.end(self.saves, reason)
         reason = self.failures.with_first_failure(reason)
         return [HaltEntry(reason=reason), *end(self.phases, "halted", reason)]
-
-    def halt_for_crashes(self, reason: str, now: float) -> list[Effect]:
-        """End the job because a step crashes on whichever workers run it."""
-        return self.halt(f"{reason}, so replacing workers does not help", now)
 
     def step_in_flight(self) -> int:
         """Return the step after the last one that is known to be committed."""

@@ -159,8 +159,7 @@ def test_a_node_and_its_buddy_are_lost(stock, tmp_path):
 
 
 @pytest.mark.chaos
-def test_a_damaged_checkpoint_gives_way_to_the_start(stock, tmp_path):
-    """--load is --save, as usual, so Megatron by itself would load the damaged one again."""
+def test_a_job_whose_only_checkpoint_is_damaged_halts(tmp_path):
     flags = (SMALL, TUNED, SAVES, "--train-iters 10")
     job = run_job(
         tmp_path,
@@ -170,9 +169,9 @@ def test_a_damaged_checkpoint_gives_way_to_the_start(stock, tmp_path):
         patches=[partial(lose_memory_with_workers, 0), partial(cut_checkpoint, 3)],
         transformer_engine=True,
     )
-    check_same_bits(job, stock(*flags, ranks=2, transformer_engine=True))
+    assert "does not return to its initial weights" in job.entries("halt")[0]["reason"]
     assert [each["step"] + 1 for each in job.entries("checkpoint_refused")] == [3]
-    assert [plan["resume_step"] for plan in job.entries("plan")] == [0, 3, 0]
+    assert [plan["resume_step"] for plan in job.entries("plan")] == [0, 3]
 
 
 def validation_lines(folder):

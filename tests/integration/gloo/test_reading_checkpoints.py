@@ -6,6 +6,7 @@ Also what a worker says of a checkpoint that it cannot use.
 from __future__ import annotations
 
 import os
+import shutil
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -23,6 +24,7 @@ from benchmarks.lib.layouts import vacate
 from everstep.elastic.checkpoint.folder import Checkpoint, read_manifest
 from everstep.elastic.checkpoint.manifest import MANIFEST, StateKind, encode
 from everstep.elastic.checkpoint.node_local import CheckpointSource
+from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
@@ -180,9 +182,9 @@ def test_a_model_in_bfloat16_gets_its_parameters_from_the_master(
 
 
 def refusal(rank: Rank, config: RunConfig, plan: Plan) -> str:
-    with pytest.raises(CheckpointUnusable) as refused:
+    with pytest.raises((CheckpointUnusable, StorageUnreadable)) as refused:
         restored_on(rank, config, plan)
-    return str(refused.value)
+    return f"{refused.typename}: {refused.value}"
 
 
 def remove_share(checkpoint: Checkpoint) -> None:
@@ -206,14 +208,15 @@ def never_answer(checkpoint: Checkpoint) -> None:
 @pytest.mark.parametrize(
     ("spoil", "said"),
     [
-        (remove_share, ["s0-r0-t0.distcp is missing"]),
-        (flip_a_bit, ["s0-r0-t0.distcp: chunk ", "has checksum", "instead of"]),
+        (remove_share, ["Unusable", "s0-r0-t0.distcp is missing"]),
+        (flip_a_bit, ["Unusable", "s0-r0-t0.distcp: chunk ", "has checksum", "instead of"]),
         (lambda saved: write_manifest(saved, format=99), ["format 99", "reads only formats up to"]),
         (lambda saved: write_manifest(saved, weights_digest="7" * 16), ["digest", "7" * 16]),
         (lambda saved: write_manifest(saved, tensors=()), ["a different model", "absent", "more"]),
-        (never_answer, ["no data arrived from", "for 1 s"]),
+        (never_answer, ["Unreadable", "no data arrived from", "for 1 s"]),
+        (lambda saved: shutil.rmtree(saved.folder), ["Unreadable", "No such file"]),
     ],
-    ids=["missing", "flipped", "newer", "exchanged", "other model", "silent"],
+    ids=["missing", "flipped", "newer", "exchanged", "other model", "silent", "empty mount"],
 )
 def test_a_checkpoint_that_cannot_be_used_is_refused_with_the_reason(
     cluster: Cluster, tmp_path: Path, spoil: Callable[[Checkpoint], None], said: list[str]
@@ -248,7 +251,7 @@ def read_from_agents_that_ended(rank: Rank, config: RunConfig, plan: Plan) -> No
         with pytest.raises(RuntimeError, match="Connection refused") as lost:
             training.reshard(served, place)
         assert is_connection_error(lost.value)
-        with pytest.raises(CheckpointUnusable, match="Connection refused"):
+        with pytest.raises(StorageUnreadable, match="Connection refused"):
             training.reshard(served, place)
 
 

@@ -99,9 +99,27 @@ def test_a_refused_checkpoint_is_passed_by_at_once_and_blames_no_device(successo
     assert stage.plan.checkpoint == OLD and stage.plan.resume_step == 3
     assert not entries(stage.outcomes, "quarantined")
     refuse(stage, reader, OLD)
-    stage.answers(dict.fromkeys(stage.placed))
+    (halt,) = entries(stage.answers(dict.fromkeys(stage.placed)), "halt")
+    assert "does not return to its initial weights" in halt.reason
+
+
+def test_only_a_job_that_never_saved_returns_to_its_initial_weights() -> None:
+    forget(stage := saved())
     assert (stage.plan.state_source, stage.plan.resume_step) == (StateSource.INITIALIZE, 0)
-    assert stage.plan.rolls_back
+
+
+@pytest.mark.parametrize("successors", [False, True])
+def test_an_unreadable_checkpoint_is_tried_again(successors: bool) -> None:
+    forget(stage := saved(OLD, NEW))
+    first = stage.plan.generation
+    report = CheckpointRefused(first, stage.placed[0], NEW, "I/O error", is_damaged=False)
+    assert entries(stage.handle(NodeProgress(0, (report,))), "checkpoint_unreadable")
+    if successors:
+        stage.succeed()
+        stage.found(OLD, NEW)
+    stage.answers(dict.fromkeys(stage.placed))
+    stage.wait(1.0)
+    assert (stage.plan.generation, stage.plan.checkpoint) == (first + 1, NEW)
 
 
 def test_a_new_leader_in_the_middle_counts_as_its_predecessor_did() -> None:

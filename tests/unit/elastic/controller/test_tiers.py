@@ -10,6 +10,7 @@ from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
@@ -106,7 +107,7 @@ def test_the_job_rolls_back_to_the_newest_of_either_tier_and_names_who_has_it() 
     assert (stage.plan.checkpoint, stage.plan.tier) == (SECOND, Tier.SHARED)
 
 
-def test_a_checkpoint_that_cannot_be_read_locally_is_read_from_the_location() -> None:
+def test_a_checkpoint_that_is_damaged_locally_is_read_from_the_location() -> None:
     stage = running()
     save(stage, SECOND)
     stage.found(FIRST, SECOND)
@@ -119,7 +120,7 @@ def test_a_checkpoint_that_cannot_be_read_locally_is_read_from_the_location() ->
         )
         stage.handle(NodeProgress(0, (problem,)))
         stage.answers(dict.fromkeys(stage.placed))
-    assert stage.plan.checkpoint is None
+    assert stage.controller.phase is Phase.HALTED
 
 
 def test_a_disk_that_lost_its_part_leaves_the_others_without_use() -> None:

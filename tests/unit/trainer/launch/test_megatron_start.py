@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
+from failing_storage import failing_reads
 from journals import complete
 from megatron_stage import MegatronStage, shape_of
 
@@ -257,8 +258,8 @@ def test_a_checkpoint_that_was_rolled_back_stays_void_until_it_is_saved_again(jo
     assert job.controlled().plan.resume_step == 20
 
 
-@pytest.mark.parametrize(("sound_before", "iteration"), [(15, 10), (5, 0)])
-def test_a_halt_after_too_many_rollbacks_voids_the_checkpoints_too(job, sound_before, iteration):
+def test_a_halt_after_too_many_rollbacks_voids_the_checkpoints_too(job):
+    sound_before, iteration = 15, 10
     stage = job.controlled(10)
     while stage.finish is None:
         stage.run()
@@ -275,7 +276,9 @@ def test_a_corrupt_checkpoint_is_no_fallback_and_is_not_loaded_by_the_flags(job)
         stage.run()
         job.saves(stage, 20)
         stage.weights_differ(23, sound_before=15)
-    assert job.start(folder=job.save) == (0, False)
+    assert "does not return to its initial weights" in stage.finish.reason
+    with pytest.raises(RunRefused, match="may have corrupt weights"):
+        job.start(folder=job.save)
     saved(job.save, 55)
     refuse(stage := job.controlled(runs=False))
     assert stage.finish.outcome == "halted"
@@ -291,11 +294,73 @@ def test_a_refused_snapshot_gives_way_to_the_checkpoint_that_the_tracker_names(j
     assert job.controlled().plan.resume_step == 23
 
 
-def test_a_refused_snapshot_without_a_checkpoint_is_named_for_removal(job):
+def test_a_refused_snapshot_without_a_checkpoint_halts_the_job(job):
     job.controlled()
-    job.has_snapshot(written := SnapshotId(1, 24))
+    job.has_snapshot(SnapshotId(1, 24))
     refuse(stage := job.controlled(runs=False))
-    assert f"remove {written.folder_in('/save')}" in stage.finish.reason
+    assert "does not return to its initial weights" in stage.finish.reason
+
+
+def test_an_unreadable_checkpoint_is_retried_with_backoff_until_the_job_halts(job):
+    job.controlled(10, 20)
+    stage, failed_at = job.controlled(runs=False), []
+    while stage.finish is None:
+        plan, rank = stage.plan, stage.ranks[-1]
+        assert plan.resume_step == 20
+        failed_at.append(stage.now)
+        report = CheckpointRefused(plan.generation, rank, plan.checkpoint, "EIO", is_damaged=False)
+        stage.report(rank.device.node, report)
+        stage.answer()
+        while stage.plan is plan and stage.finish is None:
+            stage.wait(1.0)
+    assert [at - failed_at[0] for at in failed_at] == [0, 1, 3, 7, 15, 30]
+    assert "could not be read for 30 s" in stage.finish.reason
+    assert job.controlled().plan.resume_step == 20
+
+
+@pytest.mark.parametrize("role", [None, Role(has_controller=True)], ids=["launcher", "controller"])
+@pytest.mark.parametrize("name", [TRACKER, TRAIN_STATE, "journal.jsonl"])
+def test_read_errors_at_a_start_are_retried_and_then_refused(job, capsys, role, name):
+    job.controlled(10)
+    with failing_reads(name, times=1):
+        assert job.prepare(role=role).found.iteration == 10
+    assert "is retried for up to" in capsys.readouterr().err
+    with failing_reads(name), pytest.raises(RunRefused, match="again when the storage works"):
+        job.prepare("checkpoint.timeout_seconds=0.1", role=role)
+
+
+@pytest.mark.parametrize("lose", [os.remove, lambda path: os.truncate(path, 0)])
+def test_a_run_whose_tracker_is_lost_resumes_from_its_newest_checkpoint(job, lose):
+    job.controlled(10, 20)
+    lose(job.save / TRACKER)
+    (job.save / "iter_0000030").mkdir()
+    assert job.start() == job.start(folder=job.save) == (20, True)
+
+
+def test_a_new_run_refuses_a_save_with_checkpoints_but_no_tracker(job):
+    (job.save / "iter_0000030").mkdir(parents=True)
+    with pytest.raises(RunRefused, match=f"iteration 30, but no {TRACKER}"):
+        job.prepare(folder=job.save)
+
+
+@pytest.mark.parametrize("event", ["checkpoint", "snapshot_written"])
+def test_a_run_that_has_saved_does_not_start_on_an_empty_mount(job, event):
+    job.run_dir = job.folder / "run"
+    job.has_run(20, event)
+    for load_from in job.save, saved(job.folder / "old", 5):
+        with pytest.raises(RunRefused, match="Check that the storage is mounted"):
+            job.prepare(folder=load_from)
+
+
+def test_a_resume_says_that_it_ignores_ckpt_step_and_how_to_roll_back(job):
+    job.controlled(10, 20)
+    job.has_snapshot(SnapshotId(1, 24))
+    said = job.prepare(folder=job.save, step=10).found.describe(job.run_dir)
+    assert "resumes after iteration 25" in said and "--ckpt-step 10 is ignored" in said
+    assert f"--load {job.save} --ckpt-step N with a new --save" in said
+    job.settings["checkpoint"]["location"] = str(job.folder / "new")
+    job.run_dir = job.folder / "new/run"
+    assert job.start(folder=job.save, step=10) == (10, False)
 
 
 def test_a_newer_non_persistent_checkpoint_that_a_resume_ignores_is_named(job):

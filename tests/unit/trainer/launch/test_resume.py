@@ -15,6 +15,7 @@ import pytest
 import yaml
 from builders import DEMO, job_clock, shape_of
 from click.testing import Result
+from failing_storage import failing_reads
 from journals import complete, fields_of
 from msgspec.structs import replace
 from saved import save
@@ -143,6 +144,20 @@ def test_it_goes_on_behind_the_newest_checkpoint_and_says_so(
 
 def test_without_a_checkpoint_it_begins_again(everstep_run: Callable[..., Result]) -> None:
     assert "no checkpoint. The job starts again at step 0" in everstep_run().output
+
+
+def test_a_run_that_has_saved_does_not_start_on_an_empty_mount(everstep_run, run_dir) -> None:
+    with (run_dir / "journal.jsonl").open("a") as journal:
+        print(f"\n{json.dumps(complete({'event': 'checkpoint', 'step': 9}))}", file=journal)
+    result = everstep_run()
+    assert result.exit_code == ExitCode.REFUSED and "storage is mounted" in result.output
+
+
+def test_read_errors_at_a_start_are_retried(everstep_run, run_dir) -> None:
+    checkpoint(run_dir / "checkpoints", 9)
+    with failing_reads(MANIFEST, times=1), failing_reads("journal.jsonl", times=1):
+        output = everstep_run().output
+    assert "resumes at step 10" in output and output.count("is retried") == 2
 
 
 def test_an_older_checkpoint_may_be_chosen_and_stays_chosen(

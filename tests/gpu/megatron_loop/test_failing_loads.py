@@ -1,0 +1,64 @@
+"""Jobs that resume from unreadable and damaged checkpoints."""
+
+import errno
+import os
+import sys
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER, iterations, latest_iteration
+from everstep.elastic.checkpoint.skipped import SKIPPED
+from everstep.trainer.launch.exit_codes import ExitCode
+from tests.gpu.megatron_loop.jobs import run_job
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
+
+FLAGS = (SMALL, TUNED, LOCAL_LAYERS, "--train-iters 9 --save saved --load saved --save-interval 2")
+
+
+def fail_reads(rank, iteration, *, once):
+    """A patch: one rank gets an I/O error when it opens the tensors of a checkpoint."""
+
+    def audit(event, given):
+        if event != "open" or not Path(str(given[0])).match(f"iter_{iteration:07}/*.distcp"):
+            return
+        if os.environ.get("RANK") == str(rank) and not (once and Path("failed").exists()):
+            Path("failed").touch()
+            raise OSError(errno.EIO, os.strerror(errno.EIO), str(given[0]))
+
+    sys.addaudithook(audit)
+
+
+def losses(job):
+    return [line["loss"] for line in job.run.steps]
+
+
+def test_a_damaged_checkpoint_is_moved_aside_and_an_unreadable_one_is_retried(tmp_path):
+    saved = tmp_path / "saved"
+    before = losses(run_job(tmp_path, *FLAGS, "--exit-interval 6"))
+    os.truncate(max(saved.glob("iter_0000006/*.distcp")), 100)
+    (saved / TRACKER).write_text("")
+    flags = "--exit-interval 5 --save-retain-interval 4"
+    job = run_job(tmp_path, *FLAGS, flags, patches=[partial(fail_reads, 1, 4, once=True)])
+    assert [plan["resume_step"] for plan in job.entries("plan")] == [0, 6, 4, 4], job.run.output
+    assert "cannot read the checkpoint" in job.run.output and SKIPPED in job.run.output
+    assert losses(job) == before[:5]
+    assert (iterations(saved / SKIPPED), latest_iteration(saved)) == ([6], 5)
+
+
+@pytest.mark.chaos
+def test_a_load_that_keeps_failing_halts_the_job_and_loses_nothing(tmp_path):
+    run, saved = partial(run_job, tmp_path, *FLAGS, gpus=1), tmp_path / "saved"
+    before = losses(run("--exit-interval 4"))
+    patches = [partial(fail_reads, 0, 4, once=False)]
+    job = run(patches=patches, settings=["checkpoint.timeout_seconds=1"])
+    assert job.run.exit_code == ExitCode.HALTED and "could not be read for" in job.run.output
+    job = run("--num-layers 6")
+    assert job.run.exit_code == ExitCode.HALTED and job.entries("script_error"), job.run.output
+    assert (losses(job), iterations(saved), latest_iteration(saved)) == (before, [2, 4], 4)
+
+    back = run_job(
+        tmp_path / "new", *FLAGS, f"--load {saved} --ckpt-step 2 --exit-interval 4", gpus=1
+    )
+    assert losses(back) == before[2:] and latest_iteration(saved) == 4

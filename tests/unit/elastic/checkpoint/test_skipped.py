@@ -1,0 +1,63 @@
+"""Skipped checkpoints leave Megatron's reach, and its tracker stays consistent."""
+
+import os
+import zipfile
+
+import pytest
+from failing_storage import failing_reads
+
+from everstep.elastic.checkpoint.megatron_tracker import (
+    BACKENDS,
+    TRACKER,
+    TRAIN_STATE,
+    folder_of,
+    iterations,
+    latest_iteration,
+    mend_tracker,
+    point_tracker_at,
+)
+from everstep.elastic.checkpoint.skipped import SKIPPED, set_aside
+
+
+def save(root, *numbers):
+    for number in numbers:
+        (folder := folder_of(root, number)).mkdir()
+        (folder / BACKENDS).touch()
+        with zipfile.ZipFile(folder / "train_state.pt", "w") as archive:
+            archive.writestr("state/data/0", number.to_bytes(8, "little"))
+        point_tracker_at(root, number)
+
+
+@pytest.mark.parametrize(
+    ("iteration", "left"), [(30, [10, 20, 30]), (10, [10]), (15, [10]), (5, [])]
+)
+def test_newer_checkpoints_are_moved_and_the_tracker_follows(tmp_path, iteration, left):
+    save(tmp_path, 10, 20, 30)
+    folder_of(tmp_path, 40).mkdir()
+    set_aside(tmp_path, iteration)
+    assert iterations(tmp_path) == [*left, 40], "an interrupted save stays"
+    assert left + iterations(tmp_path / SKIPPED) == [10, 20, 30]
+    assert latest_iteration(tmp_path) == max(left, default=None)
+
+
+def test_an_iteration_that_is_skipped_twice_is_kept_twice(tmp_path):
+    for name in "iter_0000020", "iter_0000020.1":
+        save(tmp_path, 20)
+        assert set_aside(tmp_path, 10) == [tmp_path / SKIPPED / name]
+
+
+def test_an_interrupted_move_can_be_repeated(tmp_path):
+    save(tmp_path, 10, 20)
+    with failing_reads(".partial"), pytest.raises(OSError, match="Input/output"):
+        set_aside(tmp_path, 10)
+    set_aside(tmp_path, 10)
+    assert (latest_iteration(tmp_path), iterations(tmp_path / SKIPPED)) == (10, [20])
+
+
+@pytest.mark.parametrize("names", [[TRACKER], [TRAIN_STATE], [TRACKER, TRAIN_STATE]])
+def test_an_empty_tracker_is_written_again(tmp_path, names):
+    save(tmp_path, 10)
+    for name in names:
+        os.truncate(tmp_path / name, 0)
+    mend_tracker(tmp_path, 10)
+    assert (tmp_path / TRACKER).read_text() == "10" and zipfile.is_zipfile(tmp_path / TRAIN_STATE)
