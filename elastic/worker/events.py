@@ -99,6 +99,7 @@ class CheckpointUnusable:
     """The checkpoint that the plan names cannot be loaded, for this `reason`."""
 
     reason: str
+    is_damaged: bool = True
 
 
 Message = Quiesce | Adopt | SaveRequested | Finalize | FaultFiredNotice

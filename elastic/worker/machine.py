@@ -350,7 +350,12 @@ class WorkerMachine:
         """Report that a checkpoint cannot be loaded, and wait for the controller's next plan."""
         assert self.plan is not None and self.plan.checkpoint is not None
         refused = CheckpointRefused(
-            self.generation, self.member, self.plan.checkpoint, event.reason, self.plan.tier
+            self.generation,
+            self.member,
+            self.plan.checkpoint,
+            event.reason,
+            self.plan.tier,
+            event.is_damaged,
         )
         self._await_plan()
         return [events.Send(refused)]
@@ -364,7 +369,8 @@ class WorkerMachine:
             return effects
         self.layout_generation, self.pending_generation = self.generation, 0
         self._adopting = False
-        if self.session.step >= self._steps:
+        assert self.plan is not None
+        if self.session.step >= self._steps or self.plan.only_saves:
             self._await_plan()
         return [Order.PROMOTE, done]
 

@@ -24,6 +24,7 @@ import torch
 import torch.distributed as dist
 
 from everstep.elastic.checkpoint.manifest import Tier
+from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import Fault, FaultPhase
 from everstep.elastic.protocol.messages import (
@@ -378,6 +379,8 @@ class Worker:
                         trainable.reshard(plan, place)
                 except CheckpointUnusable as error:
                     return events.CheckpointUnusable(str(error))
+                except StorageUnreadable as error:
+                    return events.CheckpointUnusable(str(error), is_damaged=False)
                 self._wait_for(self.groups.reshard_group)
                 return Progress.SHARDS_EXCHANGED
             case Order.PASS_BARRIER:

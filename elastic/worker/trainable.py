@@ -26,7 +26,7 @@ class StepOutcome:
 
 
 class CheckpointUnusable(Exception):
-    """The checkpoint that a plan loads cannot be used. The message gives the reason."""
+    """The checkpoint that a plan loads is damaged. The message gives the reason."""
 
 
 class Trainable(Protocol):
@@ -46,7 +46,7 @@ class Trainable(Protocol):
         """Receive this rank's weights and optimizer state for the new parallel layout in `plan`.
 
         The rank's current shards stay valid. Raises CheckpointUnusable if the new shards come from
-        a checkpoint that cannot be used.
+        a checkpoint that is damaged.
         """
 
     def donate(self, plan: Plan, place: Coordinate) -> None:
