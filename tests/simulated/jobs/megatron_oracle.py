@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 from oracle import Oracle
 from sim_process import Process
-from sim_ranks import PAUSE_SECONDS
-from sim_snapshots import Shard, SimMemory
+from sim_save import Shard
+from sim_snapshots import SimMemory
 from sim_store import SimChange
 
 from everstep.elastic.controller.events import Finish
@@ -57,6 +57,7 @@ class MegatronOracle(Oracle):
         self._reported_step = -1
         self._sound_before: int | None = None
         self._given_up: set[str] = set()
+        self._addresses: dict[tuple[int, int], str] = {}
         self._dismissed: set[str] = set()
         self._last_state: Shard | None = None
 
@@ -65,8 +66,10 @@ class MegatronOracle(Oracle):
         match change.value:
             case None if isinstance(before, AgentRecord):
                 self._given_up.add(before.snapshots)
+            case AgentRecord() as record:
+                self._addresses[record.node, record.life] = record.snapshots
             case Leave(node, life):
-                self._dismissed.add(f"node{node}:{life}")
+                self._dismissed.add(self._addresses[node, life])
             case NodeProgress(reports=reports):
                 for note in reports:
                     if isinstance(note, StepDone) and not self._is_void(note.generation, note.step):
@@ -96,6 +99,8 @@ class MegatronOracle(Oracle):
             return
         self._clock.log("%s is committed", snapshot)
         self._snapshot = snapshot
+        servers = self.plans[snapshot.generation].snapshots.servers
+        self._given_up -= {servers[node] for node in servers if self.avoidance.has_agent(node)}
         for rank, memories in enumerate(self._holders(snapshot)):
             for memory in memories:
                 self._clock.check(
@@ -185,7 +190,7 @@ class MegatronOracle(Oracle):
             or worker.was_stuck
             or self._is_excused(worker)
             # It was held up, and its pause began late.
-            or self._clock.now < worker.excused_until + PAUSE_SECONDS
+            or self._clock.now < worker.excused_until + worker.pause_seconds
             or worker.member in self._wrong,
             f"{worker.member} is fenced, but works",
         )
@@ -214,6 +219,7 @@ class MegatronOracle(Oracle):
         is_asked = self.is_stopped or " leaving: " in reason
         if outcome == "halted":
             is_lost = "there are no checkpoints" in reason and not world.checkpoints.is_on
+            is_lost |= "initial weights" in reason
             is_script = "the script failed" in reason and world.script.is_hopeless
             is_late = "were not ready" in reason
             check(is_short or is_script or is_late or (is_lost and self._owed() < 0), reason)

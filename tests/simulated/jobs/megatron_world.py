@@ -15,7 +15,8 @@ from megatron_oracle import MegatronOracle
 from random_faults import Kind, SimFault, new_megatron_faults
 from sim_process import Body, Process, Task
 from sim_ranks import Collectives, SimRank, SimSupervisor
-from sim_snapshots import SaveDirectory, SimMemory
+from sim_save import SaveDirectory
+from sim_snapshots import SimMemory
 from store_port import JOB
 from world import SPARES, World
 
@@ -86,19 +87,19 @@ class Script:
 
 
 class MegatronWorld(World):
-    """One run. `memories` are those of all lives of all agents, by address."""
+    """One run. `memories` are those of all agents so far, by address."""
 
     grids = GRIDS
 
     def __init__(self, seed: int, *, sets_clocks: bool = True) -> None:
         self._rng = rng = Random(f"{seed} megatron")
         self.memories: dict[str, SimMemory] = {}
-        self.save = SaveDirectory()
         self.has_lost_files = False
         self.notices_lost_peers = rng.random() < 0.5
         self.slow_until: dict[int, tuple[float, float]] = {}
         self._collectives: dict[int, Collectives] = {}
         super().__init__(seed, sets_clocks=sets_clocks)
+        self.save = SaveDirectory(self.clock)
         self.script = Script(self, rng)
 
     def draw_shape(self) -> JobShape:

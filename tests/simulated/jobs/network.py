@@ -50,8 +50,10 @@ class Network:
     def meets(self, rendezvous: str, members: Iterable[Member]) -> bool:
         """Whether the store at that address is served, and all members reach it."""
         host = self._serves(rendezvous)
-        if host is None:
-            return False
+        return host is not None and self.connects(host, members)
+
+    def connects(self, host: int, members: Iterable[Member]) -> bool:
+        """Whether the node `host` and all members reach each other."""
         nodes = {member.device.node for member in members}
         ways = {(host, node) for node in nodes} | {(node, host) for node in nodes}
         return not any(ways & pairs for pairs in self._cuts)

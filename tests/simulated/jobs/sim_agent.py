@@ -14,13 +14,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from builders import job_clock
 from sim_clocks import SimClocks
 from sim_hardware import SimHardware
 from sim_loop import SimLoop
 from sim_node_disk import SimNodeDisk
 from sim_process import Process
-from sim_watch import LOOK_SECONDS, Watch
+from sim_watch import Watch
 from sim_worker import SimWorker
 from store_port import JOB, StorePort
 
@@ -57,22 +56,24 @@ class SimAgent:
         self.process = Process(world.clock, f"agent {node}")
         self.process.dead = True
         self.clocks = SimClocks(world.clock, f"node {node}")
-        # Only processes read the clock of their specification, and these are simulated.
+        has_save = world.checkpoints.is_on and world.shape.megatron is not None
         self._spec = NodeSpec(
             JOB,
             node,
             "",
             devices,
-            HEALTH,
+            world.agent_health,
             world.faults,
             Path(),
             lambda *_: None,
             "",
-            job_clock(),
+            self.clocks,
             0.0,
             rules=RULES,
             has_snapshots=world.shape.megatron is not None,
             rack=f"rack{node % 3}" if world.clock.seed % 2 else "",
+            save=world.checkpoints.location if has_save else "",
+            save_seconds=world.checkpoints.timeout_seconds,
         )
         self.devices = devices
         self.hardware: SimHardware | None = None
@@ -140,7 +141,9 @@ class SimAgent:
         """The agent is to leave, and another is started so long after it, or none."""
         self.leaving, self._returns_after = True, returns_after
         self._agent.drain()
-        self.world.clock.after(DRAIN_SECONDS, self._leave_anyway, self.process)
+        self.world.clock.after(
+            self._spec.health.drain_timeout_seconds, self._leave_anyway, self.process
+        )
 
     def _leave_anyway(self, process: Process) -> None:
         if not process.dead:
@@ -160,8 +163,11 @@ class SimAgent:
             clock.fail(error)
             return
         clock.log("agent %d ends: %s", self.node, departure)
+        self._exits(departure)
+
+    def _exits(self, departure: Departure) -> None:
         if departure not in (Departure.JOB_OVER, Departure.SAVED):
-            clock.after(0.0, self._left)
+            self.world.clock.after(0.0, self._left)
 
     def _left(self) -> None:
         self.kill()
@@ -254,7 +260,7 @@ class SimProcesses:
         self._unwanted: dict[Member, bool] = {}
         self._plan_due: dict[Member, float] = {}
         self._clocks = host.clocks
-        self._watch = Watch(host.clocks)
+        self._watch = Watch(host.clocks, host.world.watch_settings)
         self._hangs: Member | None = None
         self._sees_hardware = False
         host.processes = self
@@ -263,7 +269,7 @@ class SimProcesses:
         """Deliver whether any worker can go on, until cancelled."""
         while True:
             self.deliver(events.StallChecked(self._watch.look(self.workers.values())))
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(self.world.watch_settings.heartbeat_seconds)
 
     def spawn(self, member: Member, faults: Collection[int], *, thorough: bool) -> None:
         """Ask for the process of `member`, in which the injected `faults` may fire."""

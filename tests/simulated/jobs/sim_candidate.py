@@ -34,12 +34,10 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import QuarantinedEntry
 from everstep.elastic.protocol.messages import Adopt, Failed, WholePlan
 from everstep.elastic.protocol.plan_delta import PlanChange
-from everstep.elastic.run_files.journal import Recorder
+from everstep.elastic.run_files.journal import Listener, Recorder
 
 if TYPE_CHECKING:
     from world import World
-
-LEASE_SECONDS = 2.0
 
 LIMITS = HealthConfig(
     spawn_timeout_seconds=60.0,
@@ -65,6 +63,7 @@ class SimCandidate:
     def __init__(self, world: World, name: str) -> None:
         self.world = world
         self.name = name
+        self.shape = world.shape
         self.known = 0
         self.clocks = SimClocks(world.clock, name)
         self.process = Process(world.clock, name)
@@ -99,12 +98,13 @@ class SimCandidate:
             store,
             JOB,
             self.process.name,
-            LEASE_SECONDS,
+            self.world.limits.leader_lease_seconds,
             self._make_controller,
             self._open_recorder,
             await self.clocks.join(store, JOB),
             agent_refuses=self._agent_refuses,
             checkpoints=self._keeper(),
+            save=self.world.save,
         )
         self.world.finish(await self._candidate.run(), self.known)
 
@@ -133,6 +133,10 @@ class SimCandidate:
                 entry = structs.replace(entry, release_at=entry.release_at - ahead)
             world.oracle.noted(process, entry)
 
+        return self._new_recorder(controller, listen)
+
+    def _new_recorder(self, controller: Controller, listen: Listener) -> Recorder:
+        world = self.world
         return Recorder(world.run_dir, JOB, controller.plans, listen, open_file=world.disk.open)
 
     async def _agent_refuses(self, address: str) -> None:
@@ -153,8 +157,8 @@ class _Observed(Controller):
 
     def __init__(self, host: SimCandidate, recorded: JobSnapshot, now: float) -> None:
         world = host.world
-        settings = LIMITS, now, recorded, world.checkpoints
-        super().__init__(world.shape, world.devices, *settings, staging=world.staging)
+        settings = world.limits, now, recorded, world.checkpoints
+        super().__init__(host.shape, world.devices, *settings, staging=world.staging)
         self._host = host
         self._process = host.process
 

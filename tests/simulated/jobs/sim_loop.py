@@ -75,6 +75,11 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._process.after(delay, self._fire, handle)
         return handle
 
+    def call_at(
+        self, when: float, callback: Action, *args: Any, context: Any = None
+    ) -> asyncio.TimerHandle:
+        return self.call_later(max(0.0, when - self.time()), callback, *args, context=context)
+
     def run_in_executor(
         self, executor: Any, func: Callable[..., Any], *args: Any
     ) -> asyncio.Future[Any]:

@@ -13,13 +13,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
-from sim_candidate import LIMITS
 from sim_clocks import SimClocks
 from sim_link import SimLink
 from sim_process import Body, Mailbox, Process, Task, Wait
-from sim_snapshots import Shard, SimMemory
+from sim_save import Shard
+from sim_snapshots import SimMemory
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -33,6 +34,7 @@ from everstep.elastic.protocol.messages import (
     Quiesced,
     Ready,
     RecoveryPhase,
+    SaveFailed,
     SaveRequested,
     ScriptEnded,
     ScriptRaised,
@@ -55,7 +57,6 @@ from everstep.ntp.layout.groups import Coordinate
 if TYPE_CHECKING:
     from megatron_world import MegatronWorld
 
-PAUSE_SECONDS = LIMITS.pause_timeout_seconds * 2 / 3
 POLL_SECONDS = 0.2
 STEP_METRICS = StepMetrics(0.0, 0.0, 1, "")
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
@@ -87,7 +88,8 @@ class SimSupervisor:
         self.save_request: SaveRequested | None = None
         self.excused_until = self.waited_until = 0.0
         self.was_stuck = False
-        self._restarts = restarts.Restarts(member, PAUSE_SECONDS)
+        self.pause_seconds = world.limits.pause_timeout_seconds * 2 / 3
+        self._restarts = restarts.Restarts(member, self.pause_seconds)
         self._plans = PlanHistory()
 
     def start(self) -> None:
@@ -156,7 +158,7 @@ class SimSupervisor:
                     self.rank.task.start()
                 case restarts.PauseRank():
                     self.rank.wants_pause = True
-                    self.process.after(PAUSE_SECONDS + 0.01, self._decide, restarts.Tick())
+                    self.process.after(self.pause_seconds + 0.01, self._decide, restarts.Tick())
                 case restarts.KillRank():
                     self.kill_rank()
                 case Quiesced():
@@ -236,7 +238,7 @@ class SimRank:
         self._commits = Commits()
         self._votes, self._is_voting = 0, False
         self._unreported: list[StepDone] = []
-        self._saved = -1
+        self._saved = self._attempted = -1
         snapshots, node = plan.snapshots, worker.member.device.node
         self._memory = self._world.memories[snapshots.servers[node]]
         buddy = snapshots.buddies.get(node)
@@ -295,6 +297,7 @@ class SimRank:
         if plan.snapshots.restore is not None or plan.checkpoint is not None:
             world.injector.happened("restoring")
             yield self._sleep(0.3)
+            yield from self._reach_storage()
             shards = self._load()
             states = {(each.step, each.corrupt_since) for each in shards}
             is_right = len(states) == 1 and shards[0].step == plan.resume_step - 1
@@ -312,16 +315,30 @@ class SimRank:
         """What a job with guests does here is in `sim_guests`."""
         yield from ()
 
+    def _reach_storage(self) -> Body:
+        """Retry a read that fails for a while, and then leave it to the controller."""
+        plan, process = self.plan, self._worker.process
+        if plan.snapshots.holders:
+            return
+        until = self._clock.now + IN_RANK_SECONDS
+        while error := (yield from self._world.save.access(process, writes=False)):
+            if self._clock.now >= until:
+                wanted = plan.checkpoint or CheckpointId(plan.resume_step - 1, 0)
+                refused = plan.generation, self.member, wanted, error
+                raise Stopped(CheckpointRefused(*refused, is_damaged=False))
+            yield process.sleep(IN_RANK_SECONDS / 4)
+
     def _load(self) -> list[Shard]:
         plan, save = self.plan, self._world.save
         snapshot, holders = plan.snapshots.restore, plan.snapshots.holders
         refused = partial(CheckpointRefused, plan.generation, self.member)
         if snapshot is None:
-            if (saved := save.checkpoints.get(plan.checkpoint.step)) is None:
+            saved = save.checkpoints.get(plan.checkpoint.step)
+            if saved is None or saved.step in save.damaged:
                 raise Stopped(refused(plan.checkpoint, "it is not complete"))
             return [saved]
         if not holders:
-            written = save.snapshot_in(plan.snapshots.folder)
+            written = next((s for f, s in save.complete().items() if f.snapshot == snapshot), None)
             self._clock.check(written is not None, "%s is not complete", plan.snapshots.folder)
             return written
         needed = (self.number,) if len(holders) == self.size else range(len(holders))
@@ -336,7 +353,8 @@ class SimRank:
         raise ConnectionError(f"no node gives the shard of rank {rank}")
 
     def _reaches(self, memory: SimMemory) -> bool:
-        return memory.is_gone or self._world.network.meets(memory.address, (self.member,))
+        is_connected = self._world.network.connects(memory.node, (self.member,))
+        return memory.is_gone or (is_connected and not memory.process.stopped)
 
     def _phase_done(self, phase: RecoveryPhase) -> None:
         now = self._worker.clocks.now()
@@ -356,7 +374,7 @@ class SimRank:
             if is_due and world.checkpoints.is_on:
                 yield from self._save()
             agreed = yield from self._count_vote()
-            if agreed & {SAVE, EXIT} and self._saved < step and world.checkpoints.is_on:
+            if agreed & {SAVE, EXIT} and self._attempted < step and world.checkpoints.is_on:
                 yield from self._save()
             if step == last or (is_early := EXIT in agreed):
                 break
@@ -371,6 +389,8 @@ class SimRank:
             self._take_snapshot()
             world.reached(self._worker, "voted")
         yield from self._count_vote()
+        if world.checkpoints.is_on and self._saved < self.state.step:
+            yield from self._insist_on_saving()
         yield from self._leave(pauses=False)
         world.oracle.script_ended(self.state, is_early)
         self._report(self.state.step, is_saved=self._saved == self.state.step)
@@ -420,19 +440,39 @@ class SimRank:
             (link.send if awaited else link.send_later)(done)
 
     def _save(self) -> Body:
-        """Megatron writes into the folder of the iteration, whatever is there."""
-        step, checkpoints = self.state.step, self._world.save.checkpoints
-        yield from self._meet(("save", step))
+        """All ranks learn whether any has failed to write, and one of those reports it."""
+        step, save = self.state.step, self._world.save
+        self._attempted = step
+        yield from self._meet(("save", self.begun))
         if self.number == 0:
-            checkpoints.pop(step, None)
+            save.begin_checkpoint(step)
             self._world.injector.happened("saving")
         yield self._sleep(0.4)
-        yield from self._meet(("written", step))
+        error = yield from save.access(self._worker.process, writes=True)
+        if failed := (yield from self._meet(("written", self.begun), [self.number] * bool(error))):
+            if self.number == min(failed):
+                checkpoint = CheckpointId(step, self.plan.generation)
+                self._worker.link.send(SaveFailed(checkpoint, self.member, error))
+            return
         if self.number == 0:
-            self._clock.log("the checkpoint of step %d is complete", step)
-            checkpoints[step] = self.state
+            self._complete_checkpoint()
         yield from self._meet(("saved", step))
         self._saved = step
+
+    def _complete_checkpoint(self) -> None:
+        self._world.save.add_checkpoint(self.state)
+
+    def _insist_on_saving(self) -> Body:
+        """Secure the last step in a snapshot, and retry its save for checkpoint.timeout_seconds."""
+        if self.state.step >= self.plan.resume_step:
+            yield from self._commit_now()
+        elif self.plan.snapshots.restore is None:
+            return
+        left, pause = self._world.checkpoints.timeout_seconds, 1.0
+        while self._saved < self.state.step and left > 0.0:
+            yield self._worker.process.sleep(pause)
+            yield from self._save()
+            left, pause = left - pause, min(2 * pause, 60.0)
 
     def _finalize(self) -> Body:
         self._report(self._saved, is_saved=True)
@@ -466,7 +506,7 @@ class SimRank:
         self._commits.begin_vote()
         request = self._worker.save_request
         if request is not None and request.generation == self.plan.generation:
-            words += [EXIT] if request.last else [SAVE] * (self._saved <= request.after)
+            words += [EXIT] if request.last else [SAVE] * (self._attempted <= request.after)
         self._votes, self._is_voting = self._votes + 1, True
         self._group.give(self._votes, self.member, words)
 
@@ -508,14 +548,14 @@ class SimRank:
         yield sleep(self._clock.delay(0.3))
         if self.is_dead or self._worker.dead:
             return
-        memory.shards.add(slot, shard.step, self.size, shard)
+        memory.add(slot, self.size, shard)
         if buddy is not None:
             yield from self._reach(buddy)
             buddy.clear(slot)
             yield sleep(self._clock.delay(0.3) + self._world.copy_seconds(memory.node))
             yield from self._reach(buddy)
             memory.shards.admit(slot.generation)
-            buddy.shards.add(slot, shard.step, self.size, shard)
+            buddy.add(slot, self.size, shard)
         self._on_two_nodes.add(shard.step)
 
     def _release(self, snapshot: SnapshotId) -> Body:

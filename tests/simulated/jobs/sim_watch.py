@@ -6,6 +6,7 @@ module looks only for stalls.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 
 from sim_clocks import SimClocks
@@ -17,7 +18,7 @@ from everstep.health.heartbeat import Activity, Heartbeat, Span
 from everstep.health.liveness import Liveness, Stalled
 
 LOOK_SECONDS = 0.5
-LOOKS_PER_HEARTBEAT = 6
+FLUSH_SECONDS = 3.0
 """So that some steps fall between two heartbeats, as they do where steps are short."""
 SETTINGS = HealthConfig(
     heartbeat_seconds=LOOK_SECONDS,
@@ -34,10 +35,11 @@ _LEARNED = (Span(Activity.COMPUTING, 0, 0, cold=False, own_seconds=0.1, longest_
 class Watch:
     """Watch over the processes of one life of an agent."""
 
-    def __init__(self, clocks: SimClocks) -> None:
+    def __init__(self, clocks: SimClocks, settings: HealthConfig) -> None:
         self._clocks = clocks
-        self._liveness = Liveness(SETTINGS, clocks.monotonic())
+        self._liveness = Liveness(settings, clocks.monotonic())
         self._looks = 0
+        self._looks_per_flush = math.ceil(FLUSH_SECONDS / settings.heartbeat_seconds)
 
     def started(self, member: Member) -> None:
         """A process was started."""
@@ -52,7 +54,7 @@ class Watch:
         self._looks += 1
         for worker in workers:
             if not worker.dead and not worker.hung:
-                if self._looks % LOOKS_PER_HEARTBEAT == 0:
+                if self._looks % self._looks_per_flush == 0:
                     worker.link.flush()
                 self._liveness.observe(_heartbeat(worker), self._clocks.monotonic())
         assert not self._liveness.expired(self._clocks.monotonic(), ()), (

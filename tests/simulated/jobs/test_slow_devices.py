@@ -8,7 +8,6 @@ from dataclasses import replace
 from random import Random
 
 import pytest
-import sim_candidate
 import world as worlds
 
 from everstep.elastic.planning.job_shape import SplitBatchBy
@@ -50,8 +49,8 @@ def test_only_the_slow_are_named_no_replica_starves_and_nothing_flaps(monkeypatc
         return replace(shape, steps=STEPS, global_batch_size=24 - 24 % shape.replicas)
 
     monkeypatch.setattr(worlds, "_shape", longer)
-    limits = sim_candidate.LIMITS.model_copy(update={"straggler_seconds": seconds})
-    monkeypatch.setattr(sim_candidate, "LIMITS", limits)
+    limits = worlds.World.limits.model_copy(update={"straggler_seconds": seconds})
+    monkeypatch.setattr(worlds.World, "limits", limits)
     remedies = []
     for seed in range(SEEDS):
         (world := SlowWorld(seed)).run()

@@ -22,13 +22,15 @@ from fault_injector import FaultInjector
 from links import Comm
 from network import Network
 from oracle import Oracle
-from sim_agent import SimAgent
-from sim_candidate import SimCandidate
+from sim_agent import HEALTH, SimAgent
+from sim_candidate import LIMITS, SimCandidate
 from sim_disk import SimDisk
 from sim_location import SimLocation
 from sim_numbers import SimNumbers
 from sim_process import Process
+from sim_save import SaveDirectory
 from sim_store import SimChange, SimStore
+from sim_watch import SETTINGS
 from sim_worker import SimWorker
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
@@ -91,6 +93,9 @@ class World:
     """One run. `sets_clocks`: faults set wall clocks too."""
 
     staging = NO_STAGING
+    limits, agent_health, watch_settings = LIMITS, HEALTH, SETTINGS
+    """The deadlines of controllers, agents and heartbeats. They are short, as the steps are."""
+    save: SaveDirectory | None = None
 
     def __init__(self, seed: int, *, sets_clocks: bool = True) -> None:
         self.clock = clock = Clock(seed)
