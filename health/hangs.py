@@ -96,6 +96,8 @@ class StackSnapshot:
     """The first step that the rank has not started."""
     awaits_step: bool = False
     """Whether this rank of a reduced-TP guest replica waits for rank 0 to start `next_step`."""
+    is_saving: bool = False
+    """Whether the rank is saving, so that it may wait for storage while its GPU is idle."""
 
     @property
     def name(self) -> str:
@@ -206,9 +208,13 @@ def _among_ranks(ranks: Sequence[StackSnapshot]) -> Hang:
         return _hang(Cause.NETWORK, (), waiting)
     # An idle GPU is not a fault if the rank's host is waiting for a collective that it started.
     stuck = [rank for rank in not_waiting if rank.device not in ahead] or not_waiting
-    # If ranks on several nodes or all ranks are stuck, the cause is the script or a file system.
+    # If ranks are stuck in a save, on several nodes or all, the cause is storage or the script.
     is_local = len({rank.device.node for rank in stuck}) == 1
-    if is_local and (len(stuck) < len(ranks) or len(ranks) == 1):
+    if (
+        is_local
+        and not any(rank.is_saving for rank in stuck)
+        and (len(stuck) < len(ranks) or len(ranks) == 1)
+    ):
         return _hang(Cause.STUCK, stuck, waiting)
     return _hang(Cause.STUCK, (), [*stuck, *waiting])
 

@@ -84,6 +84,9 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """The periods of activity that ended since the previous heartbeat, oldest first."""
     stack_snapshot: StackSnapshot | None = msgspec.field(default=None, name="whereabouts")
     """The worker's stack, which is sent if no period of activity has ended."""
+    patience_seconds: float = 0.0
+    """The time before which the worker never counts as hung, even if it falls silent. A rank on
+    Megatron's loop sets it for the script's work outside a training step."""
 
 
 class _Running(NamedTuple):

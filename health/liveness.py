@@ -110,8 +110,11 @@ class _Worker:
 
         The activity has taken `taken_seconds` so far. The limit is learned from the same activity
         in earlier steps, and the function `seconds` returns the duration of each earlier
-        occurrence.
+        occurrence. It is no shorter than the patience that the worker asks for.
         """
+        patience = self.newest.patience_seconds if self.newest else 0.0
+        if taken_seconds <= patience:
+            return None
         if taken_seconds <= settings.progress_floor_seconds:
             # No deadline is below the floor, and computing one has to scan all spans.
             return None
@@ -127,6 +130,8 @@ class _Worker:
         # An activity has several spans in a step, and a short first one does not predict the rest.
         durations = [seconds(span) for span in known if span.step != current.step]
         deadline = progress_deadline(settings, durations)
+        if deadline.seconds < patience:
+            return Deadline(patience, "--distributed-timeout-minutes, outside a training step")
         return deadline if taken_seconds > deadline.seconds else None
 
 
@@ -261,10 +266,10 @@ class Liveness:
         if worker.newest is None:
             late = silent >= settings.spawn_timeout_seconds
             return NotReady(device, incarnation, silent) if late else None
-        if silent < settings.heartbeat_timeout_seconds:
+        limit = max(settings.heartbeat_timeout_seconds, worker.newest.patience_seconds)
+        if silent < limit:
             return None
         last = worker.newest.current
-        limit = settings.heartbeat_timeout_seconds
         return HeartbeatLost(device, incarnation, silent, limit, last.activity, last.step)
 
     def _standstill(self, worker: _Worker) -> Signal | None:

@@ -14,10 +14,14 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.save_interval import LONGEST_SECONDS
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.planning.job_shape import MegatronRules
-from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, CheckpointGivenUpEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import StepsCorruptEntry
-from everstep.elastic.protocol.messages import Finalized, StepDone
+from everstep.elastic.protocol.messages import Finalized, SaveFailed, StepDone
+
+FIRST_RETRY_FRACTION = 1 / 60
+"""The time until a failed save is retried, as a fraction of checkpoint.timeout_seconds. It doubles
+with each failure, up to that timeout."""
 
 
 def journaled_checkpoints(journaled: Journaled) -> list[CheckpointId]:
@@ -53,6 +57,8 @@ class MegatronSaves(Saves):
         self.is_listed = True
         self._rules = rules
         self._unfinalized: Finalized | None = None
+        self._failed: tuple[CheckpointId, float] | None = None
+        """The latest failed save and its time, until another save is requested."""
 
     @property
     def newest(self) -> CheckpointId | None:
@@ -96,6 +102,37 @@ class MegatronSaves(Saves):
         for saved in by_step.values():
             if not corrupt.include(saved.generation, saved.step):
                 self.record_known(saved)
+        for entry in journaled.of(CheckpointGivenUpEntry):
+            if (
+                entry.generation in self._plans
+                and entry.step is not None
+                and not self.holds(entry.step - 1)
+            ):
+                self._failures = entry.failures
+                self._failed = CheckpointId(entry.step, entry.generation), entry.at
+
+    def check(self, committed: int, now: float) -> list[Effect]:
+        """Request a save if one is due, or if it is time to make up for a failed one."""
+        effects = super().check(committed, now)
+        if self._failed is None or not self._failures or self.is_under_way:
+            return effects
+        failed, failed_at = self._failed
+        fraction = min(1, FIRST_RETRY_FRACTION * 2 ** min(self._failures - 1, 16))
+        # The ranks would take their failed save as the answer to a request for an earlier step.
+        is_behind = failed.generation == self._generation and committed < failed.step
+        if is_behind or now < failed_at + fraction * self._settings.timeout_seconds:
+            return effects
+        self._failed = None
+        return [*effects, self.ask(committed, f"the save of step {failed.step} failed", now)]
+
+    def _record_failed(self, report: SaveFailed, now: float) -> list[Effect]:
+        """Count a failed attempt. Only one rank reports it, and a last save may have many."""
+        checkpoint = report.checkpoint
+        # Another node may already have reported that a later attempt succeeded.
+        if self.holds(checkpoint.step - 1):
+            return []
+        self._failed = checkpoint, now
+        return self._give_up(checkpoint, f"{report.member}: {report.reason}")
 
     def record_step(self, report: StepDone, now: float) -> None:
         """Record a committed step. Megatron decides whether to save it."""

@@ -341,9 +341,8 @@ class Saves:
                 return self._add_shard(report, now)
             case Finalized(checkpoint, _, size):
                 return self._complete_save(checkpoint, size)
-            case SaveFailed(checkpoint, member, reason):
-                is_known = self._begin(checkpoint, now)
-                return self._give_up(checkpoint, f"{member}: {reason}") if is_known else []
+            case SaveFailed():
+                return self._record_failed(report, now)
             case SaveSkipped(checkpoint, _, writing):
                 return self._record_skip(checkpoint, writing, other_tier_is_busy)
 
@@ -511,6 +510,11 @@ class Saves:
         if self._newest_over.precedes(checkpoint):
             self._newest_over = checkpoint
         return self._under_way.pop(checkpoint, None)
+
+    def _record_failed(self, report: SaveFailed, now: float) -> list[Effect]:
+        if not self._begin(report.checkpoint, now):
+            return []
+        return self._give_up(report.checkpoint, f"{report.member}: {report.reason}")
 
     def _give_up(self, checkpoint: CheckpointId, reason: str) -> list[Effect]:
         self._end(checkpoint)

@@ -8,18 +8,15 @@ votes decide after which step all ranks save a checkpoint, exit, or pause for a 
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.messages import (
-    Finalized,
     Quiesce,
     RecoveryPhase,
     SaveRequested,
@@ -28,12 +25,12 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.updates import TRIAL_STEPS
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
-from everstep.elastic.snapshots import files, host_memory
+from everstep.elastic.snapshots import host_memory
 from everstep.elastic.snapshots.client import SnapshotReader, SnapshotWriter
 from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter import loggers
+from everstep.trainer.megatron_loop.adapter import library, loggers
 from everstep.trainer.megatron_loop.adapter.bridge_loop import BridgeLoop
 from everstep.trainer.megatron_loop.adapter.loop import Logged, MegatronLoop
 from everstep.trainer.megatron_loop.adapter.mimo_loaders import ReplicaLoaders
@@ -44,6 +41,7 @@ from everstep.trainer.megatron_loop.errors import Paused
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck
 from everstep.trainer.megatron_loop.loggers import Loggers
 from everstep.trainer.megatron_loop.restore import Restore
+from everstep.trainer.megatron_loop.saves import Saves
 from everstep.trainer.megatron_loop.snapshots import SmallState, Snapshots
 from everstep.trainer.megatron_loop.step_reports import StepReports
 from everstep.trainer.megatron_loop.votes import Result, Votes
@@ -93,15 +91,16 @@ class Steps:
         """The newest step that is done."""
         self._first_to_commit = self._done + TRIAL_STEPS * bool(assignment.snapshots.trial)
         """The first step with a snapshot. An update on trial keeps the old snapshot until then."""
+        self._snapshot_step = self._done
+        """The newest step that was loaded, or of which a snapshot was taken."""
         self._has_snapshot: list[bool] = []
         self._interval = 1.0
         # The link's thread sets these two.
         self._save_request, self._wants_pause = assignment.save_request, False
-        self._saved = assignment.plan.checkpoint.step if assignment.plan.checkpoint else -1
-        """The newest step for which a checkpoint save was started."""
-        self._unfinalized: list[int] = []
-        self._owes_checkpoint = False
-        self._finalizing = ThreadPoolExecutor(1, "checkpoint-reports")
+        self._saves = Saves(assignment, link, watch, lambda: self.votes)
+        self._owes_checkpoint = self._has_trained = self._is_retrying = False
+        library.current().around("checkpoint_and_decide_exit", self._decide_exit)
+        library.current().around("train", self._train)
         if assignment.snapshots.restore is not None:
             self._loop.load_nothing()
         elif assignment.plan.checkpoint is not None:
@@ -185,10 +184,9 @@ class Steps:
 
     def step_begins(self, step: int) -> None:
         """Start a step. Before this process's first step, save any checkpoint that is due."""
-        if self._owes_checkpoint or self._assignment.snapshots.saves_first:
-            self._owes_checkpoint = False
-            self._loop.save()
+        self._save_if_owed()
         if self._assignment.snapshots.saves_first:
+            self._secure_last_save()
             self._loop.finish_saving()
             raise SystemExit
         self._watch.profile(step)
@@ -228,10 +226,11 @@ class Steps:
             if self._snapshots is not None:
                 # A checkpoint commits its step too, and would be loaded rather than a snapshot.
                 self._snapshots.check_weights(step)
+            self._saves.begin(step)
             yield
         self._reports.add_save(self._assignment.spec.clock.now() - began)
-        self._saved = step
-        self._unfinalized.append(step)
+        if self._has_trained:
+            self._secure_last_save()
 
     def step_ends(self, step: int, is_last: bool) -> bool:
         """Finish a step, and return whether training must exit early.
@@ -244,15 +243,18 @@ class Steps:
         self._watch.show(Activity.VOTE)
         agreed = self._count_vote()
         is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and not self._snapshots.are_on)
-        if is_due and self._saved < step and self._assignment.config.checkpoint.is_on:
+        if is_due and self._saves.newest < step and self._assignment.config.checkpoint.is_on:
             self._loop.save()
         if is_last or EXIT in agreed:
             # The job ends with this step, or it is redone: its final save and tests belong to it.
             self._watch.show(Activity.SAVING)
             return not is_last
         if PAUSE in agreed:
-            self._loop.finish_saving()
-        if self._unfinalized and not self._loop.is_saving:
+            if not self._snapshots.are_on:
+                self._secure_last_save()
+            with self._watch.during(Activity.SAVING):
+                self._loop.finish_saving()
+        if self._saves.unfinalized and not self._loop.is_saving:
             self._finalize()
         if PAUSE in agreed:
             self.commit_now()
@@ -286,12 +288,13 @@ class Steps:
         assert self._snapshots is not None
         state, slot = self._state, self._commits.take_slot(self._done)
         if slot is not None and self._snapshots.are_on:
-            owes = self._owes_checkpoint or bool(self._unfinalized)
+            owes = self._owes_checkpoint or self._is_retrying or bool(self._saves.unfinalized)
             tensors = state.tensors()
             small = SmallState(
                 state.position, tensors, state.values(), self._reports.unreported, owes
             )
             self._snapshots.take(self._done, slot, small)
+            self._snapshot_step = self._done
         return slot is not None
 
     def _cast_ballot(self) -> None:
@@ -299,7 +302,7 @@ class Steps:
         under_way, request = self._commits.begin_vote(), self._save_request
         words = [str(step) for step in under_way if not self._snapshots.is_complete(step)]
         if request is not None and request.generation == self._assignment.plan.generation:
-            words += [EXIT] if request.last else [SAVE] * (self._saved <= request.after)
+            words += [EXIT] if request.last else [SAVE] * (self._saves.newest <= request.after)
         words += [PAUSE] * self._wants_pause
         if self._snapshots.are_on and self._snapshots.problem:
             self._report_no_snapshots(self._snapshots.problem)
@@ -360,31 +363,49 @@ class Steps:
 
     # Checkpoints, and the end.
 
+    def _save_if_owed(self) -> None:
+        if self._owes_checkpoint or self._assignment.snapshots.saves_first:
+            self._owes_checkpoint = False
+            self._loop.save()
+
+    def _decide_exit(self, call: Call) -> Any:
+        if exits := call():
+            self._secure_last_save()
+        return exits
+
+    def _train(self, call: Call) -> Any:
+        result = call()
+        # After a snapshot of the job's last step, no step has begun.
+        self._save_if_owed()
+        self._secure_last_save()
+        self._has_trained = True
+        return result
+
+    def _secure_last_save(self) -> None:
+        """Wait for a save that no later one can make up for, and retry it if it has failed."""
+        if self._is_retrying or not self._saves.has_failed(self._done):
+            return
+        self._is_retrying = True
+        if self._saves.unfinalized:
+            self._finalize()
+        if self._snapshot_step < self._done:
+            # The agents can write this snapshot if the ranks give up, or are stopped.
+            self.commit_now()
+        self._saves.retry(self._done, self._loop.save)
+        self._is_retrying = False
+
     def _finalize(self) -> None:
         """Tell the controller that the pending checkpoint saves have finished.
 
         The steps up to the newest of these checkpoints are reported as final (committed).
         """
-        self._exchange_metrics(f"checkpoint {self._unfinalized[-1]} after vote {self._votes_cast}")
-        self._report(self._unfinalized[-1], is_saved=True)
-        for step in self._unfinalized if self._assignment.rank == 0 else ():
-            self._finalizing.submit(self._report_checkpoint, step)
-        self._unfinalized = []
+        newest = self._saves.unfinalized[-1]
+        self._exchange_metrics(f"checkpoint {newest} after vote {self._votes_cast}")
+        self._report(newest, is_saved=True)
+        self._saves.report_finalized()
 
     def _exchange_metrics(self, name: str) -> None:
         self._reports.receive(self.votes.cast(name, news=self._reports.news()).result().news)
-
-    def _report_checkpoint(self, step: int) -> None:
-        assignment, size = self._assignment, 0
-        save = assignment.config.checkpoint.location
-        with suppress(OSError):
-            for folder, _, names in os.walk(Path(save, f"iter_{step + 1:07}")):
-                size += sum(Path(folder, name).stat().st_size for name in names)
-        self._link.send(
-            Finalized(CheckpointId(step, assignment.plan.generation), assignment.spec.member, size)
-        )
-        with suppress(OSError):
-            files.remove_up_to(save, step)
 
     def script_ended(self) -> None:
         """Wait until the script has ended normally on all ranks, and report the remaining steps."""
@@ -394,8 +415,8 @@ class Steps:
         # Without --save the last step is stored nowhere, so guests must stop before it is reported.
         self._guests.dismiss(pauses=False)
         self._exchange_metrics("end")
-        self._report(self._done, is_saved=self._done in self._unfinalized)
-        if self._unfinalized:
+        self._report(self._done, is_saved=self._done in self._saves.unfinalized)
+        if self._saves.unfinalized:
             self._finalize()
         # The first report ends all ranks, and rank 0 may still be removing older snapshots.
         self.leave()
@@ -409,7 +430,7 @@ class Steps:
 
     def leave(self, *, pauses: bool = False) -> None:
         """Wait at a final barrier before this rank exits or restarts. All ranks must call this."""
-        self._finalizing.shutdown()
+        self._saves.close()
         self._guests.dismiss(pauses=pauses)
         # The store ends with rank 0, which may be gone as soon as all have voted.
         with suppress(RuntimeError):

@@ -6,6 +6,9 @@ rank progresses within a timeout learned from earlier steps, the controller find
 the ranks' stack traces. The exception is time in the data loader, which counts against the rank
 itself and is limited by health.data_timeout_seconds.
 
+Outside `train_step`, a script may do anything at any interval, so earlier steps predict nothing.
+There it gets at least the timeout of Megatron's process groups, as it does under torchrun.
+
 The ranks of a replica at a reduced TP degree are monitored in the same way, but have no timeout
 while they wait for their next step.
 """
@@ -26,13 +29,16 @@ from msgspec import structs
 from torch import nn
 
 from everstep.elastic.faults.schema import FaultPhase
+from everstep.elastic.protocol.messages import WorkerHeartbeat
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.hangs import StackSnapshot
 from everstep.health.heartbeat import Activity, ActivityLog, Heartbeat
-from everstep.trainer.megatron_loop.adapter import data_waits
+from everstep.trainer.megatron_loop.adapter import data_waits, library
 from everstep.trainer.megatron_loop.adapter.attention import around_core_attention
 from everstep.trainer.megatron_loop.adapter.fault_points import FaultPoints
+from everstep.trainer.megatron_loop.adapter.timeouts import DistributedTimeout
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.faults import RankFaults
 from everstep.trainer.megatron_loop.host_copies import current_stream
@@ -58,10 +64,12 @@ class RankLog(ActivityLog):
     All time counts as waiting for other ranks, except the time spent in the data loader.
     """
 
-    def __init__(self, assignment: Assignment) -> None:
+    def __init__(self, assignment: Assignment, patience: Callable[[], float] = float) -> None:
         member, now = assignment.spec.member, time.monotonic()
         super().__init__(member.device, member.incarnation, now)
         self._named = identity_of(assignment)
+        self._patience, self._beating = patience, threading.Lock()
+        self.reported_patience = 0.0
         self.reads_since: float | None = None
         self._training_thread = threading.get_ident()
         self.waits_since = now
@@ -86,15 +94,23 @@ class RankLog(ActivityLog):
         try:
             yield
         finally:
-            now = self.waits_since = time.monotonic()
-            self.resume(now)
-            self.wait(now)
+            self.note_progress()
             self.reads_since = None
+
+    def note_progress(self) -> None:
+        """End the current wait, and begin another."""
+        now = self.waits_since = time.monotonic()
+        self.resume(now)
+        self.wait(now)
 
     def heartbeat(self, now: float) -> Heartbeat:
         """Return the next heartbeat. It identifies the rank, in case no other follows."""
         since = self.reads_since
-        beat = structs.replace(super().heartbeat(now), stack_snapshot=self._named)
+        with self._beating:
+            # The training thread ends a long wait before it lowers the patience.
+            patience = self.reported_patience = self._patience()
+            beat = super().heartbeat(now)
+        beat = structs.replace(beat, stack_snapshot=self._named, patience_seconds=patience)
         if since is None:
             return beat
         reading = replace(beat.current, activity=Activity.DATA, own_seconds=max(0.0, now - since))
@@ -109,7 +125,9 @@ class Watch:
         self._assignment, spec = assignment, assignment.spec
         self._faults, self._own_time = RankFaults(assignment, link), OwnTime()
         self._profiler = Profiler(spec, link, has_gpu=True)
-        self._log, self._locator = RankLog(assignment), Locator(assignment)
+        self._log, self._locator = RankLog(assignment, self._patience), Locator(assignment)
+        self._link, self._timeout = link, DistributedTimeout()
+        self._in_step_since: float | None = None
         self.step = self._next_step = assignment.plan.resume_step
         self._fault_points: FaultPoints
         self._steps_begun = 0
@@ -129,6 +147,8 @@ class Watch:
         self._locator.stream = torch.cuda.current_stream()
         data_waits.install(self._log.reading)
         self._fault_points = FaultPoints(self._faults, self.step)
+        self._timeout.install(is_bridge=self._assignment.config.megatron.bridge)
+        library.current().around("train_step", self._train_step)
 
     def with_faults(self, schedule: Callable[..., Any]) -> Callable[..., Any]:
         """Add fault injection to Megatron's forward-backward function, `schedule`.
@@ -160,10 +180,13 @@ class Watch:
             self.step, self._next_step, self._steps_begun = step, step + 1, self._steps_begun + 1
             self._locator.stream = current_stream()
             self._own_time.step_begins()
-        self._activity, generation = activity, self._assignment.plan.generation
-        self._log.begin(
-            activity, self.step, time.monotonic(), generation=generation, cold=self._is_cold
-        )
+        now, generation = time.monotonic(), self._assignment.plan.generation
+        self._log.begin(activity, self.step, now, generation=generation, cold=self._is_cold)
+        self._activity = activity
+        if step is not None:
+            self._in_step_since = now
+        if step is not None or activity in (Activity.SAVING, Activity.VALIDATION):
+            self._report_patience()
         if activity is Activity.RESHARD:
             self._faults.fire(FaultPhase.RESHARD, self.step)
         elif ends_guests_step:
@@ -184,6 +207,29 @@ class Watch:
         operation that is the same in every replica, or 0 if nothing was timed.
         """
         return self._own_time.step_ends()
+
+    def _train_step(self, call: Call) -> Any:
+        result = call()
+        self._log.note_progress()
+        began, self._in_step_since = self._in_step_since, None
+        # With very short steps, the extra heartbeats would outnumber the regular ones.
+        if began and time.monotonic() - began >= self._assignment.spec.health.heartbeat_seconds:
+            self._report_patience()
+        return result
+
+    def _patience(self) -> float:
+        """Return the time that the rank's current work may take, whatever earlier steps took."""
+        timeout = self._timeout
+        seconds = timeout.after_first_step if self._steps_begun > 1 else timeout.at_start
+        if self._activity is Activity.SAVING:
+            return max(seconds, self._assignment.spec.health.progress_initial_seconds)
+        is_idle = self._activity in (Activity.AWAITING_PLAN, Activity.AWAITING_STEP)
+        return 0.0 if is_idle or self._in_step_since else seconds
+
+    def _report_patience(self) -> None:
+        """Report a change at once, as a write that stalls with the GIL stops the heartbeats."""
+        if self._patience() != self._log.reported_patience:
+            self._link.send(WorkerHeartbeat(self._log.heartbeat(time.monotonic())))
 
     @property
     def _is_cold(self) -> bool:
@@ -206,4 +252,6 @@ class Watch:
             is_reading=self._log.reads_since is not None,
             has_lasted=has_lasted,
         )
-        return replace(found, next_step=self._next_step, awaits_step=awaits_step)
+        return replace(
+            found, next_step=self._next_step, awaits_step=awaits_step, is_saving=is_saving
+        )

@@ -11,6 +11,7 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 PRIVATE = (
     "megatron.bridge.training.checkpointing:is_empty_async_queue",
+    "megatron.bridge.training.checkpointing:maybe_finalize_async_save",
     "megatron.bridge.training.checkpointing:maybe_save_dataloader_state",
     "megatron.bridge.training.checkpointing:save_checkpoint",
     "megatron.bridge.training.eval:evaluate",
@@ -39,10 +40,9 @@ class Bridge(library.Library):
         ),
         "train": "megatron.bridge.training.pretrain:train",
         "evaluate": "megatron.bridge.training.eval:evaluate",
-        "save_checkpoint": "megatron.bridge.training.checkpointing:save_checkpoint",
-        "maybe_save_dataloader_state": (
-            "megatron.bridge.training.checkpointing:maybe_save_dataloader_state"
-        ),
+    } | {
+        name: f"megatron.bridge.training.checkpointing:{name}"
+        for name in ("save_checkpoint", *library.IN_CHECKPOINTING)
     }
 
     def __init__(self) -> None:
@@ -77,6 +77,11 @@ class Bridge(library.Library):
         from megatron.bridge.training.checkpointing import is_empty_async_queue
 
         return not is_empty_async_queue(self.state)
+
+    def wait_for_saves(self) -> None:
+        from megatron.bridge.training.checkpointing import maybe_finalize_async_save
+
+        maybe_finalize_async_save(self.state, self.state.cfg.checkpoint, blocking=True)
 
     def on_tensorboard(self, follow: Callable[[Any], None]) -> None:
         from megatron.bridge.training import pretrain

@@ -15,8 +15,11 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 PRIVATE = (
     "megatron.training.async_utils:is_empty_async_queue",
+    "megatron.training.async_utils:maybe_finalize_async_save",
     "megatron.training.global_vars:_set_tensorboard_writer",
 )
+IN_CHECKPOINTING = ("ensure_directory_exists", "maybe_save_dataloader_state", "schedule_async_save")
+"""The functions that both libraries call from their module `checkpointing`."""
 
 
 class Library:
@@ -24,7 +27,7 @@ class Library:
 
     LOOP: ClassVar[str] = "megatron.training.training"
     ELSEWHERE: ClassVar[dict[str, str]] = {
-        "maybe_save_dataloader_state": "megatron.training.checkpointing:maybe_save_dataloader_state"
+        name: f"megatron.training.checkpointing:{name}" for name in IN_CHECKPOINTING
     }
     """The locations of the loop's functions that are not globals of the module `LOOP`."""
 
@@ -65,6 +68,12 @@ class Library:
         from megatron.training.async_utils import is_empty_async_queue
 
         return not is_empty_async_queue()
+
+    def wait_for_saves(self) -> None:
+        """Wait for the asynchronous saves, and finalize them. All ranks must call this."""
+        from megatron.training.async_utils import maybe_finalize_async_save
+
+        maybe_finalize_async_save(blocking=True)
 
     def on_tensorboard(self, follow: Callable[[Any], None]) -> None:
         """Call `follow` with the TensorBoard writer as soon as the writer is created."""

@@ -1,0 +1,147 @@
+"""A rank's checkpoint saves: which are pending, which have failed, and the retries of the last one.
+
+While the job trains, a failed save is only reported, and the controller requests another one later.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import Final
+
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.protocol.messages import Finalized, SaveFailed
+from everstep.elastic.snapshots import files
+from everstep.elastic.worker.link import AgentLink
+from everstep.health.formatting import duration
+from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.save_errors import SaveErrors
+from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.save_folder import SaveFolder
+from everstep.trainer.megatron_loop.votes import Votes
+from everstep.trainer.megatron_loop.watch import Watch
+
+FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 60.0
+"""The time between two attempts at a last save, which doubles."""
+TIDYING_SECONDS: Final = 30.0
+"""How long rank 0 waits for storage to measure a checkpoint, or to remove older snapshots."""
+MOST_REASON_CHARACTERS: Final = 500
+LATE: Final = "late"
+
+
+class Saves:
+    """The saves of this process. Every rank must make the same calls, and gets the same results."""
+
+    def __init__(
+        self, assignment: Assignment, link: AgentLink, watch: Watch, votes: Callable[[], Votes]
+    ) -> None:
+        self._assignment, self._link, self._watch, self._votes = assignment, link, watch, votes
+        self.newest = assignment.plan.checkpoint.step if assignment.plan.checkpoint else -1
+        """The newest step for which a save was started."""
+        self.unfinalized: list[int] = []
+        """The steps whose saves have neither failed nor been reported as complete."""
+        self._failed: int | None = None
+        self._deadline: float | None = None
+        self._folder = SaveFolder(assignment.config.checkpoint.location)
+        self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
+        self._vote_numbers = count()
+        SaveErrors(self._agree, self._record_failure, partial(watch.during, Activity.SAVING))
+
+    def begin(self, step: int) -> None:
+        """Record that a save of `step` begins."""
+        self.newest, self._failed = step, None
+        self.unfinalized.append(step)
+        if self._assignment.rank == 0:
+            self._folder.save_begins(step)
+
+    def has_failed(self, step: int) -> bool:
+        """Wait for asynchronous saves, and return whether the latest save of `step` failed."""
+        if library.current().is_saving():
+            with self._watch.during(Activity.SAVING):
+                library.current().wait_for_saves()
+        return self._failed == step
+
+    def retry(self, step: int, save: Callable[[], None]) -> None:
+        """Repeat a failed save until it succeeds, for at most checkpoint.timeout_seconds."""
+        clock, pause = self._assignment.spec.clock, FIRST_PAUSE_SECONDS
+        seconds = self._assignment.config.checkpoint.timeout_seconds
+        self._deadline = self._deadline or clock.now() + seconds
+        while self.has_failed(step):
+            left = self._deadline - clock.now()
+            if self._agree([LATE], [LATE] * (left <= 0)):
+                self._say(f"Iteration {step + 1} could not be saved within {duration(seconds)}.")
+                return
+            self._say(
+                f"Iteration {step + 1} must be saved before the ranks exit. They keep trying for "
+                f"{duration(left)} (checkpoint.timeout_seconds). Free space in "
+                f"{self._assignment.config.checkpoint.location}, or repair its storage."
+            )
+            with self._watch.during(Activity.SAVING):
+                time.sleep(min(pause, left))
+            pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+            save()
+
+    def report_finalized(self) -> None:
+        """Tell the controller, in the background, that the pending saves are complete."""
+        for step in self.unfinalized if self._assignment.rank == 0 else ():
+            self._reporting.submit(self._report_checkpoint, step)
+        self.unfinalized = []
+
+    def close(self) -> None:
+        """Wait until the controller has been told of all complete saves."""
+        self._reporting.shutdown()
+
+    def _agree(self, choices: Collection[str], words: Collection[str]) -> frozenset[str]:
+        name = f"save {next(self._vote_numbers)}"
+        return self._votes().cast(name, choices, words).result().words
+
+    def _record_failure(self, step: int | None, problem: str | None) -> None:
+        assignment, rank = self._assignment, self._assignment.rank
+        ranks = [str(number) for number in range(assignment.world_size)]
+        witnesses = self._agree(ranks, [str(rank)] * bool(problem))
+        if rank == min(map(int, witnesses), default=0):
+            reason = (problem or "a write failed")[:MOST_REASON_CHARACTERS]
+            reason = reason.encode(errors="replace").decode()
+            what = "A secondary save" if step is None else f"Saving iteration {step + 1}"
+            print(f"everstep: WARNING: {what} failed: {reason}", file=sys.stderr)
+            if step is not None:
+                checkpoint = CheckpointId(step, assignment.plan.generation)
+                self._link.send(SaveFailed(checkpoint, assignment.spec.member, reason))
+        if step is None:
+            return
+        self._failed = step
+        self.unfinalized = [other for other in self.unfinalized if other != step]
+        if rank == 0:
+            self._folder.save_failed(step)
+        # The others wait for the removal here, where no collective can time out.
+        self._agree((), ())
+
+    def _report_checkpoint(self, step: int) -> None:
+        assignment, sizes = self._assignment, list[int]()
+        _tidy(lambda: sizes.append(self._folder.size(step)))
+        checkpoint = CheckpointId(step, assignment.plan.generation)
+        self._link.send(Finalized(checkpoint, assignment.spec.member, sum(sizes)))
+        _tidy(partial(files.remove_up_to, assignment.config.checkpoint.location, step))
+
+    def _say(self, text: str) -> None:
+        if self._assignment.rank == 0:
+            print(f"everstep: {text}", file=sys.stderr)
+
+
+def _tidy(work: Callable[[], object]) -> None:
+    """Do `work` that the job can do without, and leave it behind if storage fails or stalls."""
+
+    def run() -> None:
+        with suppress(OSError):
+            work()
+
+    thread = threading.Thread(target=run, name="tidying", daemon=True)
+    thread.start()
+    thread.join(TIDYING_SECONDS)
