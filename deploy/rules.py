@@ -232,6 +232,15 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "The newest checkpoint of {{ $labels.job }} is old",
         "If all processes are killed, the job repeats the last {{ $value | humanizeDuration }}.",
     )
+    failures = of_job("everstep_checkpoint_failures", 'tier="shared"')
+    yield Alert(
+        "EverstepSavesFail",
+        f"{failures} > 0\n  unless {over}",
+        "2m",
+        "warning",
+        "{{ $labels.job }} cannot save checkpoints",
+        "The last {{ $value }} saves failed, so the newest steps exist only in memory.",
+    )
     yield Alert(
         "EverstepSnapshotsRare",
         f"{interval} > {limits.snapshot_interval:g}\n"

@@ -165,6 +165,16 @@ tests:
         eval_time: 150m
         exp_samples: [{labels: '{alertname="EverstepCheckpointOld", job="fires"}', value: 1}]
 
+  - name: EverstepSavesFail
+    interval: 1m
+    input_series:
+      - {series: 'everstep_checkpoint_failures{job="fires", tier="shared"}', values: '0x5 1 2 3x5'}
+      - {series: 'everstep_checkpoint_failures{job="nearly", tier="shared"}', values: '0x5 1 0x6'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepSavesFail"})
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="EverstepSavesFail", job="fires"}', value: 1}]
+
   - name: EverstepSnapshotsRare
     interval: 1m
     input_series:

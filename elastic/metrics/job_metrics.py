@@ -223,6 +223,10 @@ class JobMetrics:
             "nodes' own disks (tier local)."
         )
         yield gauges("checkpoint_age_seconds", text, "tier", ages)
+        failed = dict.fromkeys(saved, 0.0)
+        failed |= {tier: entry.failures for tier, entry in self._stats.failed_saves.items()}
+        text = "Number of saves in a row that have failed. A successful save resets it to 0."
+        yield gauges("checkpoint_failures", text, "tier", failed)
 
     def _time(self) -> Iterator[Metric]:
         phase = self._stats.phase

@@ -14,6 +14,7 @@ from typing import Any
 
 from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointEntry,
+    CheckpointGivenUpEntry,
     NoSnapshotsEntry,
     SnapshotIntervalEntry,
 )
@@ -133,6 +134,8 @@ class JobStats:
     """The line in steps.jsonl of the latest committed step."""
     saved: dict[str, CheckpointEntry] = field(default_factory=dict)
     """The journal entry of the latest checkpoint, by storage tier."""
+    failed_saves: dict[str, CheckpointGivenUpEntry] = field(default_factory=dict)
+    """The latest failed save of each tier, if none has succeeded since."""
     last_at: float = 0.0
     workers: int = 0
     """The number of workers when all GPUs are present."""
@@ -217,6 +220,9 @@ class JobStats:
                 self.ready[node] = tuple(member for member in ready if member != entry.member)
             case CheckpointEntry():
                 self.saved[entry.tier] = entry
+                self.failed_saves.pop(entry.tier, None)
+            case CheckpointGivenUpEntry():
+                self.failed_saves[entry.tier] = entry
             case WorkersReadyEntry():
                 self.ready[entry.node] = tuple(entry.ready)
                 self.pods.pop(entry.node, None)

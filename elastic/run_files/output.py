@@ -13,9 +13,12 @@ import os
 import select
 import sys
 import traceback
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, ClassVar, TextIO
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -23,6 +26,35 @@ if TYPE_CHECKING:
 STDOUT, STDERR = 1, 2
 ERRORS = "errors.log"
 """Name of the log with the tracebacks of everstep's own processes."""
+PATIENCE_SECONDS = 1.0
+"""The time after which a write to a rank's log counts as stalled."""
+MOST_WAITING_WRITES = 10_000
+
+
+class _Relay:
+    """Writes in another thread, and waits for it only while the file system answers in time."""
+
+    def __init__(self) -> None:
+        self.process = os.getpid()
+        self._thread = ThreadPoolExecutor(1, "output")
+        self._waiting: deque[Future[None]] = deque()
+
+    def write(self, write: Callable[[bytes], int], data: bytes) -> None:
+        def write_all(left: bytes) -> None:
+            while left:
+                left = left[write(left) :]
+
+        if (ahead := len(self._waiting)) >= MOST_WAITING_WRITES:
+            return
+        try:
+            written = self._thread.submit(write_all, data)
+        except RuntimeError:  # The interpreter is exiting.
+            write_all(data)
+            return
+        # Waiting keeps the last lines of a process that is killed.
+        if ahead or wait([written], PATIENCE_SECONDS).not_done:
+            self._waiting.append(written)
+            written.add_done_callback(lambda _: self._waiting.popleft())
 
 
 class _Output(io.FileIO):
@@ -31,8 +63,17 @@ class _Output(io.FileIO):
     The stream tries again with the next line, because a full disk may have space again.
     """
 
+    relay: ClassVar[_Relay | None] = None
+
     def write(self, data: ReadableBuffer, /) -> int:
-        """Write to the stream, and return the number of bytes written or dropped."""
+        """Write to the stream, and return the number of bytes written, queued or dropped."""
+        # A forked child does not have the relay's thread.
+        if self.relay is None or self.relay.process != os.getpid():
+            return self._write(data)
+        self.relay.write(self._write, content := bytes(data))
+        return len(content)
+
+    def _write(self, data: ReadableBuffer) -> int:
         try:
             while (written := super().write(data)) is None:
                 # Another process that shares the terminal has made it non-blocking.
@@ -53,6 +94,11 @@ def survive_lost_output() -> None:
     os.close(lowest)
     sys.stdout = _text(STDOUT, sys.stdout)
     sys.stderr = _text(STDERR, sys.stderr)
+
+
+def survive_stalled_output() -> None:
+    """Make the streams of `survive_lost_output` queue their lines while the file system stalls."""
+    _Output.relay = _Relay()
 
 
 def open_log(path: Path) -> int:

@@ -95,6 +95,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     wanted_replicas: int | None = None
     """The requested number of replicas. `wanted_reason` says why it was requested."""
     wanted_reason: str | None = None
+    failed_saves: int = 0
+    """The number of saves in a row that have failed. `save_error` has the latest reason."""
+    save_error: str | None = None
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -105,6 +108,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
     condition, since, reason = _condition(stats, now)
     plan, line = stats.plan, stats.line
     saved = max(stats.saved.values(), key=attrgetter("at"), default=None)
+    failed = max(stats.failed_saves.values(), key=attrgetter("at"), default=None)
     seconds = stats.time_breakdown.seconds(now)
     placed = set(stats.members.values())
     progress = stats.recent.progress(stats.updated.get("train.steps", steps))
@@ -160,6 +164,8 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         replicas=stats.replicas,
         wanted_replicas=stats.asked.wanted if stats.asked else None,
         wanted_reason=stats.asked.reason if stats.asked else None,
+        failed_saves=failed.failures if failed else 0,
+        save_error=failed.reason if failed else None,
     )
 
 

@@ -31,6 +31,8 @@ from everstep.trainer.megatron_loop.logged_steps import LoggedSteps, Mark, Rows
 PATIENCE_SECONDS = 2.0
 """The time that a snapshot waits for the logs to reach the disk. It does not wait at all while the
 write of an earlier step is overdue."""
+CLOSING_SECONDS = 60.0
+"""The time that the end of the script waits for the logs to reach the disk."""
 RECORD_FRAME_BYTES = 16
 """The size of the framing around each event in an event file: a length and two checksums."""
 
@@ -68,6 +70,12 @@ class Loggers:
             call()
             self._event_bytes += RECORD_FRAME_BYTES + call.arguments["event"].ByteSize()
 
+        def unless_disk_fails(call: Call) -> None:
+            try:
+                call()
+            except OSError as error:
+                self._warn(error)
+
         with self._recording() as record:
             self._writer = writer
             writer.flush()
@@ -77,6 +85,9 @@ class Loggers:
                 self._event_file, self._event_bytes = path, path.stat().st_size
                 around(writer.file_writer, "add_event", add_event)
                 record.note(event_file=str(path))
+        # After one failed write, the writer raises in every call, which would end training.
+        for name in "add_event", "flush", "close":
+            around(writer.file_writer, name, unless_disk_fails)
 
     def follow_wandb(self, wandb: Any) -> None:
         """Wrap `wandb.init`, so that this process's first W&B run continues the job's run."""
@@ -164,8 +175,8 @@ class Loggers:
         """Flush the logs at exit. Values logged after the last step count for that step."""
         if self._iteration is not None:
             self._marks.append(Mark(self._iteration, self._event_bytes, self._rows))
-            self._thread.shutdown()
-            self._write()
+            with suppress(RuntimeError):  # An exiting interpreter has already ended the thread.
+                wait([self._thread.submit(self._write)], CLOSING_SECONDS)
         elif self._writer is not None:
             self._writer.flush()
 
@@ -218,8 +229,8 @@ class Loggers:
         if not self._has_warned:
             self._has_warned = True
             print(
-                f"everstep: WARNING: Cannot record the logged steps: {error}. After a restart, "
-                "TensorBoard and W&B may lack steps or have them twice.",
+                f"everstep: WARNING: Cannot record the logged steps: {error}. TensorBoard and "
+                "W&B may lack steps, or have them twice after a restart.",
                 file=sys.stderr,
             )
 

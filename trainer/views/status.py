@@ -202,6 +202,8 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         ago = duration(status.checkpoint_age_seconds)
         name = f" (iter_{status.checkpoint + 1:07})" if is_megatrons else ""
         yield "checkpoint", f"step {status.checkpoint}{name}, saved {ago} ago"
+    if status.failed_saves:
+        yield "failed saves", f"{status.failed_saves} in a row: {status.save_error}"
     if ranked := list(status.slowest_devices.items())[:3]:
         ratios = ", ".join(f"{device} {ratio:.2f} x" for device, ratio in ranked)
         yield "slowest GPUs", f"{ratios} (compute time relative to peers)"

@@ -3,11 +3,13 @@
 `make chaos` runs this file with that package on the path.
 """
 
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.test_failing_saves import NO_EARLY_RETRY, check_saves, fail_writes
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import run_stock
 from tests.gpu.stock_megatron.results import bit_differences
@@ -35,3 +37,26 @@ def test_a_save_that_a_failure_cuts_short_is_made_again(stock, tmp_path):
     load = f"--load {Path(job.folder, 'saved')} --ckpt-step 3"
     rest = run_stock(tmp_path / "torchrun", *FLAGS, load, transformer_engine=True)
     assert not bit_differences(rest, whole, from_step=4)
+
+
+@pytest.mark.chaos
+def test_asynchronous_saves_fail_in_planning_writing_and_finalizing(stock, tmp_path):
+    # No patch reaches the writer processes, so directories are in the way of their files.
+    for name in "__1_0.distcp", "__1_1.distcp":
+        (tmp_path / "saved/iter_0000004" / name).mkdir(parents=True)
+    failures = (0, "iter_0+2$"), (0, "iter_0+8/metadata.json")
+    job = run_job(
+        tmp_path,
+        *FLAGS,
+        "--save saved --save-interval 2 --async-save --use-persistent-ckpt-worker",
+        "--async-ckpt-use-cpu-shm --ckpt-assume-constant-structure",
+        settings=NO_EARLY_RETRY,
+        patches=[partial(fail_writes, *failures)],
+        transformer_engine=True,
+    )
+    check_saves(job, failed=[2, 4, 8], saved=[6, 8])
+    whole = stock(*FLAGS, ranks=2, transformer_engine=True)
+    check_same_bits(job, whole)
+    load = f"--load {tmp_path / 'saved'} --ckpt-step 6"
+    rest = run_stock(tmp_path / "torchrun", *FLAGS, load, ranks=2, transformer_engine=True)
+    assert not bit_differences(rest, whole, from_step=7)

@@ -24,6 +24,7 @@ from tests.gpu.megatron_loop.test_reruns_from_memory import anomalies, wrong
 
 SHORT = f"{FLAGS} {SHARDED} {TP2} --global-batch-size 4 --train-iters 9"
 LONG = f"{SHORT} --train-iters 24 --lr 0.003"
+ONE_MINUTE = "--distributed-timeout-minutes 1"
 STEP_PHASES = "forward", "backward", "grad_sync", "optimizer", "vote"
 
 LOSS = kill(1, "forward", replica=1)
@@ -69,7 +70,7 @@ def test_a_guest_fails_in_every_phase(check, tmp_path, kind):
     times = [*zip(range(5, 22, 4), STEP_PHASES, strict=True), (3, "rebuild"), (11, "reshard")]
     faults = [kill(*each, **GUEST, kind=kind, heal_at_step=0) for each in times]
     settings = "health.progress_initial_seconds=60", "health.heartbeat_timeout_seconds=15"
-    job = run(tmp_path, LONG, faults=faults, settings=settings)
+    job = run(tmp_path, LONG, ONE_MINUTE, faults=faults, settings=settings)
 
     assert devices_blamed(job) == [LOST, *[GUESTS_GPU] * len(faults)], job.run.output
     assert {each["fault"] for each in job.entries("failure")} == {*range(1, 2 + len(faults))}
@@ -114,7 +115,7 @@ def test_the_culprit_is_found_in_either_world_beside_a_guest_of_two_ranks(check,
         kill(21, "forward", **GUEST, kind="slow", args={"factor": 8}),
     ]
     settings = ["health.progress_floor_seconds=15", "health.report_seconds=0.2"]
-    job = run(tmp_path, flags, gpus=3, faults=faults, settings=settings)
+    job = run(tmp_path, flags, ONE_MINUTE, gpus=3, faults=faults, settings=settings)
 
     names = [
         each["reason"].partition(" did not reach the collective")[0] for each in job.entries("hang")

@@ -51,14 +51,14 @@ def test_hangs_in_a_pipeline_with_tensor_parallelism_on_two_nodes(stock, tmp_pat
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("phase", ["rebuild", "evaluation", "checkpoint"])
-def test_a_hang_ends_where_no_deadline_was_learned(stock, tmp_path, phase):
-    flags = *FLAGS, "--save saved --save-interval 5"
+def test_a_hang_outside_a_step_ends_after_the_distributed_timeout(stock, tmp_path, phase):
+    flags = *FLAGS, "--save saved --save-interval 5 --distributed-timeout-minutes 1"
     settings = (*IMPATIENT, "health.progress_initial_seconds=40")
     job = run_job(tmp_path, *flags, faults=[stuck(0, phase, replica=1)], settings=settings)
 
     (stall,) = job.entries("stalled")
-    assert "no duration measured yet" in stall["reason"]
-    assert blamed(job) == [("node0/1", "hang")]
+    assert "--distributed-timeout-minutes" in stall["reason"]
+    assert blamed(job) == ([] if phase == "checkpoint" else [("node0/1", "hang")])
     check_same_bits(job, stock(*FLAGS, ranks=2))
 
 

@@ -16,6 +16,7 @@ from prometheus_client.registry import Collector
 
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice
+from everstep.elastic.run_files.status import job_status
 
 Entries = list[dict[str, Any]]
 Series = dict[tuple[str, tuple[tuple[str, str], ...]], float]
@@ -207,3 +208,13 @@ def test_no_counter_ever_falls(entries: Entries) -> None:
         now = {key: seen for key, seen in series_of(metrics).items() if key[0].endswith("_total")}
         assert all(now[key] >= seen for key, seen in before.items())
         before = now
+
+
+def test_failed_saves_show_in_metrics_and_status_until_one_succeeds() -> None:
+    failed = entry("checkpoint_given_up", 108.0, step=3, generation=1, failures=2, reason="full")
+    saved = entry("checkpoint", 109.0, step=4, generation=1, bytes=9)
+    for entries, count, error in ([failed], 2, "full"), ([failed, saved], 0, None):
+        metrics = fed([*BEGUN, *entries])
+        assert value(series_of(metrics), "checkpoint_failures", tier="shared") == count
+        status = job_status(metrics._stats, NOW)
+        assert (status.failed_saves, status.save_error) == (count, error)

@@ -11,7 +11,9 @@ from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.restarts import KillRank, StartRank
 from everstep.health.events import DeviceId
+from everstep.health.hangs import StackSnapshot, diagnose
 from everstep.health.heartbeat import Activity
+from everstep.health.liveness import Liveness
 from everstep.trainer.megatron_loop.adapter.rerun import Finding
 from everstep.trainer.megatron_loop.reruns import verdict
 from everstep.trainer.megatron_loop.stand_in import PLACE, StandIn
@@ -87,3 +89,20 @@ def test_a_worker_whose_killed_rank_takes_long_to_exit_has_no_deadline():
         worker._decide(Mock())
         shown.append(worker._log.heartbeat(0.0).current.activity)
     assert shown == [Activity.REBUILD, Activity.AWAITING_PLAN]
+
+
+def test_a_patient_rank_is_neither_stalled_nor_silent_before_its_timeout(log):
+    log._patience, liveness = lambda: 600.0, Liveness(HealthConfig(), 0.0)
+    liveness.started(*OLD[0], 0.0)
+    liveness.observe(log.heartbeat(log.waits_since + 599), 0.0)
+    assert liveness.stalled() is None
+    liveness.observe(log.heartbeat(log.waits_since + 601), 0.0)
+    assert "--distributed-timeout-minutes" in liveness.stalled().deadline.basis
+    assert [tick / 4 for tick in range(3000) if liveness.expired(tick / 4, ())] == [600]
+
+
+@pytest.mark.parametrize(("is_saving", "blamed"), [(False, [0]), (True, [])])
+def test_a_rank_that_is_stuck_in_a_save_is_not_blamed(is_saving, blamed):
+    stuck = StackSnapshot(OLD[0].device, rank=0, is_saving=is_saving)
+    hang = diagnose([stuck, StackSnapshot(NEW[0].device, rank=1, is_waiting=True)])
+    assert [each.rank for each in hang.named] == blamed

@@ -1,0 +1,155 @@
+"""What a rank does when storage fails or stalls, without Megatron."""
+
+import errno
+import os
+import resource
+import shutil
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager
+from unittest.mock import Mock, patch
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.checkpoint.api import CheckpointException
+from torch.utils.tensorboard import SummaryWriter
+
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE
+from everstep.trainer.megatron_loop import saves
+from everstep.trainer.megatron_loop.joint_writes import FAILED, JointWrite, storage_error
+from everstep.trainer.megatron_loop.loggers import Loggers
+from everstep.trainer.megatron_loop.save_folder import SaveFolder, atomic_trackers
+
+FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+@contextmanager
+def no_room():
+    """The kernel opens and truncates files, but refuses every write to them."""
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+
+@pytest.mark.parametrize("name", ["common.pt", "gone/common.pt", "folder"])
+def test_errors_of_torch_save_are_storage_errors(tmp_path, name):
+    (tmp_path / "folder").mkdir()
+    with pytest.raises((RuntimeError, OSError)) as raised, no_room():
+        torch.save(torch.zeros(100_000), tmp_path / name)
+    assert storage_error(raised.value)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        TypeError("cannot pickle a lock"),
+        dist.DistNetworkError("[Errno 104] Connection reset"),
+        CheckpointException("write", {0: (FULL, []), 1: (KeyError("weight"), [])}),
+    ],
+)
+def test_bugs_and_lost_peers_are_raised(error):
+    with pytest.raises(type(error)):
+        JointWrite(Mock()).run(Mock(side_effect=error))
+
+
+def test_no_collective_is_entered_after_another_rank_has_failed(monkeypatch):
+    monkeypatch.setattr(dist, "barrier", barrier := Mock())
+    write = JointWrite(Mock(side_effect=[frozenset(), frozenset([FAILED])]))
+    assert not write.run(lambda: [dist.barrier() for _ in range(3)])
+    assert (dist.barrier, barrier.call_count, write.problem) == (barrier, 1, None)
+
+
+def write_text(source, target):
+    with open(target, "w") as file:  # noqa: PTH123
+        file.write(source.read_text())
+
+
+@pytest.mark.parametrize(("name", "write"), [(TRACKER, write_text), (TRAIN_STATE, shutil.copy)])
+def test_a_tracker_keeps_its_content_if_it_cannot_be_written(tmp_path, name, write):
+    (tracker := tmp_path / name).write_text("4")
+    (source := tmp_path / "source").write_text("8")
+    with atomic_trackers():
+        with pytest.raises(OSError, match="too large"), no_room():
+            write(source, tracker)
+        assert tracker.read_text() == "4"
+        write(source, tracker)
+    assert tracker.read_text() == "8"
+    assert set(tmp_path.iterdir()) == {tracker, source}
+
+
+def write_checkpoint(location):
+    (path := location / "iter_0000004").mkdir()
+    (path / ".metadata").touch()
+    return path
+
+
+def test_a_partial_checkpoint_is_removed_once_storage_is_back(tmp_path):
+    (folder := SaveFolder(str(tmp_path))).save_begins(3)
+    path = write_checkpoint(tmp_path)
+    with patch.object(shutil, "rmtree", side_effect=FULL):
+        folder.save_failed(3)
+    assert path.exists()
+    folder.save_begins(7)
+    assert not path.exists()
+
+
+def test_a_checkpoint_that_the_tracker_names_is_kept(tmp_path):
+    (folder := SaveFolder(str(tmp_path))).save_begins(3)
+    path = write_checkpoint(tmp_path)
+    (tmp_path / TRACKER).write_text("4")
+    folder.save_failed(3)
+    assert path.exists()
+
+
+def test_a_checkpoint_from_before_the_failed_save_is_kept(tmp_path):
+    path = write_checkpoint(tmp_path)
+    (folder := SaveFolder(str(tmp_path))).save_begins(3)
+    folder.save_failed(3)
+    assert path.exists()
+
+
+def test_a_checkpoint_is_reported_and_the_rank_leaves_while_storage_stalls(monkeypatch):
+    answers, link = threading.Event(), Mock()
+    monkeypatch.setattr(saves, "SaveErrors", Mock())
+    monkeypatch.setattr(saves, "TIDYING_SECONDS", 0.0)
+    monkeypatch.setattr(SaveFolder, "size", lambda *_: answers.wait())
+    monkeypatch.setattr(saves.files, "remove_up_to", lambda *_: answers.wait())
+    own = saves.Saves(Mock(rank=0), link, Mock(), Mock())
+    own.unfinalized = [3]
+    own.report_finalized()
+    own.close()
+    answers.set()
+    assert link.send.call_args.args[0].checkpoint.step == 3
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_tensorboard_on_a_full_disk_only_warns(tmp_path, capsys):
+    writer = SummaryWriter(str(tmp_path / "curves"))
+    Loggers(tmp_path / "record").follow_tensorboard(writer)
+    with no_room():
+        for step in range(50):
+            writer.add_scalar("loss", 1.0, step)
+        writer.flush()
+        writer.close()
+    assert capsys.readouterr().err.count("everstep: WARNING") == 1
+
+
+def test_printing_continues_while_the_log_stalls_and_loses_no_line():
+    program = """if True:
+        import os
+        from everstep.elastic.run_files import output
+        output.survive_lost_output()
+        output.survive_stalled_output()
+        for number in range(500):
+            print(f"{number:1000}", flush=True)
+        os.write(2, b"printed\\n")
+    """
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", program], **pipes) as process:
+        assert process.stderr.readline() == b"printed\n"
+        assert list(map(int, process.stdout)) == list(range(500))
