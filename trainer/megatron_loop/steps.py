@@ -39,6 +39,7 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Paused
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck
+from everstep.trainer.megatron_loop.loading import finish_load, prepare_load
 from everstep.trainer.megatron_loop.loggers import Loggers
 from everstep.trainer.megatron_loop.restore import Restore
 from everstep.trainer.megatron_loop.saves import Saves
@@ -101,12 +102,7 @@ class Steps:
         self._owes_checkpoint = self._has_trained = self._is_retrying = False
         library.current().around("checkpoint_and_decide_exit", self._decide_exit)
         library.current().around("train", self._train)
-        if assignment.snapshots.restore is not None:
-            self._loop.load_nothing()
-        elif assignment.plan.checkpoint is not None:
-            self._loop.load_checkpoint(assignment.plan.checkpoint.step + 1)
-        elif assignment.config.megatron.load.folder == assignment.config.checkpoint.location:
-            self._loop.load_as_at_job_start(assignment.plan.resume_step)
+        prepare_load(assignment, self._loop)
         around(torch.cuda.CUDAGraph, "capture_begin", self._capture_graph)
         self._why_no_snapshots = assignment.config.megatron.without_snapshots
         if self._why_no_snapshots and assignment.rank == 0:
@@ -139,6 +135,7 @@ class Steps:
                 state.loaders.values_of_others = restore.values_at(state.loaders.position)
             self._reports.take_over(index.unreported)
             self._owes_checkpoint = index.owes_checkpoint
+        finish_load(assignment, state.iteration)
         self._done = state.iteration - 1
         self._guests.state_loaded(state)
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESHARD))

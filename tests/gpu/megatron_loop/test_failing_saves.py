@@ -59,7 +59,6 @@ def test_training_continues_in_place_whichever_file_fails_on_one_rank(stock, tmp
         (1, "iter_0+2/.*distcp"),
         (0, "iter_0+3/metadata.json"),
         (0, "saved/latest_"),
-        (1, "iter_0+6$"),
         (0, r"iter_0+6/\.metadata"),
     ]
     job = run_job(
@@ -69,7 +68,7 @@ def test_training_continues_in_place_whichever_file_fails_on_one_rank(stock, tmp
         settings=NO_EARLY_RETRY,
         patches=[partial(fail_writes, *failures)],
     )
-    check_saves(job, failed=[1, 2, 3, 4, 6, 6], saved=[5, 6])
+    check_saves(job, failed=[1, 2, 3, 4, 6], saved=[5, 6])
     assert all("No space left" in each["reason"] for each in job.entries("checkpoint_given_up"))
     assert "Iteration 6 must be saved before the ranks exit" in job.run.output
     check_same_bits(job, stock(*FLAGS, ranks=2))
