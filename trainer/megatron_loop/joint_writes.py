@@ -21,8 +21,8 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.errors import is_lost_peer
 from everstep.trainer.script.tracebacks import is_device_error
 
-Agree = Callable[[Collection[str], Collection[str]], frozenset[str]]
-"""Takes the choices of a vote and this rank's ballot, and returns the union of all ballots."""
+Agree = Callable[[Collection[str]], frozenset[str]]
+"""Takes this rank's ballot, and returns the union of all ballots."""
 
 COLLECTIVES: Final = ("barrier", "broadcast", "all_reduce", "gather_object", "all_gather_object")
 """The functions of torch.distributed that can follow a write."""
@@ -91,7 +91,7 @@ class JointWrite:
 
     def meet(self) -> None:
         """Wait for all ranks, and leave the work if storage has failed on one of them."""
-        if self._is_abandoned or self._agree([FAILED], [FAILED] * (self.problem is not None)):
+        if self._is_abandoned or self._agree([FAILED] * (self.problem is not None)):
             self._is_abandoned = True
             raise _Abandoned
 

@@ -152,8 +152,7 @@ class Reruns:
             sorted((plan.megatron_rank(at), worker) for at, worker in plan.whole_placement)
         )
         own = [checked.rejected.value, str(assignment.rank)] if checked.rejected else []
-        choices = [*(kind.value for kind in _KINDS), *map(str, members)]
-        words = self._steps.votes.cast(f"rerun {checked.step}", choices, own).result().words
+        words = self._steps.votes.cast(f"rerun {checked.step}", own).result().words
         kind = next((kind for kind in _KINDS if kind.value in words), AnomalyKind.SPIKE)
         return kind, {rank: member for rank, member in members.items() if str(rank) in words}
 

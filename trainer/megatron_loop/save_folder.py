@@ -11,7 +11,13 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, latest_iteration
+from everstep.elastic.checkpoint.megatron_tracker import (
+    METADATA,
+    TRACKER,
+    TRAIN_STATE,
+    folder_of,
+    tracked_iteration,
+)
 from everstep.elastic.run_files.lines import replace_file
 
 
@@ -66,7 +72,7 @@ class SaveFolder:
         with suppress(OSError):
             folder = self._folder(step)
             names = {path.name for path in folder.iterdir()} if folder.exists() else set()
-            if not any(name == ".metadata" or name.startswith("mp_rank_") for name in names):
+            if not any(name == METADATA or name.startswith("mp_rank_") for name in names):
                 self._new.add(step)
 
     def save_failed(self, step: int) -> None:
@@ -86,9 +92,9 @@ class SaveFolder:
         for step in sorted(self._partial):
             with suppress(OSError):
                 # A save can fail after Megatron has named it, and deleted the one before.
-                if latest_iteration(self._location) != step + 1 and self._folder(step).exists():
+                if tracked_iteration(self._location) != step + 1 and self._folder(step).exists():
                     shutil.rmtree(self._folder(step))
                 self._partial.remove(step)
 
     def _folder(self, step: int) -> Path:
-        return Path(self._location, f"iter_{step + 1:07}")
+        return folder_of(self._location, step + 1)

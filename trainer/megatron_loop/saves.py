@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from itertools import count
 from typing import Final
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
@@ -51,7 +50,6 @@ class Saves:
         self._deadline: float | None = None
         self._folder = SaveFolder(assignment.config.checkpoint.location)
         self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
-        self._vote_numbers = count()
         SaveErrors(self._agree, self._record_failure, partial(watch.during, Activity.SAVING))
 
     def begin(self, step: int) -> None:
@@ -75,7 +73,7 @@ class Saves:
         self._deadline = self._deadline or clock.now() + seconds
         while self.has_failed(step):
             left = self._deadline - clock.now()
-            if self._agree([LATE], [LATE] * (left <= 0)):
+            if self._agree([LATE] * (left <= 0)):
                 self._say(f"Iteration {step + 1} could not be saved within {duration(seconds)}.")
                 return
             self._say(
@@ -98,14 +96,14 @@ class Saves:
         """Wait until the controller has been told of all complete saves."""
         self._reporting.shutdown()
 
-    def _agree(self, choices: Collection[str], words: Collection[str]) -> frozenset[str]:
-        name = f"save {next(self._vote_numbers)}"
-        return self._votes().cast(name, choices, words).result().words
+    def _agree(self, words: Collection[str]) -> frozenset[str]:
+        return self._votes().cast("save", words).result().words
 
     def _record_failure(self, step: int | None, problem: str | None) -> None:
         assignment, rank = self._assignment, self._assignment.rank
-        ranks = [str(number) for number in range(assignment.world_size)]
-        witnesses = self._agree(ranks, [str(rank)] * bool(problem))
+        witness = [str(rank)] * bool(problem)
+        # Rank 0 is asked first, because a list of all ranks is too large to send to each.
+        witnesses = self._agree(witness * (rank == 0)) or self._agree(witness)
         if rank == min(map(int, witnesses), default=0):
             reason = (problem or "a write failed")[:MOST_REASON_CHARACTERS]
             reason = reason.encode(errors="replace").decode()
@@ -121,7 +119,7 @@ class Saves:
         if rank == 0:
             self._folder.save_failed(step)
         # The others wait for the removal here, where no collective can time out.
-        self._agree((), ())
+        self._agree(())
 
     def _report_checkpoint(self, step: int) -> None:
         assignment, sizes = self._assignment, list[int]()

@@ -305,10 +305,8 @@ class Steps:
             self._report_no_snapshots(self._snapshots.problem)
             words.append(NO_SNAPSHOTS)
         self._votes_cast += 1
-        choices = [*map(str, under_way), SAVE, EXIT, PAUSE, NO_SNAPSHOTS]
         self._vote = self.votes.cast(
             f"vote {self._votes_cast}",
-            choices,
             words,
             self._reports.news(),
             self._reports.peak_memory,

@@ -54,15 +54,13 @@ class Votes:
     def cast(
         self,
         name: str,
-        choices: Collection[str] = (),
         words: Collection[str] = (),
         news: Callable[[], bytes] = bytes,
         peak_memory: int = 0,
     ) -> Future[Result]:
         """Submit this rank's ballot for the vote called `name`, and return a future of the result.
 
-        The ballot, `words`, is a subset of `choices`, which must be the same on all ranks. The last
-        rank, which has the loss, also calls `news` and sends the returned bytes to all others.
+        The last rank, which has the loss, also calls `news` and sends its bytes to all others.
         """
         return self._thread.submit(self._vote, name, tuple(words), news, peak_memory)
 
