@@ -65,8 +65,8 @@ def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
     if phases := getattr(args, "phase_transition_iterations", None):
         notes.append(
             "--phase-transition-iterations: The job saves and exits after iteration "
-            f"{', '.join(map(str, phases))}. Start it again with the next data blend, because a "
-            "requeue would read the same blend again from its first sample."
+            f"{', '.join(map(str, phases))}. Start it again with the next data blend. With the "
+            "same blend, as after a requeue, it halts."
         )
     train = {
         # With --skip-train there may be none.

@@ -1,0 +1,100 @@
+"""Keeps a new phase of --phase-transition-iterations from reading the old data blend again.
+
+Megatron exits at a transition, and its next start reads whichever blend it is given from the first
+sample. A recovery or a requeue repeats the old command, so rank 0 records each phase's blend in
+SAVE/everstep, and compares it with the blend that the next phase begins with.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+
+from everstep.elastic.run_files.lines import replace_file
+from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.core.datasets.blended_megatron_dataset_builder:BlendedMegatronDatasetBuilder.build",
+    "megatron.training.training:train",
+)
+
+
+class BlendRepeated(RuntimeError):
+    """Raised when a job is started at a phase transition with the previous phase's data."""
+
+
+def install(token: str) -> None:
+    """Check the blend before training begins. Call this before the `TrainingLoop` is created.
+
+    `token` is the job's token, which tells a recovery from a new launch.
+    """
+    from megatron.core.datasets.blended_megatron_dataset_builder import (
+        BlendedMegatronDatasetBuilder,
+    )
+
+    loop, configs = library.current(), list[Any]()
+
+    def build(call: Call) -> Any:
+        configs.append(call.arguments["self"].config)
+        return call()
+
+    def train(call: Call) -> Any:
+        args, launch = loop.arguments(), _digest(token)
+        if (transitions := getattr(args, "phase_transition_iterations", None)) and args.save:
+            # Any flag may select the data of a script that builds its own data sets.
+            blend = _digest([*map(_training_data, configs)] or sys.argv)
+            if (iteration := loop.first_iteration()) in transitions:
+                _check(_record_of(args.save, iteration), blend, launch, iteration)
+            if dist.get_rank() == 0 and (ends := [end for end in transitions if end > iteration]):
+                _write(_record_of(args.save, min(ends)), blend, launch)
+        return call()
+
+    around(BlendedMegatronDatasetBuilder, "build", build)
+    loop.around("train", train)
+
+
+def _training_data(config: Any) -> object:
+    blend = config.blend_per_split[0] if config.blend_per_split else config.blend
+    return blend, config.split, config.random_seed, config.sequence_length
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
+
+
+def _record_of(save: str, transition: int) -> Path:
+    return Path(save, "everstep", f"blend-until-{transition:07}")
+
+
+def _write(record: Path, blend: str, launch: str) -> None:
+    try:
+        record.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(record, f"{blend} {launch}\n".encode())
+    except OSError as error:
+        print(f"WARNING: everstep may not notice if the next phase repeats this blend: {error}")
+
+
+def _check(record: Path, blend: str, launch: str, iteration: int) -> None:
+    """End the script if the previous phase had the same blend. All ranks must call this."""
+    # Only rank 0 is sure to have built the data sets.
+    matches = [False, False]
+    if dist.get_rank() == 0 and record.exists():
+        recorded = record.read_text(encoding="utf-8", errors="replace").split()
+        matches = [blend in recorded, launch in recorded]
+    dist.broadcast_object_list(matches, src=0)
+    is_same_blend, is_same_launch = matches
+    if not is_same_blend:
+        return
+    if is_same_launch:
+        # A failure interrupted Megatron's exit.
+        raise SystemExit
+    raise BlendRepeated(
+        f"A new phase begins after iteration {iteration}, and would read the previous phase's data "
+        "again from its first sample. Start the job with the next data blend, or remove "
+        f"{record} to train on this one."
+    )
