@@ -102,14 +102,16 @@ class CheckpointConfig(Settings):
     begins a new training stage at the step where the run resumes. The option `--new-stage` of
     `everstep run`, `agent`, `controller` and `slurm` sets it."""
     timeout_seconds: Seconds = 600.0
-    """Seconds that writing a checkpoint may take before the save is abandoned."""
+    """Seconds that writing a checkpoint may take before the save is abandoned. A job that cannot
+    resume or end without its storage also keeps retrying for this long."""
     retry_after_failure: bool = True
     """If a failure interrupts a checkpoint save, retry the save immediately instead of at the next
     interval."""
     alarm_after: int = Field(default=3, ge=1, le=1_000_000)
     """Number of consecutive failed saves after which an alarm is written to the journal."""
     grace_seconds: Seconds = 60.0
-    """Seconds that a job may take to save a checkpoint after it is asked to stop."""
+    """Seconds that a job may take to save a checkpoint after it is asked to stop. On Megatron's
+    loop, a job whose snapshot is not on disk by then holds it for checkpoint.timeout_seconds."""
     read: Literal["once", "each"] = "once"
     """How workers load a checkpoint. With `once`, each byte is read by one worker, which sends it
     to the others that need it. With `each`, every worker reads everything that it needs."""

@@ -175,6 +175,11 @@ class Job:
         return self._announced is not None
 
     @property
+    def stops_at_once(self) -> bool:
+        """Whether the workers were told to stop without finishing their step."""
+        return self._announced is not None and self._announced.urgent
+
+    @property
     def survives_a_pause(self) -> bool:
         """Whether the workers can be stopped and reconfigured without losing training state."""
         return True
@@ -223,7 +228,7 @@ class Job:
         """Start a recovery if the `awaited` workers are deadlocked, all waiting for each other."""
         known = self.stalls.hang
         # After a failure, the workers wait for a culprit that is already known.
-        names = self._announced is None or not self._announced.urgent
+        names = not self.stops_at_once
         cause = self.stalls.cause(awaited, now, self.limits.corroboration_seconds, names)
         if cause is None:
             hang = self.stalls.hang

@@ -286,6 +286,7 @@ def _learn_history(job: Job, recorded: JobSnapshot, journaled: Journaled) -> lis
     for taken_back in journaled.of(TakenBackEntry):
         job.tiers.discard_steps(taken_back.generation, taken_back.step)
     for saved in journaled.of(CheckpointEntry):
+        job.tiers.record_saved(CheckpointId(saved.step, saved.generation))
         if saved.tier == Tier.LOCAL:
             job.tiers[Tier.LOCAL].record_known(CheckpointId(saved.step, saved.generation))
     if recorded.generation:

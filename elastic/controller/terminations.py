@@ -81,7 +81,7 @@ class Terminations:
         if self._is_critical and self._stopped_plan != plan.generation and not self._is_ending():
             self._stopped_plan = plan.generation
             # Ranks without snapshots save a checkpoint when they pause.
-            if states.takes_snapshots or not job.is_announced:
+            if not (job.stops_at_once if states.takes_snapshots else job.is_announced):
                 return job.announce(self.reason, states.takes_snapshots, now)
         if now < self._alive_at + ALIVE_SECONDS:
             return []

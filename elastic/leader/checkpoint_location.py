@@ -138,7 +138,8 @@ class LocationKeeper:
         order, failure = self._order, None
         assert order is not None
         found = await self._location.read()
-        left = {checkpoint for checkpoint in found.other if checkpoint.precedes(order.before)}
+        unfinished = found.other.difference(found.damaged)
+        left = {checkpoint for checkpoint in unfinished if checkpoint.precedes(order.before)}
         if found.complete.keys() - order.kept - order.surplus:
             # The worker that finalized a checkpoint was lost before the controller heard of it.
             self._deliver(found)

@@ -23,6 +23,8 @@ spec:
         {{- end }}
     spec:
       serviceAccountName: {{ include "everstep.name" . }}-controller
+      # The leader stays for as long as nodes drain, in order to save the job.
+      terminationGracePeriodSeconds: {{ add (ceil (dig "health" "drain_timeout_seconds" 25 .Values.job)) 30 }}
       automountServiceAccountToken: {{ include "everstep.watches" . | default "false" }}
       {{- include "everstep.podSecurity" . | nindent 6 }}
       {{- include "everstep.pullSecrets" . | nindent 6 }}

@@ -102,6 +102,12 @@ spec:
             - {name: client, containerPort: 2379, protocol: TCP}
             - {name: peer, containerPort: 2380, protocol: TCP}
             - {name: metrics, containerPort: 2381, protocol: TCP}
+          {{- if semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version }}
+          # When all pods are deleted together, the job needs etcd while it saves.
+          lifecycle:
+            preStop:
+              sleep: {seconds: 25}
+          {{- end }}
           readinessProbe:
             httpGet: {path: /health, port: metrics}
           {{- include "everstep.containerSecurity" . | nindent 10 }}

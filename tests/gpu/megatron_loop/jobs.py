@@ -21,7 +21,6 @@ SETTINGS = (
     # Its large matmuls would take a minute of a CPU.
     "health.burn_in='off'",
     "health.quarantine_seconds=0.1",
-    "health.agent_timeout_seconds=20",
     "health.lease_seconds=30",
     "health.leader_lease_seconds=30",
 )

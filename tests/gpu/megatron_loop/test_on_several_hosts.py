@@ -2,12 +2,14 @@
 
 import os
 import shutil
+import signal
 import sys
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from everstep.elastic.snapshots.files import newest_on_disk
 from tests.e2e.jobs.launcher import launch
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.e2e.torchrun.test_torchrun import lose
@@ -31,12 +33,14 @@ def environment(tmp_path, monkeypatch):
         monkeypatch.setenv(name, value)
 
 
-def start(job, node):
-    """One of three nodes with a GPU each. Its output would fill a pipe, and goes to a file."""
-    settings = " ".join(f"--set {each}" for each in (*SETTINGS, "cluster.spare_devices=1"))
+def start(job, node, nodes=3, flags=""):
+    """A node of a job with two ranks. Its output would fill a pipe, and goes to a file."""
+    spares = f"cluster.spare_devices={nodes - 2}"
+    settings = " ".join(f"--set {each}" for each in (*SETTINGS, spares))
     line = (
-        f"megatron --loop megatron --nnodes 3 --nproc-per-node 1 --node-rank {node} --master-addr "
-        f"127.0.0.1 {settings} --run-dir {job.run_dir} {SCRIPT} {' '.join(FLAGS)}"
+        f"megatron --loop megatron --nnodes {nodes} --nproc-per-node 1 --node-rank {node} "
+        f"--master-addr 127.0.0.1 {settings} --run-dir {job.run_dir} {SCRIPT} "
+        f"{' '.join(FLAGS)} {flags}"
     )
     shell = ("sh", "-c", 'exec "$@" >"$0" 2>&1', str(job.folder / f"node{node}.out"))
     return launch(line.split(), (*shell, sys.executable, "-m", "everstep"))
@@ -65,3 +69,35 @@ def test_a_spare_node_continues_from_the_buddy_of_a_killed_agent(stock, tmp_path
     assert (last["action"], last["state_source"], last["lost_steps"]) == ("SWAP_SPARE", "peers", 0)
     assert last["snapshot"] >= 2
     assert [line["loss"] for line in job.steps()] == expected
+
+
+@pytest.mark.parametrize(
+    "then", ["SIGTERM", pytest.param("node 0 returns", marks=pytest.mark.chaos)]
+)
+def test_the_survivor_of_two_nodes_saves_and_the_next_launch_loses_no_step(
+    stock, tmp_path, request, then
+):
+    expected = stock(*FLAGS, ranks=2).losses
+    request.getfixturevalue("environment")
+    job, save = Job(tmp_path), tmp_path / "save"
+    with ExitStack() as held:
+
+        def launch(node):
+            return held.enter_context(start(job, node, 2, f"--save {save} --save-interval 100"))
+
+        first, survivor = launch(0), launch(1)
+        until(lambda: (tmp_path / "held").exists() and job.steps(), job.logs)
+        lose(first)
+        ending = [survivor]
+        if then == "SIGTERM":
+            survivor.process.send_signal(signal.SIGTERM)
+        else:
+            ending.append(launch(0))
+        assert {host.process.wait(SECONDS) for host in ending} == {5}, job.logs()
+        saved = newest_on_disk(str(save)).step
+        assert saved >= job.steps()[-1]["step"]
+        assert [host.process.wait(SECONDS) for host in (launch(0), launch(1))] == [0, 0], job.logs()
+    assert job.entries("plan")[-1]["resume_step"] == saved + 1
+    losses = {line["step"]: line["loss"] for line in job.steps()}
+    assert losses.items() <= dict(enumerate(expected)).items()
+    assert losses.keys() >= set(range(saved + 1, len(expected)))

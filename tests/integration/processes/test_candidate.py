@@ -16,11 +16,13 @@ from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import Effect, Finish
 from everstep.elastic.controller.takeover import JobSnapshot
+from everstep.elastic.leader import term
 from everstep.elastic.leader.agent_connections import until_connection_refused
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.term import AwaitRefusal
 from everstep.elastic.protocol.keys import encode, key_of, leader_key, position_key
 from everstep.elastic.protocol.messages import (
+    Adopt,
     AgentRecord,
     ComponentFault,
     FaultFired,
@@ -324,3 +326,30 @@ def test_the_last_steps_of_a_job_that_was_done_before_anybody_led_again_are_writ
     assert asyncio.run(main()).outcome == "completed"
     steps = [json.loads(line)["step"] for line in (tmp_path / "steps.jsonl").open()]
     assert steps == list(range(SHAPE.steps))
+
+
+def test_a_leader_whose_watch_delivers_nothing_steps_down_and_drops_no_node(tmp_path, monkeypatch):
+    monkeypatch.setattr(term, "DEAF_SECONDS", 1.0)
+
+    async def nothing(*_, **__):
+        yield await asyncio.Future()
+
+    async def main():
+        store, stage = MemoryStore(), running()
+        for node in {device.node for device in stage.devices}:
+            devices = tuple(device for device in stage.devices if device.node == node)
+            record = AgentRecord(node, 1, devices, tuple(Member(d, 1) for d in devices), "node:7")
+            await store.put(key_of("job", record), encode(record))
+        for message in (Adopt(stage.controller.plan), failed(stage.placed[0], 0.0)):
+            await store.put(key_of("job", message), encode(message))
+        agents, watch = (await store.get_prefix("/everstep/job/agents/")).values, store.watch
+        store.watch = lambda key, **more: (nothing if key.endswith("job/") else watch)(key, **more)
+        standby = Standby(store, tmp_path, agent_refuses=lambda _: asyncio.Future())
+        leading = asyncio.create_task(standby.candidate.run())
+        await standby.until("quiesce")
+        standby.leads.clear()
+        await asyncio.wait_for(standby.leads.wait(), 60)
+        assert (await store.get_prefix("/everstep/job/agents/")).values == agents
+        leading.cancel()
+
+    asyncio.run(main())

@@ -213,6 +213,8 @@ spec:
         checksum/job: fef8fa09fcbb3b28fbfb1485af7a32b8af40d1a50a056fd86c5896501d7569cf
     spec:
       serviceAccountName: run1-controller
+      # The leader stays for as long as nodes drain, in order to save the job.
+      terminationGracePeriodSeconds: 55
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true

@@ -193,6 +193,8 @@ spec:
         checksum/job: 97ea8e807c3a02b4728d05b0d0cf480aa8a065f6abf0fbab278b6af4ae9ef553
     spec:
       serviceAccountName: run1-controller
+      # The leader stays for as long as nodes drain, in order to save the job.
+      terminationGracePeriodSeconds: 55
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
@@ -473,6 +475,10 @@ spec:
             - {name: client, containerPort: 2379, protocol: TCP}
             - {name: peer, containerPort: 2380, protocol: TCP}
             - {name: metrics, containerPort: 2381, protocol: TCP}
+          # When all pods are deleted together, the job needs etcd while it saves.
+          lifecycle:
+            preStop:
+              sleep: {seconds: 25}
           readinessProbe:
             httpGet: {path: /health, port: metrics}
           securityContext:

@@ -192,6 +192,8 @@ spec:
         checksum/job: 460adc9953f9dc617197893759c7293043564b77e8068e38c8e057173f95bc58
     spec:
       serviceAccountName: run1-controller
+      # The leader stays for as long as nodes drain, in order to save the job.
+      terminationGracePeriodSeconds: 120
       automountServiceAccountToken: true
       securityContext:
         runAsNonRoot: true
@@ -472,6 +474,10 @@ spec:
             - {name: client, containerPort: 2379, protocol: TCP}
             - {name: peer, containerPort: 2380, protocol: TCP}
             - {name: metrics, containerPort: 2381, protocol: TCP}
+          # When all pods are deleted together, the job needs etcd while it saves.
+          lifecycle:
+            preStop:
+              sleep: {seconds: 25}
           readinessProbe:
             httpGet: {path: /health, port: metrics}
           securityContext:
