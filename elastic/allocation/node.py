@@ -135,13 +135,11 @@ class _Node:
             self._start(self._leave_on_signal())
             try:
                 await asyncio.wait([self._result])
-                if self._agent is not None and not self._leaves_now.is_set():
-                    # A canceled agent would take its snapshots with it.
-                    ends = self._agent.save_snapshots(), self._leaves_now.wait()
-                    await asyncio.wait(
-                        [*map(self._start, ends)], return_when=asyncio.FIRST_COMPLETED
-                    )
+                holds_snapshots = await self._save_snapshots()
                 result = self._result.result()
+                if holds_snapshots and isinstance(result, End):
+                    remedy = f"Launch all nodes again to resume from {work.run.save}."
+                    result = End(result.exit_code, f"{result.says} {remedy}", result.again)
                 if self._controller and work.run.metrics.port and not self._signal.done():
                     await asyncio.wait([self._controller], timeout=READER_SECONDS)
                 return result
@@ -273,6 +271,15 @@ class _Node:
         return await work.etcd.others_have_quorum()
 
     # The end.
+
+    async def _save_snapshots(self) -> bool:
+        """Save the agent's snapshots before it is canceled, and return whether it has any."""
+        if self._agent is None or self._leaves_now.is_set():
+            return False
+        saving = self._start(self._agent.save_snapshots())
+        ends = [saving, self._start(self._leaves_now.wait())]
+        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        return saving.done() and saving.result()
 
     def _watch_folder(self) -> None:
         work = self._work
