@@ -102,7 +102,7 @@ class FailureEvent:
     log: tuple[str, ...] = ()
     """The lines of the worker's log that show the failure."""
     crash: str = ""
-    """The exception or segmentation fault with which the process crashed, if any."""
+    """The exception, exit, signal or hang that ended the process, if software can cause it."""
 
     @property
     def subject(self) -> str | None:

@@ -7,15 +7,20 @@ surviving state, and the workers save it without running a step.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from everstep.elastic.controller.ending import Ending
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.same_error import ErrorKind
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.messages import SaveRequested
 from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
+from everstep.health.hangs import Cause
 
 
 class EverstepJob(Job):
@@ -26,6 +31,14 @@ class EverstepJob(Job):
         steps = self.quiescence.answers.committed.values()
         entries = self.failures.attempts.close(max((self.commits.newest, *steps)) + 1)
         return entries + super().plan_now(now)
+
+    def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
+        """Start a recovery from a deadlock. Mismatched collectives count as an error of the job."""
+        hang, generation = self.stalls.hang, self.generation
+        result = super().break_stall(awaited, now)
+        if self.generation > generation and hang and hang.cause is Cause.MISMATCH:
+            self.failures.attempts.record_error(ErrorKind.HANG, str(hang), now)
+        return result
 
     def situation(self, now: float) -> Situation:
         return self.failures.attempts.avoiding(super().situation(now), self._short_of_memory())

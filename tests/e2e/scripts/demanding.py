@@ -8,6 +8,7 @@ Its data set seeks in one file for training and validation, crops at random, and
 import logging
 import os
 import random
+import resource
 import signal
 import sys
 import threading
@@ -101,6 +102,9 @@ def loss(model, batch):
     tokens, labels = batch["tokens"], batch["labels"]
     if has("loss-raises-early", BAD in batch["number"]):
         raise KeyError("position_ids")
+    if has("sample-aborts", BAD in batch["number"]) or has("all-abort", model.step == 5):
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        os.abort()
     if "torch-loss" in QUIRKS:
         losses = torch.nn.functional.cross_entropy(model(tokens).mT, labels, reduction="none")
     else:

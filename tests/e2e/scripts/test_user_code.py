@@ -130,3 +130,14 @@ def test_nothing_is_read_beside_a_loss_that_seeds_the_global_generators(tmp_path
     (log,) = (run.directory / "logs").glob("node0-0*.log")
     after_step_0 = log.read_text().partition("logged: step 0")[2]
     assert re.findall(r"read (\d+)", after_step_0)[:4] == ["4", "5", "6", "7"]
+
+
+@pytest.mark.parametrize(
+    ("quirk", "saved"), [("sample-aborts", [4]), pytest.param("all-abort", [], marks=chaos)]
+)
+def test_an_abort_that_repeats_halts_the_job_and_saves_what_survives(tmp_path, quirk, saved):
+    run = run_with(tmp_path, quirk, "--set parallel.replicas=4" if saved else "")
+    assert (run.exit_code, run.summary["outcome"]) == (3, "halted"), run.output
+    assert "past step 5" in run.output and "SIGABRT" in run.output
+    assert len(entries(run, "attempt_failed")) <= 3 and not entries(run, "quarantined")
+    assert [each["step"] for each in entries(run, "checkpoint")] == saved

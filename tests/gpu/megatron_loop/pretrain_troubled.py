@@ -3,11 +3,14 @@
 - drift: the logits depend on a buffer, an extra state and an amax history, which each forward pass
   changes. The optimizer keeps a number and a list of matrices for each parameter.
 - raise: the loss function raises in iteration 4.
+- assert: rank 0 has a device-side assert in iteration 4.
+- memory: a single replica runs out of memory, and a logger's thread raises with two.
 - nan: the update of iteration 4 leaves a NaN in a master weight of rank 1, the first time.
 """
 
 import os
 import runpy
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -69,6 +72,12 @@ def forward(model, *given, **named):
     logits = plain_forward(model, *given, **named)
     if TROUBLE == "raise" and get_train_state().iteration == 3:
         look_up_the_label()
+    if (TROUBLE, get_train_state().iteration, torch.distributed.get_rank()) == ("assert", 3, 0):
+        raise RuntimeError("CUDA error: device-side assert triggered")
+    if TROUBLE == "memory":
+        if torch.distributed.get_world_size() == 1:
+            raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 1.50 GiB.")
+        threading.Thread(target=look_up_the_label).start()
     if TROUBLE == "drift":
         logits = logits * (model.counting() + model.scaling(logits))
     return logits

@@ -54,3 +54,32 @@ def test_an_error_that_repeats_halts_the_job_with_a_checkpoint(tmp_path, monkeyp
     assert not job.entries("failure") and not job.entries("quarantined")
     assert (tmp_path / "saved/latest_checkpointed_iteration.txt").read_text() == "3"
     assert [line["step"] for line in job.run.steps] == [0, 1, 2]
+
+
+@pytest.mark.chaos
+def test_a_device_assert_that_follows_its_rank_halts_with_a_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setenv("TROUBLE", "assert")
+    job = run_job(tmp_path, SMALL, TUNED, "--save saved --save-interval 100", spares=1, **OPTIONS)
+    assert job.run.exit_code == ExitCode.HALTED, job.run.output
+    devices = [entry["devices"] for entry in job.entries("attempt_failed")]
+    assert devices == [["node0/0"], ["node0/0"], ["node0/1"]] and not job.entries("quarantined")
+    assert "device-side assert" in job.entries("halt")[0]["reason"]
+    saved = int((tmp_path / "saved/latest_checkpointed_iteration.txt").read_text())
+    assert saved == len(job.run.steps) >= 2
+
+
+def test_a_job_that_does_not_fit_on_fewer_replicas_saves_and_waits(tmp_path, monkeypatch):
+    """Until it loses a GPU, it also trains on while threads of its script raise."""
+    monkeypatch.setenv("TROUBLE", "memory")
+    job = run_job(
+        tmp_path,
+        SMALL,
+        TUNED,
+        "--save saved --save-interval 100",
+        faults=[kill(3, "backward", replica=1)],
+        settings=["cluster.return_timeout_seconds=1"],
+        **OPTIONS,
+    )
+    assert job.run.summary["outcome"] == "saved", job.run.output
+    assert [entry["kind"] for entry in job.entries("attempt_failed")] == ["memory"] * 2
+    assert "ran out of memory on 1 GPU" in job.run.output and not job.entries("quarantined")

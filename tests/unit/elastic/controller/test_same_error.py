@@ -12,9 +12,16 @@ from stage import Stage
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.saves import NO_SAVES
-from everstep.elastic.protocol.messages import ConnectionLost, Failed, NodeAlive, WriteSnapshot
+from everstep.elastic.protocol.messages import (
+    ConnectionLost,
+    Failed,
+    NodeAlive,
+    NodeProgress,
+    WriteSnapshot,
+)
 from everstep.health.classify import NoProgress, ProcessExited, classify
 from everstep.health.events import DeviceId
+from everstep.health.hangs import StackSnapshot, Wait
 from everstep.health.heartbeat import Activity
 from everstep.health.probes.process import read_exit
 
@@ -299,3 +306,19 @@ def test_a_reduced_tp_replica_that_does_not_fit_is_dropped_until_its_gpu_returns
     stage.returns(2, 1, 2)
     stage.answers(dict.fromkeys(stage.placed, committed(5)))
     assert len(stage.placed) == 6 and not stage.plan.only_saves
+
+
+def test_collectives_that_mismatch_twice_in_one_step_end_training():
+    stage = own_loop(False, tensor=1)
+    for _ in range(2):
+        assert not stage.plan.only_saves
+        for node, operation in enumerate(["barrier", "all_reduce"]):
+            wait = Wait("world", 1, operation)
+            worker = StackSnapshot(DeviceId(node, 0), wait=wait, begun={"world": 1})
+            stalled = replace(stall(node, stage.plan.generation), workers=(worker,))
+            stage.handle(NodeProgress(node, (), (), stalled))
+        stage.wait(0.25)
+        stage.wait(LIMITS.corroboration_seconds)
+        stage.answers(dict.fromkeys(stage.placed, committed(3)))
+        stage.phases()
+    assert stage.plan.only_saves and "different code path" in stage.plan.reason
