@@ -29,6 +29,7 @@ from everstep.elastic.protocol.messages import (
     ScriptRaised,
     WorkerMessage,
 )
+from everstep.elastic.run_files.output import survive_stalled_output
 from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.elastic.worker.link import AgentLink, Received
@@ -87,6 +88,7 @@ def _prepare(assignment: Assignment) -> None:
         f"everstep {assignment.config.job} {assignment.spec.member} rank {assignment.rank}"
     )
     worlds.set_variables(assignment)
+    survive_stalled_output()
     # The job's output follows the log, and a rank may be killed at any time.
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     how = RESTARTS if assignment.snapshots.holders else STARTS

@@ -18,6 +18,7 @@ from setproctitle import setproctitle
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.linux.system_calls import memfd_create
+from everstep.elastic.run_files.output import survive_lost_output
 from everstep.trainer.megatron_loop.adapter.imports import import_training
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.rank import run_rank
@@ -88,6 +89,7 @@ def resume(kept: int, worker: int) -> NoReturn:
 
     It gets file descriptors for its saved inputs and for the connection to its worker.
     """
+    survive_lost_output()
     os.set_inheritable(worker, False)
     with Connection(kept) as file:
         standby: Standby = file.recv()
