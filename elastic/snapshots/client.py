@@ -7,6 +7,7 @@ memory.
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 import threading
@@ -15,6 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, TypeAlias, TypeVar
 
+from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
 from everstep.elastic.protocol.snapshots import SnapshotId, SnapshotPlan
 from everstep.elastic.snapshots import files
 from everstep.elastic.snapshots.channel import (
@@ -165,8 +167,9 @@ class SnapshotReader:
     serialized.
 
     All returned data is verified. If one copy of a shard is corrupted or unreachable, the reader
-    uses the other copy. If no copy is left, it raises SnapshotLost, or ConnectionError if an
-    unreachable node may still have one.
+    uses the other copy. It raises SnapshotLost only if all copies are proven to be damaged or gone.
+    A node that is slow or unreachable causes a ConnectionError instead, and storage that keeps
+    failing causes StorageUnreadable.
     """
 
     def __init__(self, plan: SnapshotPlan, node: int, token: str) -> None:
@@ -179,9 +182,7 @@ class SnapshotReader:
         self._lock = threading.Lock()
         self._channels: dict[int, Channel] = {}
         self._unreachable: set[int] = set()
-        self._files = files.shard_files(plan.folder) if plan.folder else []
-        if plan.folder and not self._files:
-            raise SnapshotLost(f"The snapshot {plan.folder} does not have a file for every rank.")
+        self._files = _from_disk(Path(plan.folder), _list_shards) if plan.folder else []
         self.world_size = len(self._files or plan.holders)
 
     def index(self, rank: int) -> bytes:
@@ -211,10 +212,15 @@ class SnapshotReader:
         if not self._files:
             with self._lock:
                 return self._from_memory(rank, use, what)
-        try:
-            with self._files[rank].open("rb") as file:
+
+        def read(path: Path) -> Result:
+            # Each attempt opens the file again, as a stale NFS handle never recovers.
+            with path.open("rb") as file:
                 return use(_CopyOnDisk(file))
-        except (Damaged, FileNotFoundError) as error:
+
+        try:
+            return _from_disk(self._files[rank], read)
+        except Damaged as error:
             raise SnapshotLost(_advice(what, self._files[rank], error)) from error
 
     def _from_memory(self, rank: int, use: Callable[[_Copy], Result], what: str) -> Result:
@@ -238,7 +244,8 @@ class SnapshotReader:
                 problems[node] = error
                 self._unreachable.add(node)
         reasons = "; ".join(f"node {n}: {error.strerror or error}" for n, error in problems.items())
-        if any(isinstance(error, ConnectionError) for error in problems.values()):
+        # Only the node that held a copy can say that it is gone.
+        if not all(isinstance(error, FileNotFoundError) for error in problems.values()):
             raise ConnectionError(f"Cannot read {what} ({reasons}).")
         raise SnapshotLost(f"No intact copy of {what} is left ({reasons or 'no node has it'}).")
 
@@ -318,7 +325,12 @@ class _CopyOnDisk:
         return self._checksums
 
     def read_block(self, number: int, target: memoryview) -> None:
-        os.preadv(self._file.fileno(), [target], self._buffer_at + number * BLOCK_BYTES)
+        offset = self._buffer_at + number * BLOCK_BYTES
+        # A read that an I/O error interrupts returns fewer bytes, which would look like damage.
+        while target:
+            if not (count := os.preadv(self._file.fileno(), [target], offset)):
+                raise OSError(errno.EIO, f"the read ended early, at byte {offset:,}")
+            target, offset = target[count:], offset + count
 
 
 _Copy: TypeAlias = _CopyInMemory | _CopyOnDisk
@@ -360,6 +372,29 @@ def _fill(copy: _Copy, pieces: _Pieces) -> None:
         for start, target in pieces[number]:
             if target is not block:
                 target[:] = block[start : start + len(target)]
+
+
+def _from_disk(path: Path, read: Callable[[Path], Result]) -> Result:
+    """Return `read(path)`, and retry all errors but damage: even a missing path may reappear."""
+    try:
+        return retried(
+            lambda: read(path),
+            f"Reading {path}",
+            IN_RANK_SECONDS,
+            may_pass=lambda error: not isinstance(error, Damaged),
+        )
+    except (Damaged, SnapshotLost):
+        raise
+    except OSError as error:
+        raise StorageUnreadable(f"Cannot read the snapshot in {path}: {error}") from error
+
+
+def _list_shards(folder: Path) -> list[Path]:
+    if not any(folder.iterdir()):
+        raise FileNotFoundError(errno.ENOENT, "the directory is empty")
+    if not (found := files.shard_files(str(folder))):
+        raise SnapshotLost(f"The snapshot {folder} does not have a file for every rank.")
+    return found
 
 
 def _advice(what: str, file: Path, error: OSError) -> str:

@@ -23,9 +23,10 @@ import msgspec
 import pytest
 
 from benchmarks.snapshot import COPY, HOST, TOKEN, measure_copies
+from everstep.elastic.checkpoint import retries
 from everstep.elastic.protocol.messages import SnapshotDamaged, SnapshotWritten, WriteSnapshot
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId, SnapshotPlan
-from everstep.elastic.snapshots import files, host_memory
+from everstep.elastic.snapshots import client, files, host_memory
 from everstep.elastic.snapshots.channel import (
     Channel,
     CopySlot,
@@ -41,6 +42,7 @@ from everstep.elastic.snapshots.commits import SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.elastic.wire.server import HEADER, frame
+from everstep.elastic.wire.signatures import Signer, password_of
 
 SIZE = 2 * BLOCK_BYTES + 12_345
 FIRST = SnapshotId(1, 0)
@@ -125,7 +127,8 @@ class Nodes:
 
 
 @pytest.fixture
-def nodes() -> Iterator[Nodes]:
+def nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
+    monkeypatch.setattr(client, "IN_RANK_SECONDS", 0)
     with ExitStack() as stack:
         yield Nodes(stack)
     join_threads("snapshots", "snapshot listener")
@@ -294,6 +297,17 @@ def test_a_reader_turns_to_the_other_node_if_one_is_gone(nodes: Nodes) -> None:
     assert whole(reader) == state(0)
 
 
+def test_a_slow_agent_does_not_make_its_copy_count_as_lost(nodes, monkeypatch):
+    take(nodes.writer(), 0)
+    nodes.damage(0)
+    reader = nodes.reader(0, 1)
+    with nodes.servers[1]._lock, monkeypatch.context() as patch:
+        patch.setattr(client, "SILENCE_SECONDS", 1)
+        with pytest.raises(ConnectionError, match=r"node 1: .* did not respond in time"):
+            whole(reader)
+    assert whole(reader) == state(0)
+
+
 def test_a_damaged_copy_is_dropped_and_reported_and_the_other_is_used(nodes: Nodes) -> None:
     take(nodes.writer(), 0)
     nodes.damage(0)
@@ -431,6 +445,48 @@ def test_a_wrong_token_neither_writes_nor_reads(nodes: Nodes) -> None:
     assert nodes.steps() == [[0], [0]]
 
 
+def test_the_token_is_not_sent_to_an_agents_port():
+    with socket.create_server((HOST, 0)) as server:
+        Channel.connect(f"{HOST}:{server.getsockname()[1]}", TOKEN, TIMEOUT_SECONDS).close()
+        with server.accept()[0] as connection:
+            sent = connection.recv(4096, socket.MSG_WAITALL)
+    assert sent == frame(password_of(TOKEN)) and TOKEN.encode() not in sent
+
+
+@pytest.mark.parametrize(
+    "asked", [CopySlot(SlotId(1, 0, 0), 0, 1, 0, 5), FinalizeSlot(SlotId(1, 0, 0), 0, 1, 5, "")]
+)
+@pytest.mark.parametrize(
+    ("token", "snapshot", "rank"),
+    [("another", FIRST, 0), (TOKEN, SnapshotId(1, 1), 0), (TOKEN, FIRST, 1)],
+    ids=["job", "step", "rank"],
+)
+def test_an_agent_holds_no_index_that_was_signed_for_another(nodes, asked, token, snapshot, rank):
+    nodes.writer().memory(0, 0)
+    channel = nodes.connect(0)
+    channel.send(asked)
+    if isinstance(asked, CopySlot):
+        channel.answer(Done)
+    channel._token = token
+    channel.send_index(b"index", snapshot, rank)
+    with pytest.raises(ConnectionError, match="without this job's signature"):
+        channel.answer(Done)
+    assert nodes.steps() == [[], []]
+
+
+def test_a_reader_refuses_a_forged_index_with_matching_checksums(nodes, monkeypatch):
+    def forge(channel, request):
+        channel.send(ShardInfo(checksums_of(memoryview(b""), b"forged")))
+        channel.send_bytes(b"forged" + Signer("another", "index").sign(b"forged"))
+
+    take(nodes.writer(), 0)
+    monkeypatch.setattr(nodes.servers[0], "_describe", forge)
+    with pytest.raises(ConnectionError, match="without this job's signature"):
+        nodes.reader(0).index(0)
+    assert nodes.reader(0, 1).index(0) == b"index 0 0"
+    assert nodes.steps() == [[0], [0]]
+
+
 def framed(message: Any) -> bytes:
     return frame(msgspec.msgpack.encode(message))
 
@@ -485,7 +541,7 @@ def test_a_snapshot_on_disk_is_complete_once_all_writers_are_done(
 
     for server in nodes.servers:
         server.close()
-    reader = nodes.reader(folder=FIRST.folder_in(save))
+    reader = nodes.reader(folder=FIRST.folder_in(save), token="of a later launch")
     assert reader.world_size == 3
     for rank in range(3):
         assert reader.index(rank) == f"index 0 {rank}".encode()
@@ -513,6 +569,47 @@ def test_a_damaged_file_is_refused(
     reader = nodes.reader(folder=str(file.parent))
     with pytest.raises(SnapshotLost, match=f"{words}.* Remove {file.parent}"):
         _ = reader.index(0), whole(reader)
+
+
+@pytest.fixture
+def on_disk(nodes, tmp_path):
+    take(nodes.writer(), 0)
+    write(nodes, 0, tmp_path, FIRST, 0)
+    return FIRST.folder_in(str(tmp_path))
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.ESTALE, errno.ENOENT])
+@pytest.mark.parametrize("call", [(Path, "iterdir"), (Path, "open"), (os, "preadv")])
+def test_a_read_error_is_retried_and_is_no_damage(nodes, on_disk, monkeypatch, call, number):
+    plain, errors = getattr(*call), [OSError(number, "storage is away")] * 3
+
+    def failing(*given):
+        if errors:
+            raise errors.pop()
+        return plain(*given)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(*call, failing)
+        with pytest.raises(retries.StorageUnreadable, match="storage is away"):
+            whole(nodes.reader(folder=on_disk))
+        patch.setattr(client, "IN_RANK_SECONDS", TIMEOUT_SECONDS)
+        patch.setattr(retries, "FIRST_PAUSE_SECONDS", 0)
+        assert whole(nodes.reader(folder=on_disk)) == state(0)
+
+
+def test_a_short_read_is_no_damage(nodes, on_disk, monkeypatch):
+    plain = os.preadv
+    monkeypatch.setattr(os, "preadv", lambda file, into, at: plain(file, [into[0][:9999]], at))
+    assert whole(nodes.reader(folder=on_disk)) == state(0)
+    monkeypatch.setattr(os, "preadv", lambda *_: 0)
+    with pytest.raises(retries.StorageUnreadable, match="ended early"):
+        whole(nodes.reader(folder=on_disk))
+
+
+@pytest.mark.parametrize("name", [".", "absent"])
+def test_an_empty_mount_is_no_damage(nodes, tmp_path, name):
+    with pytest.raises(retries.StorageUnreadable):
+        nodes.reader(folder=str(tmp_path / name))
 
 
 def test_a_share_that_cannot_be_written_is_reported_and_leaves_no_file(
