@@ -11,6 +11,7 @@ import pytest
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, iterations, latest_iteration
 from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.trainer.launch.exit_codes import ExitCode
+from tests.gpu.megatron_loop.bridge_jobs import run_recipe
 from tests.gpu.megatron_loop.jobs import run_job
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
@@ -62,3 +63,14 @@ def test_a_load_that_keeps_failing_halts_the_job_and_loses_nothing(tmp_path):
         tmp_path / "new", *FLAGS, f"--load {saved} --ckpt-step 2 --exit-interval 4", gpus=1
     )
     assert losses(back) == before[2:] and latest_iteration(saved) == 4
+
+
+@pytest.mark.chaos
+def test_bridge_skips_a_damaged_checkpoint_and_retries_an_unreadable_one(tmp_path):
+    run, saved = partial(run_recipe, tmp_path, gpus=1), tmp_path / "saved"
+    before = losses(run("train.exit_interval=5"))
+    os.truncate(max(saved.glob("iter_0000005/*.distcp")), 100)
+    job = run(patches=[partial(fail_reads, 0, 3, once=True)])
+    assert [plan["resume_step"] for plan in job.entries("plan")] == [0, 5, 3, 3], job.run.output
+    assert job.entries("checkpoint_unreadable") and losses(job)[:5] == before
+    assert (iterations(saved / SKIPPED), latest_iteration(saved)) == ([5], 6)
