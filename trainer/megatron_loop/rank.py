@@ -40,6 +40,7 @@ from everstep.trainer.megatron_loop.adapter import (
     bridge_library,
     data_indexes,
     hyperparameters,
+    phases,
     workarounds,
 )
 from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
@@ -113,6 +114,7 @@ def _run_full_replica(assignment: Assignment, link: AgentLink, watch: Watch) -> 
             guests = GuestExchange(assignment, link, rendezvous, replicas)
     # Megatron measures --exit-duration-in-mins by the wall clock.
     job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
+    phases.install(spec.token)
     steps = Steps(assignment, link, watch, job_started, guests)
     steps.votes = Votes(store, assignment.rank, assignment.world_size)
     Reruns(assignment, link, watch, steps)
