@@ -9,6 +9,7 @@ to be affected. Therefore no rank waits for a message that may still be in trans
   sentinel and then for the message, which is complete by then.
 - The receiver replies with a one-byte *ack*. The sender waits for the ack and then for its send,
   which is complete by then.
+- Nothing confirms an ack, so the receiver never waits for its own.
 
 The receives of sentinel and ack are posted before the message is sent, and a broken connection
 wakes them. A batch of messages is therefore finished only when the receivers have finished it.
@@ -58,7 +59,6 @@ class AckedExchange:
         self._timeout = timeout
         self._byte = torch.zeros(1, dtype=torch.uint8)
         self._batches: deque[_Batch] = deque()
-        self._acks: list[Any] = []
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> None:
         """Start a batch of messages. Raises RuntimeError if a peer's connection is broken."""
@@ -87,21 +87,12 @@ class AckedExchange:
         for peer, sentinel, message in batch.arrivals:
             sentinel.wait(self._timeout)
             message.wait(self._timeout)
-            self._acks.append(self._send(Message(peer, self._byte), tags.ACK_OFFSET))
+            self._group.send_unawaited(self._byte, peer, self._tag + tags.ACK_OFFSET)
         for work in batch.departures:
             work.wait(self._timeout)
         for work in batch.grouped:
             work.wait()
         self._batches.popleft()
-
-    def settle(self) -> None:
-        """Wait until the acks of all finished batches of messages are sent.
-
-        Raises RuntimeError if a peer's connection breaks or the timeout expires.
-        """
-        assert not self._batches, "finish all batches first"
-        while self._acks:
-            self._acks.pop(0).wait(self._timeout)
 
     def abandon(self) -> None:
         """Drop all unfinished operations, so that gloo stops reading and writing their tensors."""
@@ -110,7 +101,6 @@ class AckedExchange:
             batch.departures.clear()
             batch.grouped.clear()
         self._batches.clear()
-        self._acks.clear()
 
     def _receive(self, message: Message, offset: int = 0) -> Any:
         return self._group.recv([message.tensor], message.peer, self._tag + offset)

@@ -81,6 +81,8 @@ class Communicator(ABC):
         """The group's name in `ntp.comm.collective_log`."""
         self.begun: dict[tuple[int, int] | None, int] = {None: 0}
         """The number of operations started on each channel of the collective log."""
+        self.unawaited: list[Any] = []
+        """The Works of sends that nobody waits for, but that must not be cancelled."""
         # Weak, because dropping a Work is how its owner cancels it.
         self._handles: WeakSet[WorkHandle] = WeakSet()
 
@@ -100,6 +102,7 @@ class Communicator(ABC):
     def close(self) -> None:
         """Release the group's sockets, threads and buffers, even if its Works are still held."""
         self._close_group()
+        self.unawaited.clear()
         for handle in self._handles:
             handle.work = None
 

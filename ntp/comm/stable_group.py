@@ -295,6 +295,10 @@ class StableGroup(dist.ProcessGroup):
         self.newest = self.collective_log.add(self._serving, (self.rank(), rank), "send")
         return self._message(self.inner.send(tensors, rank, tag))
 
+    def send_unawaited(self, tensor: Tensor, rank: int, tag: int) -> None:
+        """Send a small tensor that nobody waits for, and hold it until the group is closed."""
+        self._serving.unawaited.append(self.send([tensor], rank, tag))
+
     def recv(self, tensors: Any, rank: int, tag: int) -> Any:
         """Start receiving a tensor from `rank`."""
         self.newest = self.collective_log.add(self._serving, (rank, self.rank()), "recv")

@@ -7,7 +7,8 @@ No rank waits for a message that may be partly transferred, because gloo would f
 if the connection broke (`ntp.comm.sentinel_exchange`). A sentinel follows each long contribution or
 sum, and the sender waits for its send only when a reply shows that it arrived. The reply to a
 contribution is the sum. The reply to a sum is the receiver's contribution to the next all-reduce.
-The sum may be in transit until then, so it is sent from a copy.
+The sum may be in transit until then, so it is sent from a copy. This holds for short sums too,
+because gloo also forgets a send that fails at its first byte.
 
 This module does not use `SentinelExchange`, which would report each wait to the group's observer.
 Here the observer sees a single wait for the whole all-reduce.
@@ -46,9 +47,11 @@ def star_all_reduce(
     tag = tags.STAR + 2 * SENTINEL_OFFSET * (tensor.numel() % tags.STAR)
     long = tensor.numel() * tensor.element_size() > WHOLE_BYTES
     if rank:
-        given = _send(group, tensor, 0, tag, long)
         # The sum arrives only after the whole contribution was sent, so it may overwrite it.
-        _wait(_receive(group, tensor, 0, tag + 1, long), timeout)
+        # Its receive is posted first, so that rank 0's send can leave at once.
+        total = _receive(group, tensor, 0, tag + 1, long)
+        given = _send(group, tensor, 0, tag, long)
+        _wait(total, timeout)
         _wait(given, timeout)
         return
     parts = [torch.empty_like(tensor) for _ in range(size - 1)]
@@ -62,12 +65,9 @@ def star_all_reduce(
             tensor += part
     _wait(unanswered, timeout)
     unanswered.clear()
-    answer = tensor.clone() if long else tensor
-    sums = [work for peer in range(1, size) for work in _send(group, answer, peer, tag + 1, long)]
-    if long:
-        unanswered += sums
-    else:
-        _wait(sums, timeout)
+    answer = tensor.clone()
+    for peer in range(1, size):
+        unanswered += _send(group, answer, peer, tag + 1, long)
 
 
 def _send(group: Any, tensor: torch.Tensor, peer: int, tag: int, with_sentinel: bool) -> list[Any]:

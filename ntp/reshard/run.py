@@ -94,7 +94,6 @@ def reshard(
                     transfers.post(window)
                 case Wait():
                     transfers.wait()
-        exchange.settle()
     finally:
         transfers.abandon()
 

@@ -55,7 +55,6 @@ def one_message(rank: Rank, sender: int, victim: int | None) -> tuple[str, bool]
         os.kill(os.getpid(), signal.SIGKILL)
     try:
         exchange.finish()
-        exchange.settle()
     except RuntimeError as caught:
         assert is_connection_error(caught), caught
         exchange.abandon()
@@ -90,7 +89,6 @@ def exchange_batches(rank: Rank, batches: int) -> list[int]:
         if number:
             exchange.finish()
     exchange.finish()
-    exchange.settle()
     return [int(sum(tensor[0].item() for tensor in tensors)) for tensors in received]
 
 

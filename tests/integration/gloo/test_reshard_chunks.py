@@ -143,7 +143,9 @@ def cases_rank(rank: Rank, cases: list[Case]) -> list[Outcome | None]:
             )
         # What stays allocated is the place of what was received.
         counted, staging = exchange.group, meter.peak - meter.now
-        assert meter.now <= (counted.received if source else sum(e.nbytes for e in wanted))
+        assert meter.now - CONFIRMATION_BYTES <= (
+            counted.received if source else sum(e.nbytes for e in wanted)
+        )
         wrong = differences("source", held, before)
         wrong += differences("target", exchange.complete().persistent, wanted)
         outcomes.append(Outcome(counted.received, staging, counted.messages, ", ".join(wrong)))
