@@ -248,6 +248,7 @@ ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares
 
 chaos: $(STAMP) planted s3-test conda-test loaders-install nvrx-install transformers4-install ## Run the long failure tests: kills in every phase, network partitions and mixed faults (over an hour)
 	EVERSTEP_SIM_SEEDS=2000 $(BIN)/python -m pytest -q -n auto tests/simulated/jobs
+	EVERSTEP_SEARCH=20 $(BIN)/python -m pytest -q -n auto -m hypothesis
 	$(BIN)/python -m pytest -q -m chaos tests/integration/processes
 	$(BIN)/python -m pytest -q -n 2 --dist loadfile -m chaos \
 		tests/unit/trainer/burn_in tests/integration/store tests/integration/gloo tests/e2e/scripts tests/e2e/weights tests/e2e/monitoring tests/released \

@@ -6,10 +6,9 @@ import signal
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
 
 from everstep.trainer.model import in_subprocess
-from tests import measuring
+from tests import measuring, properties
 
 # Threads of torch that spin while they wait for each other take the cores of other tests.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -20,11 +19,7 @@ os.environ["XDG_CACHE_HOME"] = str(Path(__file__).parents[1] / "build/cache")
 in_subprocess._ask = measuring.ask
 # Each search for garbage would go through all that torch and thousands of tests have defined.
 gc.set_threshold(50_000)
-# How long a case takes says how busy the machine is.
-settings.register_profile(
-    "untimed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow]
-)
-settings.load_profile("untimed")
+properties.load_profile()
 # `make conda-test` names these folders, which need megatron-core 0.19 or newer.
 collect_ignore = ["gpu/transformer_engine", "gpu/megatron_loop", "gpu/stock_megatron"]
 
@@ -36,6 +31,11 @@ def pytest_configure() -> None:
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Lengthen the property tests if EVERSTEP_SEARCH is set."""
+    properties.extend_search(items)
 
 
 def pytest_collection_finish() -> None:
