@@ -32,6 +32,7 @@ from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import library, loggers
 from everstep.trainer.megatron_loop.adapter.bridge_loop import BridgeLoop
+from everstep.trainer.megatron_loop.adapter.finished_data import allow_finished_data
 from everstep.trainer.megatron_loop.adapter.loop import Logged, MegatronLoop
 from everstep.trainer.megatron_loop.adapter.mimo_loaders import ReplicaLoaders
 from everstep.trainer.megatron_loop.adapter.state import TrainingState
@@ -135,6 +136,8 @@ class Steps:
                 state.loaders.values_of_others = restore.values_at(state.loaders.position)
             self._reports.take_over(index.unreported)
             self._owes_checkpoint = index.owes_checkpoint
+            if index.owes_checkpoint:
+                allow_finished_data(is_bridge=assignment.config.megatron.bridge)
         finish_load(assignment, state.iteration)
         self._done = state.iteration - 1
         self._guests.state_loaded(state)

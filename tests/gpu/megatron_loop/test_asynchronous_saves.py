@@ -39,11 +39,22 @@ def test_a_save_that_a_failure_cuts_short_is_made_again(stock, tmp_path):
     assert not bit_differences(rest, whole, from_step=4)
 
 
+def obstruct_writers():
+    """A patch. None reaches the writer processes, so directories are in the way of their files."""
+    from everstep.trainer.megatron_loop.saves import Saves
+
+    begin = Saves.begin
+
+    def begin_obstructed(saves, step):
+        begin(saves, step)
+        for name in ("__1_0.distcp", "__1_1.distcp") * (step == 3):
+            Path("saved/iter_0000004", name).mkdir(parents=True, exist_ok=True)
+
+    Saves.begin = begin_obstructed
+
+
 @pytest.mark.chaos
 def test_asynchronous_saves_fail_in_planning_writing_and_finalizing(stock, tmp_path):
-    # No patch reaches the writer processes, so directories are in the way of their files.
-    for name in "__1_0.distcp", "__1_1.distcp":
-        (tmp_path / "saved/iter_0000004" / name).mkdir(parents=True)
     failures = (0, "iter_0+2$"), (0, "iter_0+8/metadata.json")
     job = run_job(
         tmp_path,
@@ -51,7 +62,7 @@ def test_asynchronous_saves_fail_in_planning_writing_and_finalizing(stock, tmp_p
         "--save saved --save-interval 2 --async-save --use-persistent-ckpt-worker",
         "--async-ckpt-use-cpu-shm --ckpt-assume-constant-structure",
         settings=NO_EARLY_RETRY,
-        patches=[partial(fail_writes, *failures)],
+        patches=[partial(fail_writes, *failures), obstruct_writers],
         transformer_engine=True,
     )
     check_saves(job, failed=[2, 4, 8], saved=[6, 8])

@@ -100,8 +100,11 @@ def test_the_save_before_an_exit_is_retried(tmp_path, flags, last):
 
 
 @pytest.mark.chaos
-def test_the_next_start_saves_a_last_step_that_could_not_be_saved(tmp_path):
+@pytest.mark.parametrize("is_bridge", [False, True])
+def test_the_next_start_saves_a_last_step_that_could_not_be_saved(tmp_path, is_bridge):
     run = partial(run_job, tmp_path, *FLAGS, "--save saved --load saved --save-interval 6", gpus=1)
+    if is_bridge:
+        run = partial(run_recipe, tmp_path, gpus=1)
     patches = [partial(fail_writes, (0, "distcp"), times=100)]
     job = run(settings=["checkpoint.timeout_seconds=5"], patches=patches)
     assert "Iteration 6 could not be saved within 5" in job.run.output
