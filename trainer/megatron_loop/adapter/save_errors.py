@@ -8,7 +8,7 @@ of saves stays usable.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
@@ -80,8 +80,11 @@ class SaveErrors:
         is_regular = not call.arguments.get("non_persistent_ckpt")
         self._step = self._library.iteration(call) - 1 if is_regular else None
         self._is_scheduled = False
-        # Bridge exports weights after it has scheduled a save, which may still succeed.
-        if not self._attempt(call, lambda: None if self._is_scheduled else self._step):
+        # An asynchronous save writes no tracker yet, and pickles `open` for its writer process.
+        with nullcontext() if self._library.arguments().async_save else atomic_trackers():
+            # Bridge exports weights after it has scheduled a save, which may still succeed.
+            is_written = self._attempt(call, lambda: None if self._is_scheduled else self._step)
+        if not is_written:
             # The strategy caches plans, and the ranks may have got differently far with them.
             (call.arguments.get("checkpointing_context") or {}).pop("save_strategy", None)
 
@@ -94,7 +97,8 @@ class SaveErrors:
         parts = list(request.finalize_fns)
 
         def finalize() -> None:
-            self._attempt(lambda: [part() for part in parts], lambda: step)
+            with atomic_trackers():
+                self._attempt(lambda: [part() for part in parts], lambda: step)
 
         request.finalize_fns[:] = [finalize]
         call()
@@ -106,7 +110,7 @@ class SaveErrors:
     def _attempt(self, work: Callable[[], object], step: Callable[[], int | None]) -> bool:
         # An asynchronous save may have to finalize the previous one, to reuse its memory.
         outer, write = self._write, JointWrite(self._agree)
-        with self._writing(), atomic_trackers():
+        with self._writing():
             self._write = write
             try:
                 is_written = write.run(work)
