@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import struct
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -59,7 +60,9 @@ class MessageServer(Generic[Request]):
 
     async def start(self, host: str) -> str:
         """Listen on a free port of `host`, and return host:port."""
-        self._server = await asyncio.start_server(self._serve_client, host, 0)
+        self._server = await asyncio.start_server(
+            self._serve_client, host, 0, backlog=socket.SOMAXCONN
+        )
         port = self._server.sockets[0].getsockname()[1]
         return f"{host}:{port}"
 
