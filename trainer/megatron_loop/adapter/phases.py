@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from everstep.elastic.run_files.lines import replace_file
@@ -86,8 +87,8 @@ def _check(record: Path, blend: str, launch: str, iteration: int) -> None:
     if dist.get_rank() == 0 and record.exists():
         recorded = record.read_text(encoding="utf-8", errors="replace").split()
         matches = [blend in recorded, launch in recorded]
-    dist.broadcast_object_list(matches, src=0)
-    is_same_blend, is_same_launch = matches
+    dist.broadcast(shared := torch.tensor(matches, dtype=torch.int, device="cuda"), src=0)
+    is_same_blend, is_same_launch = shared.tolist()
     if not is_same_blend:
         return
     if is_same_launch:
