@@ -12,6 +12,7 @@ WAIT_SECONDS = 60
 
 def lose_memory_with_workers(*nodes):
     """When the first fault fires, the agents of `nodes` restart, without workers or memory."""
+    from everstep.elastic.agent.agent import Agent
     from everstep.elastic.agent.events import Notice
     from everstep.elastic.agent.machine import AgentMachine
     from everstep.elastic.protocol.messages import FaultFiredNotice
@@ -22,7 +23,15 @@ def lose_memory_with_workers(*nodes):
         is_lost = event == FaultFiredNotice(1) and machine.record.node in nodes
         return handle(machine, Notice.RECORD_GONE if is_lost else event)
 
-    AgentMachine.handle = handling
+    snapshots_for = Agent._snapshots_for
+
+    async def forgetting(agent, spec):
+        if spec.node in nodes and agent._snapshots is not None:
+            agent._snapshots.server.close()
+            agent._snapshots = None
+        return await snapshots_for(agent, spec)
+
+    AgentMachine.handle, Agent._snapshots_for = handling, forgetting
 
 
 def wait_for_growth(step):

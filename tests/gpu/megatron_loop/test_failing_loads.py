@@ -49,6 +49,16 @@ def test_a_damaged_checkpoint_is_moved_aside_and_an_unreadable_one_is_retried(tm
 
 
 @pytest.mark.chaos
+def test_a_rollback_moves_the_checkpoint_with_corrupt_weights_aside(tmp_path):
+    flip = {"at_step": 5, "kind": "bitflip", "target": {"replica": 1, "slot": 0}}
+    flags = "--train-iters 8 --check-weight-hash-across-dp-replicas-interval 4"
+    saves = "--save saved --save-interval 3"
+    job = run_job(tmp_path, SMALL, LOCAL_LAYERS, flags, saves, faults=[flip])
+    assert job.run.exit_code == 0, job.run.output
+    assert iterations(tmp_path / "saved" / SKIPPED) == [6]
+
+
+@pytest.mark.chaos
 def test_a_load_that_keeps_failing_halts_the_job_and_loses_nothing(tmp_path):
     run, saved = partial(run_job, tmp_path, *FLAGS, gpus=1), tmp_path / "saved"
     before = losses(run("--exit-interval 4"))
