@@ -49,6 +49,7 @@ from everstep.elastic.launch.stored_job import (
 from everstep.elastic.protocol.keys import leader_key, start_key
 from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.run_files.threads import Threads
+from everstep.elastic.store.etcd_client import ATTEMPT_SECONDS
 from everstep.elastic.store.port import AlreadyExists, Store
 from everstep.elastic.store.private_etcd import PrivateEtcd
 
@@ -309,7 +310,11 @@ class _Node:
     async def _end_if_store_is_lost(self, asking: asyncio.Task[Any]) -> None:
         """End the job if no controller node reaches the store, and `asking` it remains in vain."""
         self._has_store = False
-        if not await self._others_live() and not asking.done():
+        if await self._others_live():
+            return
+        # etcd may have been blocked by the same stall of the file system as that check.
+        await asyncio.wait([asking], timeout=ATTEMPT_SECONDS)
+        if not asking.done():
             self._lose_store()
 
     async def _others_live(self) -> bool:

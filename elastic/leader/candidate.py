@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection
 
+from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import Finish, PodTrouble
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
@@ -31,6 +32,9 @@ from everstep.elastic.store.port import GuardFailed, LeaseLost, Store
 MakeController = Callable[[JobSnapshot, float], Controller]
 """A function that builds a controller from the job's stored state and the current time."""
 OpenRecorder = Callable[[Controller], Recorder]
+
+RETRY_SECONDS = 5.0
+"""The pause after failing to read the run's files, in which another candidate may take over."""
 
 _log = logging.getLogger(__name__)
 
@@ -98,6 +102,12 @@ class Candidate:
             except asyncio.CancelledError:
                 self.leads = False
                 raise
+            except StorageUnreadable as error:
+                self.leads = False
+                if self._stop is not None and not self._stop.save:
+                    return Finish("failed", f"{self._stop.reason}, and {error}")
+                _log.warning("%s cannot lead yet, and will try again: %s", self._name, error)
+                await asyncio.sleep(RETRY_SECONDS)
             except (GuardFailed, LeaseLost) as error:
                 self.leads = False
                 _log.warning(

@@ -28,6 +28,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from everstep.elastic.checkpoint.retries import StorageUnreadable, is_transient
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.journal_entries import fault_entries
 from everstep.elastic.protocol.journal.checkpoints import CheckpointRefusedEntry
@@ -261,7 +262,11 @@ class Recorder:
             for _, record in read_lines(self.run_dir / name, kind, note):
                 yield record
         except OSError as error:
-            self._damage.append(f"{self.run_dir / name} cannot be read: {error.strerror}")
+            problem = f"{self.run_dir / name} cannot be read: {error.strerror}"
+            if is_transient(error):
+                # A leader without the journal would not know the job's checkpoints and rollbacks.
+                raise StorageUnreadable(problem) from error
+            self._damage.append(problem)
 
     def _remember(self, entry: JournalEntry) -> None:
         self.is_new, journaled = False, self.journaled

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import Effect, Finish
 from everstep.elastic.controller.takeover import JobSnapshot
-from everstep.elastic.leader import term
+from everstep.elastic.leader import candidate, term
 from everstep.elastic.leader.agent_connections import until_connection_refused
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.term import AwaitRefusal
@@ -31,6 +32,7 @@ from everstep.elastic.protocol.messages import (
     StopRequested,
 )
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.run_files import journal as journal_module
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import OpenFile, open_file
 from everstep.elastic.store.memory import MemoryStore
@@ -353,3 +355,32 @@ def test_a_leader_whose_watch_delivers_nothing_steps_down_and_drops_no_node(tmp_
         leading.cancel()
 
     asyncio.run(main())
+
+
+def test_a_candidate_leads_only_once_it_has_read_the_journal(tmp_path, monkeypatch):
+    known = {"at": 8.0, "event": "plan", "generation": 7}
+    (tmp_path / "journal.jsonl").write_text(json.dumps(complete(known)) + "\n")
+    read_lines, errors = journal_module.read_lines, [OSError(errno.EIO, "Input/output error")]
+
+    def fail_once(*given):
+        if errors:
+            raise errors.pop()
+        return read_lines(*given)
+
+    monkeypatch.setattr(journal_module, "read_lines", fail_once)
+    monkeypatch.setattr(candidate, "RETRY_SECONDS", 0.0)
+
+    async def main():
+        store, devices = MemoryStore(), devices_of(SHAPE)
+        for node in {device.node for device in devices}:
+            own = tuple(device for device in devices if device.node == node)
+            record = AgentRecord(node, 1, own, tuple(Member(d, 1) for d in own), "node:7")
+            await store.put(key_of("job", record), encode(record))
+        standby = Standby(store, tmp_path, agent_refuses=lambda _: asyncio.Future())
+        leading = asyncio.create_task(standby.candidate.run())
+        await standby.until("plan")
+        standby.candidate.stop(StopRequested("enough"))
+        await leading
+
+    asyncio.run(main())
+    assert [each["generation"] for each in journal(tmp_path) if each["event"] == "plan"] == [7, 8]
