@@ -247,10 +247,12 @@ class Saves:
         settings = self._settings
         usable = self._usable
         gone = set(surplus(usable, settings.keep, settings.keep_every))
-        # An unreadable checkpoint may be intact, so it stays until there are enough newer ones.
         newest = newest_first(usable - gone)[: settings.keep]
         if len(newest) == settings.keep:
             useless = self._complete - usable - self._ignored
+            # A skipped checkpoint is the user's to delete, except on a node's small disk.
+            if self._tier is not Tier.LOCAL:
+                useless -= self._excluded
             gone |= {saved for saved in useless if saved.precedes(newest[-1])}
         self._complete -= gone
         self.next_samples = {id: n for id, n in self.next_samples.items() if id not in gone}

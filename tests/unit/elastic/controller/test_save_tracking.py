@@ -144,7 +144,7 @@ def test_a_checkpoint_to_be_ignored_is_not_gone_back_to_and_stays() -> None:
     assert order.kept == {older, ignored} and not order.surplus
 
 
-def test_a_checkpoint_that_was_refused_stays_until_there_are_enough_newer_ones() -> None:
+def test_a_checkpoint_that_was_refused_is_never_deleted() -> None:
     stage = saving(every_steps=1, keep=2)
     saves = stage.controller._job.saves
 
@@ -159,7 +159,7 @@ def test_a_checkpoint_that_was_refused_stays_until_there_are_enough_newer_ones()
     saves.exclude(CheckpointId(0, 1))
     assert saves.newest is None
     assert CheckpointId(0, 1) in finalized(1).kept
-    assert finalized(2).surplus == {CheckpointId(0, 1)}
+    assert CheckpointId(0, 1) in finalized(2).kept
 
 
 def test_a_worker_lost_while_the_last_step_is_saved_costs_a_recovery_and_no_state() -> None:
