@@ -1,4 +1,4 @@
-"""Two jobs that touch most private names, for whichever megatron-core is first on the path.
+"""Jobs that touch most private names, for whichever megatron-core is first on the path.
 
 `make conda-test` runs them on the oldest version. All other tests have the newest.
 """
@@ -13,6 +13,7 @@ import pytest
 from tests.gpu.megatron_loop import guests
 from tests.gpu.megatron_loop.disturbances import lose_memory_with_workers
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.test_failing_saves import NO_EARLY_RETRY, check_saves, fail_writes
 from tests.gpu.megatron_loop.test_fewer_replicas import EXPERTS, SCRIPT, SHARDED
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 
@@ -49,3 +50,18 @@ def test_a_guest_has_a_lower_degree_and_all_experts(stock, tmp_path):
     assert guests.degrees(job) == [[2, 2], [1, 2]], job.run.output
     options = {"script": SCRIPT, "transformer_engine": True, "checkout": installed()}
     guests.check_like_stock(job, stock(flags, ranks=4, **options))
+
+
+@pytest.mark.chaos
+def test_a_job_survives_saves_that_fail_on_one_rank(tmp_path):
+    files = "iter_0+1$", "iter_0+2/", r"iter_0+3/\.metadata", "saved/latest_"
+    job = run_job(
+        tmp_path,
+        *FLAGS,
+        "--train-iters 6 --save-interval 1 --ckpt-assume-constant-structure",
+        settings=NO_EARLY_RETRY,
+        patches=[partial(fail_writes, *[(0, file) for file in files], (1, "iter_0+6/.*distcp"))],
+        script=SCRIPT,
+        transformer_engine=True,
+    )
+    check_saves(job, failed=[1, 2, 3, 4, 6], saved=[5, 6])
