@@ -25,7 +25,14 @@ def note_runner():
     Path("runner").write_text(str(os.getpid()))
 
 
-def test_a_campaign_finds_its_faults(tmp_path):
+@pytest.mark.parametrize(
+    ("kinds", "faults", "left_out", "flags"),
+    [
+        ("raise,nan_loss,bitflip", 2, "bitflip", ""),
+        ("storage", 3, "disk_unreadable", "--save saved --save-interval 10"),
+    ],
+)
+def test_a_campaign_finds_its_faults(tmp_path, kinds, faults, left_out, flags):
     def call(command, words):
         return CliRunner().invoke(app, [command, str(tmp_path / "run"), *words.split()])
 
@@ -33,7 +40,7 @@ def test_a_campaign_finds_its_faults(tmp_path):
         steps = tmp_path / "run/steps.jsonl"
         try:
             until(lambda: steps.exists() and steps.stat().st_size)
-            campaign = "--yes --kinds raise,nan_loss,bitflip --faults 2 --mtbf 0 --json"
+            campaign = f"--yes --kinds {kinds} --faults {faults} --mtbf 0 --json"
             return call("inject", "skip_collective --yes --slot 1.0"), call("chaos", campaign)
         finally:
             psutil.Process(int((tmp_path / "runner").read_text())).children()[0].terminate()
@@ -42,14 +49,14 @@ def test_a_campaign_finds_its_faults(tmp_path):
     with ThreadPoolExecutor(1) as thread:
         striking = thread.submit(strike)
         endless = "--train-iters 100000 --eval-interval 100000"
-        run_job(tmp_path, *FLAGS, endless, settings=FORGIVING, patches=[note_runner])
+        run_job(tmp_path, *FLAGS, endless, flags, settings=FORGIVING, patches=[note_runner])
     refused, found = striking.result()
 
     assert refused.exit_code == 2 and "To cause a hang, use stuck" in refused.output
     report = json.loads(found.stdout)
     assert report["passed"], found.output
-    assert (report["all"]["found"], report["all"]["wrongly_blamed"]) == (2, 0)
-    assert [*report["left_out"]] == ["bitflip"]
+    assert (report["all"]["found"], report["all"]["wrongly_blamed"]) == (faults, 0)
+    assert [*report["left_out"]] == [left_out]
 
 
 def test_a_node_a_gpu_and_a_rank_after_its_save(stock, tmp_path):

@@ -1,0 +1,48 @@
+"""Megatron's own Transformer Engine layers for `--spec`, with the troubles of a user's code.
+
+Files in the directory `cues` cause the troubles. None of them changes what a step computes.
+"""
+
+import os
+import threading
+import time
+from pathlib import Path
+
+import torch
+from megatron.core.models.gpt import GPTModel
+from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_with_transformer_engine_spec
+from megatron.training import get_args
+
+CUES = Path("cues")
+layer = get_gpt_layer_with_transformer_engine_spec()
+forward = GPTModel.forward
+
+
+def cue(name):
+    try:
+        return float((CUES / name).read_text())
+    except FileNotFoundError:
+        return None
+
+
+def upload_metrics():
+    (CUES / "logger").unlink()
+    raise BrokenPipeError(32, "The logger lost its server")
+
+
+def troubled(*given, **named):
+    # The time that a real model would spend on the GPU, which leaves the CPU to others.
+    time.sleep(cue("step_seconds") or 0)
+    if os.environ["RANK"] == "0":
+        if cue("tell_port"):
+            (CUES / "tell_port").write_text(os.environ["MASTER_PORT"])
+            (CUES / "tell_port").rename(CUES / "port")
+        if cue("logger"):
+            (logger := threading.Thread(target=upload_metrics, daemon=True)).start()
+            logger.join()
+        if (step := cue("oom")) and get_args().curr_iteration >= step:
+            raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 1.50 GiB.")
+    return forward(*given, **named)
+
+
+GPTModel.forward = troubled
