@@ -35,7 +35,8 @@ def hang_with_slow_journal(cluster, rng):
 
 def paused_controllers(cluster, rng):
     """A rank hangs while the leader is paused beyond its lease, and nobody can take over."""
-    cluster.entry("fault_injected", fault=_fail_rank(cluster, "stuck", rng.randrange(2)))
+    fault = _fail_rank(cluster, "stuck", rng.randrange(2), phase="forward")
+    cluster.entry("fault_injected", fault=fault)
     controllers = cluster.processes(word="controller")
     cluster.send(signal.SIGSTOP, controllers)
     cluster.wait(lambda: False, rng.randint(35, 45))
