@@ -54,6 +54,9 @@ def storage_error(error: BaseException | None) -> str | None:
     if isinstance(error, OSError):
         return text
     if isinstance(error, RuntimeError) and _WRITE_ERROR.search(text):
+        # Older versions of Megatron log their writer's error, and pass on only its type.
+        if "error: <class " in text:
+            text += '; for the cause, such as a full disk, see "Local worker" in the rank\'s log'
         return storage_error(error.__cause__ or error.__context__) or text
     return storage_error(error.__cause__)
 
