@@ -170,6 +170,18 @@ groups:
       description: If all processes are killed, the job repeats the last {{ $value | humanizeDuration
         }}.
       runbook_url: docs/runbook.md#everstepcheckpointold
+  - alert: EverstepSavesFail
+    expr: "max by (cluster, namespace, job) (everstep_checkpoint_failures{tier=\"shared\"}) > 0\n  unless\
+      \ (max by (cluster, namespace, job) (last_over_time(everstep_phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }) == 1)"
+    for: 2m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.job }} cannot save checkpoints'
+      description: The last {{ $value }} saves failed, so the newest steps exist only in memory.
+      runbook_url: docs/runbook.md#everstepsavesfail
   - alert: EverstepSnapshotsRare
     expr: "max by (cluster, namespace, job) (everstep_snapshot_interval_steps{}) > 1.5\n  and max by (cluster,\
       \ namespace, job) (everstep_snapshot_copies{}) > 1\n  unless (max by (cluster, namespace, job) (last_over_time(everstep_phase{phase=~\"\
