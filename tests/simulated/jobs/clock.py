@@ -19,9 +19,10 @@ class Violation(AssertionError):
 
 
 class Clock:
-    """Time in seconds, from 0."""
+    """Time in seconds, from 0. `test` is the file that plays a seed again."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, test: str = "test_recovery_simulation.py") -> None:
+        self._test = test
         self.seed = seed
         self.rng = Random(seed)
         self.now = 0.0
@@ -34,6 +35,10 @@ class Clock:
         """Call `action` in `delay` seconds."""
         self._order += 1
         heapq.heappush(self._events, (self.now + delay, self._order, action, arguments))
+
+    def cancel_all(self) -> None:
+        """Nothing that was asked for so far happens."""
+        self._events.clear()
 
     def play(self) -> None:
         """Let the next event happen. Whatever it raises that is not a Violation becomes one."""
@@ -72,6 +77,6 @@ class Clock:
         log = "\n".join(f"{at:8.2f}  {text % arguments}" for at, text, arguments in self.lines)
         rerun = (
             f"EVERSTEP_SIM_SEED={self.seed} .venv/bin/python -m pytest -q "
-            "tests/simulated/jobs/test_recovery_simulation.py -k seeds"
+            f"tests/simulated/jobs/{self._test} -k seeds"
         )
         return Violation(f"{what}\n{log}\n{self.now:8.2f}  {what}\nrerun: {rerun}")

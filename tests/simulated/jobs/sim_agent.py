@@ -391,5 +391,6 @@ class SimProcesses:
         self._read(worker)
         if self.workers.pop(member, None) is not None:
             self._watch.ended(member)
-            exited = ProcessExited(member.device, member.incarnation, -9, "")
+            status, raised = self.world.exits.get(member, (-9, ""))
+            exited = ProcessExited(member.device, member.incarnation, status, "", raised)
             self.deliver(events.WorkerEnded(member, exited, self._clocks.now()))

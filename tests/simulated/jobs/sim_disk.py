@@ -23,6 +23,7 @@ class Trouble(StrEnum):
     LATE = "late to say that it is full"
     UNWRITABLE = "unwritable"
     SLOW = "slow"
+    STALLED = "stalled"
 
 
 class SimDisk:
@@ -35,9 +36,9 @@ class SimDisk:
         self.clock = clock
         self._until = 0.0
 
-    def fail(self, seconds: float) -> None:
-        """Something is wrong from now on, for so long."""
-        self.trouble = self.clock.rng.choice(list(Trouble))
+    def fail(self, seconds: float, trouble: Trouble | None = None) -> None:
+        """Something is wrong from now on, for so long. By default it is anything but a stall."""
+        self.trouble = trouble or self.clock.rng.choice(list(Trouble)[:-1])
         self.has_failed = True
         self._until = max(self._until, self.clock.now + seconds)
         self.clock.log("the disk is %s for %.1f s", self.trouble, seconds)
@@ -51,6 +52,8 @@ class SimDisk:
 
     def seconds(self) -> float:
         """How long a write takes now."""
+        if self.trouble is Trouble.STALLED:
+            return self._until - self.clock.now
         return 3.0 * self.clock.rng.random() if self.trouble is Trouble.SLOW else 0.0
 
     def _recover(self) -> None:

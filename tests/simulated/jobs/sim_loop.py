@@ -95,11 +95,11 @@ class SimLoop(asyncio.AbstractEventLoop):
         self, done: asyncio.Future[Any], func: Callable[..., Any], args: tuple[Any, ...]
     ) -> None:
         try:
-            result = func(*args)
+            resolve, result = done.set_result, func(*args)
         except Exception as error:
-            done.set_exception(error)
-        else:
-            done.set_result(result)
+            resolve, result = done.set_exception, error
+        if not done.cancelled():
+            resolve(result)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if isinstance(error := context.get("exception"), Exception):

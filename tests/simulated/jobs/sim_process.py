@@ -7,6 +7,7 @@ everything that arrived meanwhile, in order.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any, Protocol
@@ -36,6 +37,7 @@ class Process:
         self.dead = False
         self.stopped = False
         self.clock = clock
+        self._resumed_at = -math.inf
         self._held: deque[tuple[Action, tuple[Any, ...]]] = deque()
 
     def call(self, action: Action, *arguments: Any) -> None:
@@ -51,10 +53,14 @@ class Process:
 
     def resume(self) -> None:
         """It was stopped, and goes on."""
-        self.stopped = False
+        self.stopped, self._resumed_at = False, self.clock.now
         while self._held and not self.stopped and not self.dead:
             action, arguments = self._held.popleft()
             action(*arguments)
+
+    def was_stopped_within(self, seconds: float) -> bool:
+        """Whether it was stopped at some time in the last `seconds`."""
+        return self.stopped or self.clock.now < self._resumed_at + seconds
 
     def sleep(self, seconds: float) -> Wait:
         """Wait for time to pass."""

@@ -183,6 +183,12 @@ class SimStore:
                 self._arm(lease, lease.seconds)
         self._release()
 
+    def delay_watches(self, process: Process, seconds: float) -> None:
+        """The store answers `process`, but its watches deliver nothing new for so long."""
+        for watch in self._watches:
+            if watch.process is process:
+                watch.due = max(watch.due, self._clock.now + seconds)
+
     def cut_off(self, process: Process) -> None:
         """`process` and the store do not reach each other any more."""
         self._cut.add(process)

@@ -98,7 +98,7 @@ class World:
     save: SaveDirectory | None = None
 
     def __init__(self, seed: int, *, sets_clocks: bool = True) -> None:
-        self.clock = clock = Clock(seed)
+        self.clock = clock = self.new_clock(seed)
         self.shape = self.draw_shape()
         self.devices = self.draw_devices()
         self.disk = SimDisk(clock)
@@ -109,6 +109,8 @@ class World:
         self.network = Network(clock, self._serves)
         self.numbers = SimNumbers(clock.seed, len(self.devices) > self.shape.workers)
         self.finished: Finish | None = None
+        self.exits: dict[Member, tuple[int, str]] = {}
+        """The exit status and the exception of each worker that crashed and was not killed."""
         self.faults = _faults(self.shape.steps)
         nodes = sorted({device.node for device in self.devices})
         self.agents = {
@@ -120,6 +122,10 @@ class World:
         self._communicators: dict[tuple[int, GroupKey], Comm] = {}
         self._digests: dict[int, tuple[Plan, str]] = {}
         self._terms = 0
+
+    def new_clock(self, seed: int) -> Clock:
+        """Its time."""
+        return Clock(seed)
 
     def draw_shape(self) -> JobShape:
         """The job."""

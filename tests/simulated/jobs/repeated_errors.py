@@ -1,0 +1,72 @@
+"""Errors of the user's script that come back in every attempt, and what a job must do about them.
+
+No plan fails more than twice for the same reason. The job takes another layout, waits, or saves and
+halts with the first real error. It quarantines no GPU for such an error.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from megatron_world import Script
+from sim_ranks import SimRank, Stopped
+
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.topology import Member
+
+if TYPE_CHECKING:
+    from outage_world import OutageWorld
+
+OUT_OF_MEMORY = 1, "OutOfMemoryError: CUDA out of memory"
+ASSERT = 1, "RuntimeError: CUDA error: device-side assert triggered"
+ABORT = -signal.SIGABRT, ""
+
+
+class CrashingScript(Script):
+    """Besides the troubles of any script, it crashes in one step, or needs all GPUs to fit."""
+
+    TROUBLES = ("one rank", "even to save", "corrupt", *("crash", "layout") * 3)
+
+    def __init__(self, world: OutageWorld) -> None:
+        super().__init__(world, rng := world.rng)
+        self.trouble = "" if world.is_calm else self.trouble
+        crash = rng.choice((OUT_OF_MEMORY, ASSERT, ABORT))
+        self._exit = OUT_OF_MEMORY if self.trouble == "layout" else crash
+        self._hits_all = rng.random() < 0.5
+        self._crashed: dict[Member, Plan] = {}
+        self._failed_in: dict[object, set[int]] = defaultdict(set)
+        self._harmed: set[str] = set()
+
+    def runs(self, rank: SimRank, step: int, *, only_saves: bool = False) -> None:
+        super().runs(rank, step, only_saves=only_saves)
+        world = self._world
+        fails = {"crash": step == self.step, "layout": rank.size < world.shape.workers}
+        if fails.get(self.trouble) and not only_saves and (self._hits_all or rank.number == 0):
+            world.clock.log("%s crashes in step %d: %s", rank.member, step, self._exit)
+            self._crashed[rank.member] = rank.plan
+            world.exits[rank.member] = self._exit
+            world.kill(next(w for w in world.workers() if w.rank is rank), returns=("at once",))
+            raise Stopped(None)
+
+    def reported(self, member: Member) -> None:
+        """The failure of a worker has reached the store."""
+        if (plan := self._crashed.get(member)) is None:
+            self._harmed.add(str(member.device))
+            return
+        gpus = tuple(str(each.device) for _, each in plan.placement)
+        failed = self._failed_in[len(gpus) if self.trouble == "layout" else gpus]
+        failed.add(plan.generation)
+        what = "a plan fails a third time for the same reason: generations %s, on %s"
+        self._world.clock.check(len(failed) <= 2, what, sorted(failed), gpus)
+
+    def quarantined(self, device: str) -> None:
+        what = "%s is quarantined for an error of the script"
+        self._world.clock.check(device in self._harmed, what, device)
+
+    def explains(self, reason: str) -> bool:
+        """Whether the reason of a halt names an error that this script has had."""
+        if self._crashed:
+            return (self._exit[1] or "SIGABRT") in reason
+        return self._has_raised and "the script failed" in reason
