@@ -222,7 +222,9 @@ class Agent:
             await self._snapshots.save()
             self._snapshots.server.close()
             self._snapshots = None
-        self._snapshots = self._snapshots or SnapshotKeeper(spec, self._make_snapshots)
+        self._snapshots = self._snapshots or SnapshotKeeper(
+            spec, self._make_snapshots, self._must_exit
+        )
         return self._snapshots
 
 

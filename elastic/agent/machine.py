@@ -305,7 +305,7 @@ class AgentMachine:
                 self._parts = parts
                 return [events.Write(self.record)]
             case WriteSnapshot():
-                return [events.WriteShards(event)] if self._node in event.writers else []
+                return [events.WriteShards(event)]
             case SnapshotDamaged() | SnapshotWritten():
                 return self.notify(event)
             case NodeProgress():

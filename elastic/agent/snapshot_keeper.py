@@ -17,11 +17,13 @@ from functools import partial
 from everstep.elastic.agent.events import Event
 from everstep.elastic.agent.processes import NodeSpec
 from everstep.elastic.protocol.messages import SnapshotWritten, WriteSnapshot
-from everstep.elastic.protocol.snapshots import NO_NODE, HeldSnapshot
+from everstep.elastic.protocol.snapshots import NO_NODE, HeldSnapshot, SnapshotId
 from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.health.formatting import duration
 
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 30.0
+BACKUP_SECONDS = 5.0
+"""The time after its own part of a write at which an agent that must exit stands in for others."""
 
 _log = logging.getLogger(__name__)
 
@@ -29,21 +31,38 @@ _log = logging.getLogger(__name__)
 class SnapshotKeeper:
     """The snapshot server of a node, for one launch of the job. Use it from the event loop."""
 
-    def __init__(self, spec: NodeSpec, make_server: Callable[..., SnapshotServer]) -> None:
+    def __init__(
+        self, spec: NodeSpec, make_server: Callable[..., SnapshotServer], must_exit: asyncio.Event
+    ) -> None:
         self.token = spec.token
         self.deliver: Callable[[Event], None] = lambda _: None
         """The receiver of the server's reports, which is the agent's current registration."""
-        self._spec = spec
+        self._spec, self._must_exit = spec, must_exit
         self._loop = asyncio.get_running_loop()
         self._saving = asyncio.Lock()
         self._attempted: tuple[HeldSnapshot, ...] = ()
-        self._report = partial(self._from_thread, lambda report: self.deliver(report))
-        self.server = make_server(spec.node, spec.token, self._report)
+        notify = partial(self._from_thread, lambda report: self.deliver(report))
+        self.server = make_server(spec.node, spec.token, notify)
         self.address = self.server.start(spec.host) if spec.has_snapshots else ""
 
     def write(self, order: WriteSnapshot) -> None:
         """Start to write the shards that the controller has asked for, and report the result."""
-        self.server.write(order, self._report)
+        began_at = self._loop.time()
+
+        def done(answer: SnapshotWritten) -> None:
+            self.deliver(answer)
+            # A large write must not be doubled for a node that is only a little behind.
+            pause = max(BACKUP_SECONDS, (self._loop.time() - began_at) / 2)
+            self._loop.call_later(pause, self._write_backups, order.snapshot)
+
+        self.server.write(order, partial(self._from_thread, done))
+
+    def _write_backups(self, snapshot: SnapshotId) -> None:
+        """Add the shards that slow nodes have left out, since their other copies will be gone."""
+        if self._must_exit.is_set():
+            for held in self.server.fence(snapshot.generation + 1):
+                if held.snapshot == snapshot:
+                    self.server.write(self._order_for(held), lambda _: None)
 
     async def save(self) -> bool:
         """Stop accepting snapshots and write those held to disk. Return whether there were any.
@@ -84,15 +103,15 @@ class SnapshotKeeper:
         """Write the oldest snapshot first, as all nodes have it. Return the first problem."""
         answers: asyncio.Queue[SnapshotWritten] = asyncio.Queue()
         for held in self.server.freeze():
-            writers = tuple(
-                self._spec.node if rank in held.ranks else NO_NODE
-                for rank in range(held.world_size)
-            )
-            order = WriteSnapshot(held.snapshot, writers, held.snapshot.folder_in(self._spec.save))
-            self.server.write(order, partial(self._from_thread, answers.put_nowait))
+            self.server.write(self._order_for(held), partial(self._from_thread, answers.put_nowait))
             if problem := (await answers.get()).problem:
                 return problem
         return ""
+
+    def _order_for(self, held: HeldSnapshot) -> WriteSnapshot:
+        node, ranks = self._spec.node, range(held.world_size)
+        writers = tuple(node if rank in held.ranks else NO_NODE for rank in ranks)
+        return WriteSnapshot(held.snapshot, writers, held.snapshot.folder_in(self._spec.save))
 
     def _from_thread(self, receive: Callable[..., None], report: Event) -> None:
         # A write to a slow disk may end after the event loop.

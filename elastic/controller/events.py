@@ -68,6 +68,8 @@ class SnapshotsFound:
     """The event that the leader has listed the shards of the snapshots in --save."""
 
     shards: tuple[HeldSnapshot, ...] = ()
+    checkpoints: tuple[int, ...] = ()
+    """The last step of each complete checkpoint there."""
 
 
 @dataclass(frozen=True, slots=True)

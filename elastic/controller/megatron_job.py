@@ -410,7 +410,8 @@ class MegatronJob(Job):
         result = self.updates.record_commit(self.committed)
         if ends := self._end.if_script_ended():
             return result + ends
-        holding = self.quiescence.snapshots.keys() & self.members.agents.keys()
+        agents = self.members.agents
+        holding = {node: agents[node].life for node in self.quiescence.snapshots if node in agents}
         result += self.saves.finalize_last(now) + self._states.writes.check(holding, now)
         if self._states.writes.is_under_way:
             # New ranks could reuse the memory that is being written.

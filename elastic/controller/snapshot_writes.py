@@ -9,7 +9,7 @@ mistaken for answers to the retry. If the storage fails, the same nodes try agai
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Mapping
 
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.planning.megatron_planner import State
@@ -37,6 +37,7 @@ class SnapshotWrites:
         self._save, self._timeout_seconds = save, timeout_seconds
         self._order: WriteSnapshot | None = None
         self._awaited: set[int] = set()
+        self._holding: Mapping[int, int] = {}
         self._deadline = 0.0
         self._first_tried: dict[SnapshotId, float] = {}
         self._failed: WriteSnapshot | None = None
@@ -74,7 +75,7 @@ class SnapshotWrites:
         self._first_tried.setdefault(state.snapshot, now)
         self._order, self._awaited, self.problem = order, set(writers) - {NO_NODE}, ""
         self._deadline = now + self._timeout_seconds
-        return [Send(order)] if self._awaited else self.check((), now)
+        return [Send(order)] if self._awaited else self.check(self._holding, now)
 
     def record(self, answer: SnapshotWritten) -> None:
         """Record that an agent has written its shards or failed to."""
@@ -83,15 +84,16 @@ class SnapshotWrites:
             if answer.problem:
                 self.problem = f"node{answer.node}: {answer.problem}"
 
-    def check(self, holding: Collection[int], now: float) -> list[Effect]:
+    def check(self, holding: Mapping[int, int], now: float) -> list[Effect]:
         """Record the result of writing a snapshot to disk, once no agent is still writing.
 
-        `holding` has the nodes that still hold their in-memory snapshots.
+        `holding` has the life number of each agent that has listed its snapshots. An agent that has
+        registered again since the last call knows nothing of the order.
         """
-        order = self._order
+        order, before, self._holding = self._order, self._holding, holding
         if order is None:
             return []
-        if lost := self._awaited.difference(holding):
+        if lost := {node for node in self._awaited if holding.get(node) != before[node]}:
             self._awaited -= lost
             self.problem = f"node{min(lost)} was lost before it had written its shards"
         if self._awaited and now < self._deadline:

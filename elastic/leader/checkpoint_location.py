@@ -19,6 +19,11 @@ from everstep.elastic.checkpoint.folder import (
     remove,
 )
 from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.megatron_tracker import (
+    complete_iterations,
+    iterations,
+    tracked_iteration,
+)
 from everstep.elastic.checkpoint.owner import check_sole
 from everstep.elastic.controller.events import (
     CheckpointsFound,
@@ -71,14 +76,21 @@ class FolderLocation:
 
 
 class SaveLocation:
-    """Megatron's --save directory. Its checkpoints are the user's, so only snapshots are listed."""
+    """Megatron's --save directory. Its checkpoints are the user's, so they are never removed."""
 
     def __init__(self, save: str) -> None:
         self._save = save
 
     async def read(self) -> SnapshotsFound:
-        """List the snapshots. This may raise any exception or hang."""
-        return SnapshotsFound(await _in_thread(lambda: shards_on_disk(self._save)))
+        """List the snapshots and checkpoints. This may raise any exception or hang."""
+        return await _in_thread(self._read)
+
+    def _read(self) -> SnapshotsFound:
+        # Megatron writes its tracker last, so a later directory may still lack some files.
+        tracked = tracked_iteration(self._save) or 0
+        complete = {*complete_iterations(self._save), *{tracked} & {*iterations(self._save)}}
+        steps = sorted(iteration - 1 for iteration in complete if 0 < iteration <= tracked)
+        return SnapshotsFound(shards_on_disk(self._save), tuple(steps))
 
 
 class SnapshotFinder:

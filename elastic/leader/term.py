@@ -51,6 +51,7 @@ from everstep.elastic.controller.events import (
     Tick,
 )
 from everstep.elastic.controller.journal_entries import fault_refused_entry
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.leader.background_writes import BackgroundWrites
 from everstep.elastic.leader.checkpoint_location import (
     FolderLocation,
@@ -96,6 +97,8 @@ OUTAGE_SECONDS = 1.0
 this time."""
 DEAF_SECONDS = 30.0
 """The time after which a leader steps down if the store answers, but its watch delivers nothing."""
+PROBE_SECONDS = 5.0
+"""The time between two tests of the watch while the leader waits for answers."""
 CLOCK_SECONDS = 1.0
 """The drift of the wall clock from the job's clock that the journal records as a clock change."""
 POSITION_SECONDS = 1.0
@@ -145,6 +148,8 @@ class Term:
         # Each event has the revision of its change, or 0 if it does not come from the store.
         self._events: asyncio.Queue[tuple[int, Event]] = asyncio.Queue()
         self._agents = tuple(agents)
+        self._lives = {record.node: record.life for record in self._agents}
+        """The registration of each node that the controller has last heard of."""
         self._agent_refuses = agent_refuses
         self._clock = clock
         self._faults = faults
@@ -152,7 +157,7 @@ class Term:
         self._wall_ahead = 0.0
         self._location = LocationKeeper(checkpoints, self.enqueue) if checkpoints else None
         self._finder = SnapshotFinder(save, self.enqueue) if save else None
-        # The store revisions of the latest order to stop, and of the watch's latest change.
+        # The revisions of the latest order to stop or probe, and of the watch's latest change.
         self._announced = self._watched = self._deaf_ticks = 0
         self._ticked_at = self._monotonic()
         # By node, with the life number of its agent.
@@ -233,6 +238,8 @@ class Term:
             self._recorder.record_missed_faults(now, event)
             return []
         self.known = max(self.known, revision)
+        if isinstance(event, AgentRecord):
+            self._lives[event.node] = event.life
         if isinstance(event, Outage):
             self._ticked_at = min(self._ticked_at + event.seconds, self._monotonic())
         if isinstance(event, Tick):
@@ -269,7 +276,7 @@ class Term:
                 case Send(message):
                     await store.put(key_of(self._job, message), encode(message), guard=guard)
                 case ForgetNode(node):
-                    await store.delete(agent_key(self._job, node), guard=guard)
+                    await self._unregister(node)
                 case ForgetPlan(generation):
                     await store.delete(plan_key(self._job, generation), guard=guard)
                 case CleanCheckpoints():
@@ -289,6 +296,13 @@ class Term:
         # Steps are read again from the store, so their lines may wait a moment.
         await self._write_files(at_once=bool(effects))
         return None
+
+    async def _unregister(self, node: int) -> None:
+        """Delete a node's record, unless it has registered again while this leader was slow."""
+        key = agent_key(self._job, node)
+        record = decode(self._job, key, value) if (value := await self._store.get(key)) else None
+        if isinstance(record, AgentRecord) and record.life == self._lives.get(node):
+            await self._store.delete(key, guard=self._leadership.guard)
 
     async def _write_files(self, *, at_once: bool) -> None:
         await self._writes.write(self._leadership.lease.lasts_until, at_once=at_once)
@@ -374,7 +388,12 @@ class Term:
             if self._deaf_ticks * TICK_SECONDS > DEAF_SECONDS:
                 raise LeaseLost(f"Its watch of the store was silent for {DEAF_SECONDS:g} s.")
             self.enqueue(Tick())
-            if self._monotonic() - noted_at > POSITION_SECONDS and self._written > self._noted:
+            age, hears = self._monotonic() - noted_at, self._watched >= self._announced
+            if age > PROBE_SECONDS and hears and self._controller.phase is Phase.QUIESCING:
+                # The watch may fall silent after it has delivered the order.
+                noted_at = self._monotonic()
+                self._announced = max(await self._note_position(), self._announced)
+            elif age > POSITION_SECONDS and self._written > self._noted:
                 noted_at = self._monotonic()
                 await self._note_position()
 

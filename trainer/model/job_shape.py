@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import fields, replace
 
 from everstep.elastic.planning.job_shape import (
@@ -137,6 +138,7 @@ def _megatron_shape(config: RunConfig) -> JobShape:
             why_no_guests=why_no_guests,
             model=_megatron_model(config),
             modules=module_grids(config),
+            shares_save=_shares_save(config),
         ),
         start_seconds=cluster.start_timeout_seconds,
         return_seconds=cluster.return_timeout_seconds,
@@ -150,6 +152,13 @@ def _megatron_shape(config: RunConfig) -> JobShape:
 def module_grids(config: RunConfig) -> tuple[ModuleGrid, ...]:
     """Return the parallel layouts of the MIMO modules that run on their own GPUs."""
     return tuple(ModuleGrid(**module.model_dump()) for module in config.megatron.modules)
+
+
+def _shares_save(config: RunConfig) -> bool:
+    """Return whether the run starts from --save, but not at the latest iteration there."""
+    load, save = config.megatron.load, config.checkpoint.location
+    is_same = load.folder is not None and os.path.realpath(load.folder) == os.path.realpath(save)
+    return is_same and (load.finetune or bool(load.step) or load.iteration is not None)
 
 
 def _why_no_guests(config: RunConfig) -> str:

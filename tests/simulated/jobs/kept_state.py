@@ -9,13 +9,16 @@ moment that it reaches a node until a newer state is safe or the world takes it 
 counts after its agent has freed it, has exited, or has let a notice pass without saving.
 
 The rollbacks are those away from corrupt weights, and those without a node that was truly out of
-reach. For a committed step, the job must have journaled its wait for that node.
+reach. For a committed step, the job must have journaled its wait for that node. There is one more:
+a recovery from memory does not look at storage, so its plan may redo the uncommitted steps of a
+checkpoint that the failure kept from being reported.
 """
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
 from clock import Clock
@@ -48,8 +51,10 @@ class KeptState:
         self._snapshots: dict[Files, _Copies] = {}
         self._saved_in: dict[int, tuple[int, int]] = {}
         """The start and the generation that wrote the checkpoint of each step."""
+        self._unreported: set[int] = set()
         self._resumed: dict[tuple[int, int], int] = {}
         self._away: dict[Process, tuple[float, float]] = {}
+        self._killed_at: dict[Process, float] = {}
         self._ended: set[Process] = set()
 
     # What the job does.
@@ -68,6 +73,10 @@ class KeptState:
 
     def saved(self, generation: int, step: int) -> None:
         self._saved_in[step] = self._save.start, generation
+        self._unreported.add(step)
+
+    def reported(self, step: int) -> None:
+        self._unreported.discard(step)
 
     def exited(self, agent: Process, patience: float) -> None:
         """An agent exits of its own accord. It may once it has tried to save for `patience`."""
@@ -84,14 +93,20 @@ class KeptState:
             self._ended.add(agent)
             self._lose(agent)
 
+    def given_notice(self, agent: Process, seconds: float) -> None:
+        self._killed_at.setdefault(agent, self._clock.now + seconds)
+
+    def _leaves_soon(self, agent: Process) -> bool:
+        return self._killed_at.get(agent, math.inf) < self._clock.now + SAVING_SECONDS / 2
+
     def terminated(self, agent: Process) -> None:
-        """An agent is killed after a notice. It may leave a shard to another node that has it."""
+        """An agent is killed after a notice. It may leave a shard to a node that stays."""
         self._ended.add(agent)
         if self._unwritable_seconds(SAVING_SECONDS) or agent.was_stopped_within(SAVING_SECONDS):
             self._lose(agent)
         for copies in self._snapshots.values():
             for holders in copies.by_rank.values():
-                if holders - self._ended:
+                if any(not self._leaves_soon(other) for other in holders - self._ended):
                     holders.discard(agent)
 
     def out_of_reach(self, agent: Process, seconds: float) -> None:
@@ -129,7 +144,7 @@ class KeptState:
                     self._lose(agent, copies)
 
     def resumes(self, plan: Plan) -> None:
-        step, where = self.newest()
+        step, where = self.newest(self._unreported if plan.snapshots.holders else ())
         self._clock.check(
             plan.resume_step > step,
             "the job resumes at step %d, but step %d was %s: %s",
@@ -150,19 +165,19 @@ class KeptState:
         self._clock.check(saved >= step, what, saved, step, where, how)
         self._snapshots.clear()
 
-    def newest(self) -> tuple[int, str]:
+    def newest(self, redone: Collection[int] = ()) -> tuple[int, str]:
         """The last step that the job must still have, and where it is or was."""
         states = (
             (step, where)
-            for origin, step, where in self._states()
+            for origin, step, where in self._states(redone)
             if not any(later > origin and step >= first for later, first in self._resumed.items())
         )
         return max(states, default=(-1, "the start"))
 
-    def _states(self) -> Iterator[tuple[tuple[int, int], int, str]]:
+    def _states(self, redone: Collection[int]) -> Iterator[tuple[tuple[int, int], int, str]]:
         save = self._save
         for step, state in save.checkpoints.items():
-            if state.corrupt_since is None and step not in save.damaged:
+            if state.corrupt_since is None and step not in {*save.damaged, *redone}:
                 yield self._saved_in[step], step, "intact in a checkpoint"
         for (start, (generation, step), _), shards in save.complete().items():
             if shards[0].corrupt_since is None:

@@ -32,6 +32,8 @@ class OutageInjector:
 
     def __init__(self, world: OutageWorld) -> None:
         self.last_fault_at = 0.0
+        self.unexplained = 0
+        """The number of hangs and broken connections, which look like an error that repeats."""
         self._world, self._clock, self._rng = world, world.clock, world.rng
         self._seen: Counter[str] = Counter()
         self._due: list[tuple[str, int, Callable[[], None]]] = []
@@ -42,7 +44,7 @@ class OutageInjector:
         if world.is_calm:
             return
         workers = world.shape.workers
-        for _ in range(rng.choice((0, 1) if world.save.start else (1, 1, 2))):
+        for _ in range(rng.choice((0, 1, 1) if world.save.start else (1, 2, 2))):
             trigger = rng.choice(("computing", "voted", "voted", "saving"))
             at = rng.randint(1, 2) if trigger == "saving" else rng.randint(workers, 6 * workers)
             self._due.append((trigger, at, self._burst))
@@ -70,10 +72,11 @@ class OutageInjector:
             *(self._kill_worker, self._break_connection, self._break_connection, self._hang_gpu),
             *(self._lose_node, self._lose_nodes, self._unregister_agents, self._unregister_agents),
             *(self._uninstall, self._uninstall, self._cancel, self._evict, self._evict, self._stop),
+            *(self._isolate_nodes, self._lose_first_node),
         )
         self._lasts(0.0)
         self._clock.after(3.0 * rng.random(), rng.choice(blows))
-        for _ in range(rng.choice((0, 1, 1, 2))):
+        for _ in range(rng.choice((0, 1, 1, 2, 2, 3))):
             self._clock.after(8.0 * rng.random() ** 2, self._hinder)
 
     def _hinder(self) -> None:
@@ -182,11 +185,13 @@ class OutageInjector:
     def _break_connection(self) -> None:
         for worker in self._busy_worker():
             self._clock.log("a connection of %s breaks", worker.member)
+            self.unexplained += 1
             worker.rank.task.advance(worker.rank.task.token, error=ConnectionError("it was reset"))
 
     def _hang_gpu(self) -> None:
         for worker in self._busy_worker():
             self._clock.log("the GPU of %s hangs", worker.member)
+            self.unexplained += 1
             worker.rank.get_stuck()
 
     def _lose_node(self) -> None:
@@ -199,17 +204,34 @@ class OutageInjector:
             agent.kill()
             self._clock.after(seconds, agent.start)
 
-    def _unregister_agents(self) -> None:
+    def _unregister_agents(self, *, isolates: bool = False) -> None:
         """They lose the store for longer than their leases last, and then rejoin."""
         world = self._world
         seconds = self._lasts(world.limits.lease_seconds + self._seconds())
         for agent in self._some_agents():
             self._clock.log("agent %d loses the store for %.1f s", agent.node, seconds)
             world.kept.out_of_reach(agent.process, seconds)
+            if isolates:
+                world.network.cut([agent.node], world.agents, seconds)
+                world.network.cut(world.agents, [agent.node], seconds)
             world.store.cut_off(agent.process)
             self._hold(
                 (agent.process, "cut"), seconds, partial(world.store.reconnect, agent.process)
             )
+
+    def _isolate_nodes(self) -> None:
+        self._clock.log("the network is partitioned")
+        self._unregister_agents(isolates=True)
+
+    def _lose_first_node(self) -> None:
+        """It takes etcd and the controllers with it, and the others get SIGTERM much later."""
+        world, seconds = self._world, self._seconds()
+        self._clock.log("node 0 dies with etcd")
+        world.is_canceled = True
+        world.agents[0].kill()
+        self._kill_controllers(world.candidates)
+        self._silence_store(seconds + 2 * NOTICE_SECONDS)
+        self._clock.after(seconds, self._cancel)
 
     def _stop(self) -> None:
         self._clock.log("the job is asked to stop")
@@ -245,6 +267,7 @@ class OutageInjector:
     def _give_notice(self, agent: Node, on_signal: Callable[[], None]) -> None:
         process, delay = agent.process, 2.0 * self._rng.random() ** 2
         self._clock.log("agent %d gets its notice in %.1f s", agent.node, delay)
+        self._world.kept.given_notice(process, delay + NOTICE_SECONDS)
         process.after(delay, on_signal)
         self._clock.after(delay + NOTICE_SECONDS, lambda: process.dead or agent.end_notice())
 

@@ -16,7 +16,14 @@ from sim_store import SimChange
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import QuarantinedEntry
 from everstep.elastic.protocol.journal.job import SnapshotAwaitedEntry
-from everstep.elastic.protocol.messages import Adopt, AgentRecord, Failed, Stop
+from everstep.elastic.protocol.messages import (
+    Adopt,
+    AgentRecord,
+    Failed,
+    Finalized,
+    NodeProgress,
+    Stop,
+)
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import SnapshotId
 
@@ -44,8 +51,14 @@ class OutageOracle(MegatronOracle):
             case Stop() as stop:
                 self._stop = stop
                 self._kept.goes_on_without_absent_nodes(has_waited=self._has_waited)
-            case None if isinstance(before, AgentRecord) and process.name == self._leader:
-                self._check_dropped(before)
+            case None if isinstance(before, AgentRecord):
+                self._world.script.harmed(before.devices)
+                if process.name == self._leader:
+                    self._check_dropped(before)
+            case NodeProgress(reports=reports):
+                for report in reports:
+                    if isinstance(report, Finalized):
+                        self._kept.reported(report.checkpoint.step)
         super().observe(process, change, before)
 
     def _check_dropped(self, record: AgentRecord) -> None:
@@ -89,10 +102,14 @@ class OutageOracle(MegatronOracle):
             is_saved = world.save.checkpoints.get(last) == Shard(last)
             check(is_saved, "completed, but the last step has no checkpoint")
         elif "initial weights" in end.reason:
-            check(self._kept.newest()[0] < 0, how)
+            step, where = self._kept.newest()
+            check(step < 0, "the job gives up, but step %d was %s: %s", step, where, how)
             return "lost"
         elif end.outcome == "halted":
             is_short = "the job needs" in end.reason or "were not ready" in end.reason
             is_storage = "be read" in end.reason and bool(world.save.outages)
-            check(is_short or is_storage or world.script.explains(end.reason), how)
+            is_twice = "attempts to get past" in end.reason and world.injector.unexplained >= 2
+            is_layout = world.script.trouble == "layout" and "OutOfMemory" in end.reason
+            check(is_short or not is_layout, "the job halts although it fits on all GPUs: %s", how)
+            check(is_short or is_storage or is_twice or world.script.explains(end.reason), how)
         return end.outcome

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import signal
 from collections import defaultdict
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from megatron_world import Script
@@ -15,6 +16,7 @@ from sim_ranks import SimRank, Stopped
 
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
+from everstep.health.events import DeviceId
 
 if TYPE_CHECKING:
     from outage_world import OutageWorld
@@ -38,6 +40,8 @@ class CrashingScript(Script):
         self._crashed: dict[Member, Plan] = {}
         self._failed_in: dict[object, set[int]] = defaultdict(set)
         self._harmed: set[str] = set()
+        self._hit: set[int] = set()
+        """The generations that also failed for another reason."""
 
     def runs(self, rank: SimRank, step: int, *, only_saves: bool = False) -> None:
         super().runs(rank, step, only_saves=only_saves)
@@ -53,13 +57,19 @@ class CrashingScript(Script):
     def reported(self, member: Member) -> None:
         """The failure of a worker has reached the store."""
         if (plan := self._crashed.get(member)) is None:
-            self._harmed.add(str(member.device))
+            self.harmed([member.device])
             return
         gpus = tuple(str(each.device) for _, each in plan.placement)
         failed = self._failed_in[len(gpus) if self.trouble == "layout" else gpus]
         failed.add(plan.generation)
+        failed -= self._hit
         what = "a plan fails a third time for the same reason: generations %s, on %s"
         self._world.clock.check(len(failed) <= 2, what, sorted(failed), gpus)
+
+    def harmed(self, devices: Collection[DeviceId]) -> None:
+        """The workers of these GPUs are lost, and not because of the script."""
+        self._harmed.update(map(str, devices))
+        self._hit.add(max(self._world.oracle.plans, default=0))
 
     def quarantined(self, device: str) -> None:
         what = "%s is quarantined for an error of the script"

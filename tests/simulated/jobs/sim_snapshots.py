@@ -91,6 +91,8 @@ class SimMemory:
         ranks = [rank for rank, node in enumerate(order.writers) if node == self.node]
         self._world.injector.happened("writing")
         for rank in ranks:
+            if rank in save.snapshots.get(files, ()):
+                continue
             yield self.process.sleep(self._world.clock.delay(4.0 / max(2, len(ranks))))
             if error := (yield from save.access(self.process, writes=True)):
                 problem = error

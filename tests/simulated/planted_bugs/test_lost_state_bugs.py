@@ -1,0 +1,121 @@
+"""Planted bugs that throw trained state away, or repeat a failure. Runs with outages find each."""
+
+from dataclasses import replace
+
+from msgspec import structs
+from outage_run import OutageRun
+from violations import first_violation
+
+from everstep.elastic.agent.agent import Agent
+from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
+from everstep.elastic.controller.attempts import Attempts
+from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.megatron_job import MegatronJob
+from everstep.elastic.controller.quiescence import Quiescence
+from everstep.elastic.controller.snapshot_search import SnapshotSearch
+from everstep.elastic.controller.snapshot_writes import SnapshotWrites
+from everstep.elastic.controller.terminations import Terminations
+from everstep.elastic.controller.tiers import Tiers
+from everstep.elastic.leader.checkpoint_location import SaveLocation
+from everstep.elastic.leader.term import Term
+from everstep.trainer.launch import megatron_job
+
+
+def violation(since=0):
+    return first_violation(since, seeds=250, world=OutageRun)[0]
+
+
+# Slow is not dead.
+
+
+def test_half_a_second_to_answer_a_slow_leader_is_found(monkeypatch):
+    monkeypatch.setitem(megatron_job.HEALTH, "agent_timeout_seconds", 0.5)
+    monkeypatch.setattr(Term, "_lag", lambda _: 0.0)
+    monkeypatch.setattr(Quiescence, "excuse_majority", lambda *_: [])
+    assert "is dropped, but is only slow" in violation()
+
+
+def test_snapshots_that_are_freed_with_the_registration_are_found(monkeypatch):
+    snapshots_for = Agent._snapshots_for
+
+    async def new_ones(agent, spec):
+        if agent._snapshots is not None:
+            agent._snapshots.server.close()
+        agent._snapshots = None
+        return await snapshots_for(agent, spec)
+
+    monkeypatch.setattr(Agent, "_snapshots_for", new_ones)
+    assert "on living nodes" in violation()
+
+
+def test_a_job_that_does_not_wait_for_nodes_to_rejoin_is_found(monkeypatch):
+    monkeypatch.setattr(SnapshotSearch, "_await_nodes", lambda *_: None)
+    assert "was committed on living nodes" in violation()
+
+
+def test_a_leader_that_knows_only_reported_checkpoints_is_found(monkeypatch):
+    read = SaveLocation._read
+    monkeypatch.setattr(SaveLocation, "_read", lambda save: replace(read(save), checkpoints=()))
+    assert "was intact in a checkpoint" in violation()
+
+
+# Unreadable is not damaged.
+
+
+def test_a_read_error_that_counts_as_damage_is_found(monkeypatch):
+    refuse = Job.refuse_checkpoint
+
+    def as_damaged(job, refused, now):
+        return refuse(job, structs.replace(refused, is_damaged=True), now)
+
+    monkeypatch.setattr(Job, "refuse_checkpoint", as_damaged)
+    assert "was intact in a" in violation()
+
+
+def test_a_return_to_the_initial_weights_is_found(monkeypatch):
+    monkeypatch.setattr(Tiers, "has_saved", False)
+    assert "a run that has saved starts anew" in violation()
+
+
+# Every ending saves.
+
+
+def test_a_job_that_trains_on_through_its_notice_is_found(monkeypatch):
+    monkeypatch.setattr(Terminations, "_needs_them", lambda *_: False)
+    assert "on living nodes" in violation()
+
+
+def test_agents_that_save_only_when_a_leader_asks_are_found(monkeypatch):
+    async def save_nothing(keeper):
+        return False
+
+    monkeypatch.setattr(SnapshotKeeper, "save", save_nothing)
+    assert "on living nodes" in violation()
+
+
+def test_agents_that_rely_on_a_slow_writer_are_found(monkeypatch):
+    monkeypatch.setattr(SnapshotKeeper, "_write_backups", lambda *_: None)
+    assert "on living nodes" in violation()
+
+
+def test_a_snapshot_write_that_is_not_retried_is_found(monkeypatch):
+    monkeypatch.setattr(SnapshotWrites, "will_retry", lambda *_: False)
+    assert "on living nodes" in violation()
+
+
+# Errors that repeat.
+
+
+def test_forgetting_the_layout_that_ran_out_of_memory_is_found(monkeypatch):
+    monkeypatch.setattr(MegatronJob, "_require_memory", lambda _: None)
+    assert "although it fits on all GPUs" in violation()
+
+
+def test_a_crash_that_is_retried_for_ever_is_found(monkeypatch):
+    monkeypatch.setattr(Attempts, "is_hopeless", lambda *_: False)
+    assert "fails a third time for the same reason" in violation()
+
+
+def test_a_gpu_that_is_blamed_for_the_script_is_found(monkeypatch):
+    monkeypatch.setattr(Attempts, "is_excused", lambda *_: False)
+    assert "is quarantined for an error of the script" in violation()
