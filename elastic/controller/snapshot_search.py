@@ -39,7 +39,7 @@ class SnapshotSearch:
         self._looked_for: object = None
         self._looked_at = -math.inf
         self._is_looking = False
-        self._noted_in = 0
+        self._noted_in, self._noted_after = 0, 0.0
         self._accounted_for = 0
         """The latest plan for which a node of every shard has reported."""
         self._rolled_back = 0, 0
@@ -159,10 +159,14 @@ class SnapshotSearch:
         lives = any(node in job.members.agents or node in job.members.silent for node in absent)
         worth = math.inf if lives else lost_steps * job.saves.step_seconds
         seconds = max(limits.quiesce_timeout_seconds, min(worth, limits.spawn_timeout_seconds))
-        if not absent or job.quiescence.waited(now) >= seconds:
+        if not absent:
             return None
         if self._noted_in != job.generation:
             self._noted_in, step = job.generation, self._states.committed
+            # Storage that has held up the look may have held up the nodes too.
+            self._noted_after = job.quiescence.waited(now)
             return [SnapshotAwaitedEntry(step=step, nodes=sorted(absent), seconds=seconds)]
+        if job.quiescence.waited(now) >= self._noted_after + seconds:
+            return None
         is_due = job.saves.is_on and now >= self._looked_at + LOOK_SECONDS
         return self._look(now) if is_due else []

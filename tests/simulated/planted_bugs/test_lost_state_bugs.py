@@ -81,7 +81,7 @@ def test_a_return_to_the_initial_weights_is_found(monkeypatch):
 
 
 def test_a_job_that_trains_on_through_its_notice_is_found(monkeypatch):
-    monkeypatch.setattr(Terminations, "_needs_them", lambda *_: False)
+    monkeypatch.setattr(Terminations, "nodes", frozenset())
     assert "on living nodes" in violation()
 
 
@@ -108,7 +108,7 @@ def test_a_snapshot_write_that_is_not_retried_is_found(monkeypatch):
 
 def test_forgetting_the_layout_that_ran_out_of_memory_is_found(monkeypatch):
     monkeypatch.setattr(MegatronJob, "_require_memory", lambda _: None)
-    assert "although it fits on all GPUs" in violation()
+    assert "fails a third time for the same reason" in violation()
 
 
 def test_a_crash_that_is_retried_for_ever_is_found(monkeypatch):
