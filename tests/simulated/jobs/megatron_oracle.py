@@ -30,6 +30,7 @@ from everstep.elastic.protocol.messages import (
     Leave,
     NodeProgress,
     Order,
+    Quiesce,
     StepDone,
 )
 from everstep.elastic.protocol.plan import Plan
@@ -62,10 +63,15 @@ class MegatronOracle(Oracle):
         self._last_state: Shard | None = None
 
     def observe(self, process: Process, change: SimChange, before: Any) -> None:
+        if isinstance(change.value, Quiesce) and " leaving: " in change.value.reason:
+            # A job that cannot spare its draining nodes stops at once, to save.
+            self.avoidance.is_calm = False
         super().observe(process, change, before)
         match change.value:
             case None if isinstance(before, AgentRecord):
                 self._given_up.add(before.snapshots)
+                for member in before.ready if before.snapshots in self._dismissed else ():
+                    self._torn.pop(member, None)
             case AgentRecord() as record:
                 self._addresses[record.node, record.life] = record.snapshots
             case Leave(node, life):
@@ -222,7 +228,9 @@ class MegatronOracle(Oracle):
             is_lost |= "initial weights" in reason
             is_script = "the script failed" in reason and world.script.is_hopeless
             is_late = "were not ready" in reason
-            check(is_short or is_script or is_late or (is_lost and self._owed() < 0), reason)
+            is_twice = "attempts to get past" in reason and world.injector.unexplained >= 2
+            is_true = is_short or is_script or is_late or is_twice
+            check(is_true or (is_lost and self._owed() < 0), reason)
         else:
             check(outcome in ("saved", "interrupted") and (is_asked or is_short), reason)
         check("has not written" not in reason or self.calm_at > 0.0, reason)
