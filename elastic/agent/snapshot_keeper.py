@@ -40,7 +40,7 @@ class SnapshotKeeper:
         self._spec, self._must_exit = spec, must_exit
         self._loop = asyncio.get_running_loop()
         self._saving = asyncio.Lock()
-        self._attempted: tuple[HeldSnapshot, ...] = ()
+        self._saved: tuple[HeldSnapshot, ...] = ()
         notify = partial(self._from_thread, lambda report: self.deliver(report))
         self.server = make_server(spec.node, spec.token, notify)
         self.address = self.server.start(spec.host) if spec.has_snapshots else ""
@@ -74,16 +74,16 @@ class SnapshotKeeper:
             return False
         async with self._saving:
             held = self.server.freeze()
-            if not held or held == self._attempted:
+            if not held or held == self._saved:
                 return bool(held)
             try:
                 async with asyncio.timeout(spec.save_seconds):
                     await self._write_until_done()
+                self._saved = held
                 _log.warning("Node %d has saved its snapshots in %s.", spec.node, spec.save)
             except TimeoutError:
                 waited = duration(spec.save_seconds)
                 _log.error("Node %d could not save its snapshots within %s.", spec.node, waited)
-            self._attempted = held
             return True
 
     async def _write_until_done(self) -> None:

@@ -55,7 +55,7 @@ from everstep.elastic.store.private_etcd import PrivateEtcd
 
 LOOK_SECONDS = 1.0
 SILENT_SECONDS = 30.0
-"""The longest silence of a private etcd before a node checks whether the others still reach it."""
+"""The longest silence of a private etcd before a node checks whether its members have died."""
 READER_SECONDS = 70.0
 """The longest time that a controller waits for Prometheus to scrape its final metrics."""
 
@@ -301,11 +301,19 @@ class _Node:
         seconds = min(self._patience / 4, SILENT_SECONDS)
         while True:
             asking = self._start(store.get(start_key(self._job)))
+            heals_by = self._loop.time() + self._patience / 4
             while not (await asyncio.wait([asking], timeout=seconds))[0]:
-                await self._end_if_store_is_lost(asking)
+                # A partition may heal, but a member that has died never votes again.
+                if self._loop.time() >= heals_by or await self._most_members_are_dead():
+                    await self._end_if_store_is_lost(asking)
             self._has_store = True
             self._tasks.remove(asking)
             await asyncio.sleep(seconds / 5)
+
+    async def _most_members_are_dead(self) -> bool:
+        members = self._work.membership.members
+        dead = await asyncio.gather(*(_refuses(each.host, each.ports[0]) for each in members))
+        return 2 * sum(dead) > len(members)
 
     async def _end_if_store_is_lost(self, asking: asyncio.Task[Any]) -> None:
         """End the job if no controller node reaches the store, and `asking` it remains in vain."""
@@ -351,6 +359,16 @@ class _Node:
         self._tasks.append(task := asyncio.create_task(coroutine))
         task.add_done_callback(partial(_pass_error, self._result))
         return task
+
+
+async def _refuses(host: str, port: int) -> bool:
+    """Return whether a host is up, and nothing listens on its `port`."""
+    try:
+        _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), LOOK_SECONDS)
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    writer.close()
+    return False
 
 
 def _pass_error(result: asyncio.Future[Any], task: asyncio.Task[Any]) -> None:

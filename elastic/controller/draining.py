@@ -128,7 +128,7 @@ class Draining:
                 waits_until = since + self._job.limits.drain_timeout_seconds / 2
                 self._save_is_due |= self._drain_waits_until == math.inf
                 self._drain_waits_until = min(self._drain_waits_until, waits_until)
-                break
+                return waits + self._job.check_terminations(now)
             situation = situation.with_asked()
         return waits
 

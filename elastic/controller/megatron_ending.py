@@ -130,11 +130,12 @@ class MegatronEnding:
         )
         if now >= ending.deadline + is_exposed * self._checkpoints.timeout_seconds:
             return self.finish(None, "saving took too long")
+        is_urgent = ending.is_urgent and not plan.snapshots.saves_first
+        hurries = self._cannot_save or (is_exposed and (is_urgent or self._is_short_of_time(now)))
+        if hurries and not job.stops_at_once:
+            return self.store(now) + job.announce(ending.reason, True, now)
         if job.is_announced:
             return self.store(now)
-        is_urgent = ending.is_urgent and not plan.snapshots.saves_first
-        if self._cannot_save or (is_exposed and (is_urgent or self._is_short_of_time(now))):
-            return self.store(now) + job.announce(ending.reason, True, now)
         if plan.snapshots.saves_first:
             seconds = job.limits.progress_initial_seconds + self._checkpoints.timeout_seconds
             is_late = now >= job.planned_at + seconds

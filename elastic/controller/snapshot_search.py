@@ -75,7 +75,8 @@ class SnapshotSearch:
             self._is_looking = False
             return None
         if self._is_looking:
-            return []
+            # A slightly older snapshot in memory is better than a halt without storage.
+            return None if best and best.holders and self.is_blind(now) else []
         if job.saves.is_on and self._looked_for != self._circumstances():
             return self._look(now)
         if effects := self._record_checkpoint_after(step, now):

@@ -104,7 +104,7 @@ class Candidate:
                 raise
             except StorageUnreadable as error:
                 self.leads = False
-                if self._stop is not None and not self._stop.save:
+                if self._stop is not None:
                     return Finish("failed", f"{self._stop.reason}, and {error}")
                 _log.warning("%s cannot lead yet, and will try again: %s", self._name, error)
                 await asyncio.sleep(RETRY_SECONDS)

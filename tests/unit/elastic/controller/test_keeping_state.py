@@ -233,3 +233,21 @@ def test_the_snapshot_is_written_if_the_script_exits_early_without_a_checkpoint(
     stage.answer()
     write(stage)
     assert (stage.finish.outcome, stage.plan.generation) == ("saved", 1)
+
+
+def test_sigterm_cuts_short_the_pause_for_a_drain(start):
+    stage = start()
+    terminate(stage, 2)
+    stage.handle(StopRequested("SIGTERM", save=True, is_urgent=True))
+    assert [order.urgent for order in stage.sent(Quiesce)] == [False, True]
+
+
+def test_an_older_snapshot_in_memory_is_loaded_if_the_disk_stays_unreadable():
+    stage = trained()
+    stage.memory.clear()
+    stage.snapshot(3)
+    stage.on_disk = None
+    stage.kill(DeviceId(1, 0))
+    stage.answer()
+    stage.wait(SAVES.timeout_seconds)
+    assert (stage.finish, stage.plan.snapshots.restore) == (None, SnapshotId(1, 3))
