@@ -47,6 +47,7 @@ def test_job_ends_on_stock_weights_after_faults_of_every_kind(tmp_path, monkeypa
     steps = STEPS_PER_FAULT * (len(faults) + 1)
     command = [*prepare(tmp_path, monkeypatch), "--train-iters", str(steps)]
     saves = words("--save-interval 10 --save-retain-interval 100")
+    run_torchrun(tmp_path / "stock", [*command, "--save-interval", str(steps)])
 
     with capsys.disabled(), Cluster(tmp_path, command + saves) as cluster:
         cluster.say(f"{command[0]} trains for {steps} steps in {tmp_path}, with seed {seed}.")
@@ -63,8 +64,6 @@ def test_job_ends_on_stock_weights_after_faults_of_every_kind(tmp_path, monkeypa
         cluster.wait(lambda: bool(names), SECONDS - cluster.seconds)
         cluster.cue("step_seconds", 0)
         assert cluster.ends() == [0, 0, 0], cluster.job.logs()
-        cluster.say("The job is complete. Stock Megatron now trains under torchrun.")
-        run_torchrun(tmp_path / "stock", [*command, "--save-interval", str(steps)])
 
         ours, stock = (tensors(tmp_path / each, steps) for each in ("saved", "stock/saved"))
         assert ours.keys() == stock.keys() and any("exp_avg" in name for name in stock)
@@ -93,6 +92,9 @@ def prepare(folder, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(code), prepend=os.pathsep)
     for name, value in variables(1, transformer_engine=True).items():
         monkeypatch.setenv(name, value)
+    # Stock Megatron always runs make for its dataset helpers, and its wheel has no Makefile.
+    (code / "make").symlink_to(shutil.which("true"))
+    monkeypatch.setenv("PATH", str(code), prepend=os.pathsep)
     monkeypatch.chdir(folder)
     return [str(script), *words(SMALL, TUNED, FLAGS), "--data-path", str(folder / "text")]
 
