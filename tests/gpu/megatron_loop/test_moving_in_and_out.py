@@ -29,14 +29,16 @@ def test_a_job_moves_in_is_stopped_and_moves_out(stock, tmp_path):
         transformer_engine=True,
     )
     assert (job.run.summary["outcome"], job.run.exit_code) == ("saved", ExitCode.SAVED)
-    # The ranks agree in the step after they have heard of the signal.
-    assert [line["step"] for line in job.run.steps] == [3, 4, 5, 6, 7], job.run.output
-    assert len(job.entries("plan")) == 2, "the signal has ended a rank, or its data loader"
-    assert [line["loss"] for line in job.run.steps] == whole.losses[3:8]
+    # After SIGTERM the snapshot is written at once, and new ranks then make it a checkpoint.
+    (written,) = job.entries("snapshot_written")
+    saved = written["step"] + 1
+    assert not job.entries("failure")[1:], "the signal has ended a rank"
+    assert not job.entries("script_error"), "the signal has ended a data loader"
+    assert [line["loss"] for line in job.run.steps] == whole.losses[3:saved], job.run.output
     load = f"--load {job.folder}/saved"
     rest = run_stock(tmp_path / "torchrun", *FLAGS, load, ranks=2, transformer_engine=True)
-    assert list(rest.steps) == [9, 10]
-    assert not bit_differences(rest, whole, from_step=9)
+    assert list(rest.steps) == list(range(saved + 1, 11))
+    assert not bit_differences(rest, whole, from_step=saved + 1)
 
 
 def test_exit_interval_ends_as_saved_and_the_same_command_resumes(stock, tmp_path):
