@@ -67,7 +67,7 @@ def signal_the_job(step, number):
             received.notify_all()
 
     def beginning(steps, now):
-        if now == step:
+        if now == step and not steps._assignment.snapshots.saves_first:
             if steps._assignment.rank == 0:
                 # A rank is a child of its worker, whose parent has the agent.
                 launcher = psutil.Process().parent().parent()

@@ -100,7 +100,7 @@ def test_it_exits_is_stopped_and_moves_out(stock, tmp_path):
     given = "train.train_iters=9 checkpoint.save_interval=100 logger.tensorboard_dir='curves'"
     first = run_recipe(tmp_path, given, "train.exit_interval=2")
     assert (first.run.exit_code, len(first.run.steps)) == (ExitCode.SAVED, 2), first.run.output
-    second = run_recipe(tmp_path, given, patches=[partial(signal_the_job, 4, signal.SIGTERM)])
+    second = run_recipe(tmp_path, given, patches=[partial(signal_the_job, 4, signal.SIGUSR1)])
     assert (second.run.exit_code, len(second.run.steps)) == (ExitCode.SAVED, 6), second.run.output
     rest = run_stock(tmp_path, given, ranks=2, **STOCK)
     assert list(rest.steps) == [7, 8, 9]
