@@ -2,20 +2,25 @@
 
 A ballot is a set of words, and the result of a vote is the union of all ballots. A background
 thread counts the votes in the TCPStore that torch used to create the job's process groups. A vote
-takes three requests per rank, whatever the size of the job: a rank appends its signed ballot,
-counts itself, and reads the result. The rank that arrives last writes that result, but only if it
-finds the ballot of every rank, because a missing one might object to a commit.
+takes three requests per rank: it appends its signed ballot to those of its group, counts itself,
+and reads the result. The rank that arrives last in a group merges the group's ballots, and casts
+them as one in the next level of a tree, whose root gives the result. It does so only if it finds
+every ballot, because a missing one might object to a commit.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from everstep.trainer.megatron_loop.signed_store import SignedStore, Tampered
+
+GROUP_SIZE: Final = 128
+"""The most ballots in a group. Checking them holds the GIL, for about 6 microseconds each."""
 
 
 class Result(NamedTuple):
@@ -31,7 +36,8 @@ class Result(NamedTuple):
 
 
 class _Ballot(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    rank: int
+    voter: int
+    """A rank, or the number of a group in the level below."""
     words: tuple[str, ...]
     news: bytes
     peak_memory: int
@@ -48,7 +54,7 @@ class Votes:
         self._store, self._rank, self._world_size = store, rank, world_size
         self._thread = ThreadPoolExecutor(1, "votes")
         self._number = 0
-        self._keys_before: list[str] = []
+        self._vote_before = ""
         self.peak_memory = 0
 
     def cast(
@@ -70,27 +76,38 @@ class Votes:
         store, is_last_rank = self._store, self._rank == self._world_size - 1
         # The number keeps the ballots of an earlier vote with the same name from being valid.
         self._number += 1
-        keys = [f"{name}/{self._number}/{key}" for key in ("ballots", "voters", "result")]
-        ballots, voters, outcome = keys
+        vote, voters, counted = f"{name}/{self._number}", self._world_size, list[str]()
+        peak_memory = max(peak_memory, self.peak_memory)
         ballot = _Ballot(self._rank, words, news() if is_last_rank else b"", peak_memory)
-        store.append(ballots, msgspec.msgpack.encode(ballot))
-        if store.count(voters) >= self._world_size:
-            result = self._count(ballots)
-            store.set(outcome, msgspec.msgpack.encode(result))
+        while True:
+            group = ballot.voter // GROUP_SIZE
+            size = min(GROUP_SIZE, voters - group * GROUP_SIZE)
+            ballots, arrivals = (f"{voters}/{group}/{key}" for key in ("ballots", "voters"))
+            store.append(f"{vote}/{ballots}", msgspec.msgpack.encode(ballot))
+            if store.count(f"{vote}/{arrivals}") < size:
+                result = msgspec.msgpack.decode(store.get(f"{vote}/result"), type=Result)
+                break
+            ballot = self._merge(f"{vote}/{ballots}", group, size)
+            counted += ballots, arrivals
+            if (voters := math.ceil(voters / GROUP_SIZE)) == 1:
+                result = Result(frozenset(ballot.words), ballot.news, ballot.peak_memory)
+                store.set(f"{vote}/result", msgspec.msgpack.encode(result))
+                counted.append("result")
+                break
+        if self._vote_before:
             # All ranks have voted again, so they have read the previous result.
-            store.delete(self._keys_before)
-        else:
-            result = msgspec.msgpack.decode(store.get(outcome), type=Result)
-        self._keys_before, self.peak_memory = keys, result.peak_memory
+            store.delete(f"{self._vote_before}/{key}" for key in counted)
+        self._vote_before, self.peak_memory = vote, result.peak_memory
         return result
 
-    def _count(self, key: str) -> Result:
+    def _merge(self, key: str, group: int, size: int) -> _Ballot:
         found = map(msgspec.msgpack.Decoder(_Ballot).decode, self._store.get_all(key))
-        ballots = {ballot.rank: ballot for ballot in found}
-        if len(ballots) != self._world_size:
+        ballots = {ballot.voter: ballot for ballot in found}
+        if len(ballots) != size:
             raise Tampered(key)
-        return Result(
-            frozenset(word for ballot in ballots.values() for word in ballot.words),
-            ballots[self._world_size - 1].news,
-            max(self.peak_memory, *(ballot.peak_memory for ballot in ballots.values())),
+        return _Ballot(
+            group,
+            tuple({word for ballot in ballots.values() for word in ballot.words}),
+            ballots[max(ballots)].news,
+            max(ballot.peak_memory for ballot in ballots.values()),
         )

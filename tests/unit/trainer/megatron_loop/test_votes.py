@@ -14,7 +14,7 @@ from everstep.trainer.megatron_loop.votes import Result, Votes
 from everstep.trainer.megatron_loop.worlds import serve_store
 
 HOST, TOKEN = "127.0.0.1", "of the job"
-BALLOTS, VOTERS, RESULT = (f"vote/1/{key}" for key in ("ballots", "voters", "result"))
+BALLOTS, VOTERS, RESULT = (f"vote/1/{key}" for key in ("3/0/ballots", "3/0/voters", "result"))
 
 
 @pytest.fixture
@@ -58,6 +58,19 @@ def test_a_vote_unites_all_words_in_three_requests_per_rank(server, size):
     expected = Result(frozenset(map(str, range(size))), b"%d" % (size - 1), 0)
     assert {vote.result() for vote in cast} == {expected}
     assert sorted(len(each.method_calls) for each in connections) == [3] * (size - 1) + [4]
+
+
+@pytest.mark.parametrize("size", [3, 4, 9, 11])
+def test_a_tree_of_small_groups_unites_all_ballots_and_leaves_no_keys(server, monkeypatch, size):
+    monkeypatch.setattr("everstep.trainer.megatron_loop.votes.GROUP_SIZE", 3)
+    ranks, keys = voters([connect(server) for _ in range(size)]), set()
+    expected = Result(frozenset(map(str, range(size))), b"%d" % (size - 1), size)
+    for name in "abc":
+        cast = [each.cast(name, [str(n)], str(n).encode, size - n) for n, each in enumerate(ranks)]
+        assert {vote.result() for vote in cast} == {expected}
+        keys.add(server.num_keys())
+    assert len(keys) == 1
+    assert len(SignedStore(server, TOKEN, 1).get_all(f"c/3/{size}/0/ballots")) == 3
 
 
 def test_keys_written_ahead_without_the_token_change_no_vote(server):
