@@ -20,6 +20,8 @@ TRACKER: Final = "latest_checkpointed_iteration.txt"
 TRAIN_STATE: Final = "latest_train_state.pt"
 METADATA, BACKENDS = ".metadata", "metadata.json"
 """The files that a save in one of the distributed formats writes last."""
+RUN_CONFIG, OWN_TRAIN_STATE = "run_config.yaml", "train_state.pt"
+"""The files that Bridge, and Megatron from version 0.21 on, then add to the checkpoint."""
 
 
 class DamagedTracker(OSError):
@@ -81,9 +83,9 @@ def point_tracker_at(save: str | Path, iteration: int | None) -> None:
     state = None
     if iteration is not None:
         with suppress(FileNotFoundError):
-            state = (folder_of(save, iteration) / "train_state.pt").read_bytes()
-    _replace(Path(save, TRACKER), None if iteration is None else b"%d" % iteration)
-    _replace(Path(save, TRAIN_STATE), state)
+            state = (folder_of(save, iteration) / OWN_TRAIN_STATE).read_bytes()
+    replace_tracker(Path(save, TRACKER), None if iteration is None else b"%d" % iteration)
+    replace_tracker(Path(save, TRAIN_STATE), state)
 
 
 def mend_tracker(save: str | Path, iteration: int) -> None:
@@ -99,8 +101,8 @@ def mend_tracker(save: str | Path, iteration: int) -> None:
         point_tracker_at(save, tracked or iteration)
 
 
-def _replace(path: Path, content: bytes | None) -> None:
-    """Replace a file atomically, or remove it if `content` is None."""
+def replace_tracker(path: Path, content: bytes | None) -> None:
+    """Replace a tracker file atomically and durably, or remove it if `content` is None."""
     if content is None:
         path.unlink(missing_ok=True)
         return

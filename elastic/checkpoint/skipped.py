@@ -21,21 +21,24 @@ from everstep.elastic.checkpoint.megatron_tracker import (
 SKIPPED: Final = "everstep/skipped"
 
 
-def set_aside(save: str, iteration: int, *, only_tracked: bool = False) -> list[Path]:
+def set_aside(save: str, iteration: int) -> list[Path]:
     """Move the checkpoints after `iteration` to `SKIPPED`, and return their new directories.
 
-    The tracker then names the newest checkpoint that is left. Interrupted saves stay, and with
-    `only_tracked` so does everything beyond the tracker. Raises OSError, and may then be repeated.
+    The tracker then names the newest checkpoint that is left. Whatever lies beyond the tracker
+    stays, such as the base of a fine-tuning run. Raises OSError, and may then be repeated.
     """
-    tracked, complete = tracked_iteration(save) or 0, complete_iterations(save)
-    moved = [
-        _move(folder_of(save, number), Path(save, SKIPPED))
-        for number in iterations(save)
-        if number > iteration and (number <= tracked or (number in complete and not only_tracked))
-    ]
-    if tracked > iteration:
-        left = (n for n in iterations(save) if n == iteration or (n < iteration and n in complete))
-        point_tracker_at(save, max(left, default=None))
+    tracked, skipped = tracked_iteration(save) or 0, Path(save, SKIPPED)
+    if tracked <= iteration:
+        return []
+    if not iterations(save) and not iterations(skipped):
+        # With --freeze-all-layers, the tracker is all that Megatron saves.
+        point_tracker_at(save, iteration or None)
+        return []
+    newer = (number for number in iterations(save) if iteration < number <= tracked)
+    moved = [_move(folder_of(save, number), skipped) for number in newer]
+    complete = complete_iterations(save)
+    left = (n for n in iterations(save) if n == iteration or (n < iteration and n in complete))
+    point_tracker_at(save, max(left, default=None))
     return moved
 
 

@@ -22,8 +22,10 @@ from msgspec import structs
 from everstep.elastic.checkpoint.folder import folders
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.megatron_tracker import (
+    OWN_TRAIN_STATE,
     TRACKER,
     complete_iterations,
+    folder_of,
     iterations,
     latest_iteration,
     tracked_iteration,
@@ -45,6 +47,7 @@ from everstep.trainer.config.updated import updated, value_of, with_settings
 from everstep.trainer.launch.megatron_history import History
 from everstep.trainer.launch.resume import NotResumable, Resumable, Unreadable, earlier_run
 from everstep.trainer.model.job_shape import job_shape
+from everstep.trainer.model.megatron_checkpoints import looks_whole
 from everstep.trainer.script.command_line import differences
 
 _CHOOSES_SCHEDULE: Final = re.compile(r"--(override|use-checkpoint)-opt.param-scheduler")
@@ -167,7 +170,7 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
     load = config.megatron.load
     save = config.checkpoint.location if config.checkpoint.is_on else ""
     history = History(run_dir) if earlier is not None else History()
-    saved = _latest_in(save, history) if save else None
+    saved = _latest_in(save, history, is_bridge=config.megatron.bridge) if save else None
     found = MegatronStart(earlier, save=save, saved=saved)
     is_same_job = earlier is not None and earlier.job == config.job
     # If --load equals --save, the checkpoint may be the user's initial one.
@@ -194,14 +197,22 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
     return found
 
 
-def _latest_in(save: str, history: History) -> int | None:
+def _latest_in(save: str, history: History, *, is_bridge: bool) -> int | None:
     """Return the iteration in the tracker or, if that is lost, the run's newest. Raises OSError."""
     if (tracked := tracked_iteration(save)) is not None:
         return tracked
     if not history.generation and not history.checkpoints:
         return latest_iteration(save)
     journaled = history.checkpoints.keys() & iterations(save)
-    return max((*journaled, *complete_iterations(save)), default=None)
+    # The tracker is also missing if the run's first save was cut short, at any of its files.
+    ended = complete_iterations(save)
+    if is_bridge:
+        ended = [number for number in ended if (folder_of(save, number) / OWN_TRAIN_STATE).exists()]
+    return max((*journaled, _newest_whole(save, ended) or 0)) or None
+
+
+def _newest_whole(save: str, among: list[int]) -> int | None:
+    return next((number for number in among[::-1] if looks_whole(folder_of(save, number))), None)
 
 
 def _check_nothing_is_lost(found: MegatronStart, history: History, run_dir: Path) -> None:
@@ -221,9 +232,9 @@ def _check_nothing_is_lost(found: MegatronStart, history: History, run_dir: Path
             f"The run in {run_dir} began after iteration {history.first_iteration}, but --load has "
             f"no checkpoint. Check that the storage is mounted. {anew}"
         )
-    elif found.saved is None and earlier is None and (there := iterations(save)):
+    elif found.saved is None and not earlier and (there := _newest_whole(save, iterations(save))):
         raise NotResumable(
-            f"{save} has a directory for iteration {there[-1]}, but no {TRACKER}. Write the "
+            f"{save} has a directory for iteration {there}, but no {TRACKER}. Write the "
             f"iteration of the newest complete checkpoint into that file. {anew}"
         )
 

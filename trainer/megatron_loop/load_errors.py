@@ -18,11 +18,16 @@ from unittest.mock import patch
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystem
 
-from everstep.elastic.checkpoint.megatron_tracker import iterations
+from everstep.elastic.checkpoint.megatron_tracker import (
+    OWN_TRAIN_STATE,
+    RUN_CONFIG,
+    folder_of,
+    iterations,
+)
 from everstep.elastic.checkpoint.retries import StorageUnreadable, is_transient
 from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.errors import is_lost_peer
-from everstep.trainer.model.megatron_checkpoints import stored_at, verify
+from everstep.trainer.model.megatron_checkpoints import TORCH, Stored, stored_at, verify
 from everstep.trainer.script.tracebacks import is_device_error
 
 
@@ -43,10 +48,8 @@ def diagnosed(folder: Path | None) -> Iterator[None]:
         causes = list(_causes(error))
         if folder is not None and (damage := _damage(folder, causes)):
             raise CheckpointUnusable(damage) from error
-        for cause in causes:
-            is_of_storage = isinstance(cause, OSError) and is_transient(cause)
-            if is_of_storage or isinstance(cause, StorageUnreadable):
-                raise StorageUnreadable(str(cause)) from error
+        if cause := next(filter(_is_of_storage, causes), None):
+            raise StorageUnreadable(str(cause)) from error
         if isinstance(error, SystemExit) and not error.code:
             raise RuntimeError(
                 f"Megatron exited while loading {folder or 'a checkpoint'}. Its output says why."
@@ -64,6 +67,12 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or error.__context__
 
 
+def _is_of_storage(error: BaseException) -> bool:
+    return (
+        is_transient(error) if isinstance(error, OSError) else isinstance(error, StorageUnreadable)
+    )
+
+
 def _damage(folder: Path, causes: list[BaseException]) -> str:
     """Return the proof that a checkpoint is damaged, or "". Raises StorageUnreadable."""
     said = "".join(line for cause in causes for line in traceback.format_exception_only(cause))
@@ -74,7 +83,10 @@ def _damage(folder: Path, causes: list[BaseException]) -> str:
         if not folder.is_dir():
             return [f"{folder}: missing"]
         # Every rank may get here, and a checkpoint may have terabytes.
-        return verify(stored_at(folder), lambda path: path.name in said).damages[:1]
+        damages = verify(stored := stored_at(folder), lambda path: path.name in said).damages
+        if damages or any(map(_is_of_storage, causes)):
+            return damages[:1]
+        return [f"{path}: missing" for path in _lost_files(stored)[:1]]
 
     try:
         with _stat_raises():
@@ -83,6 +95,24 @@ def _damage(folder: Path, causes: list[BaseException]) -> str:
     except OSError as error:
         raise StorageUnreadable(str(error)) from error
     return "".join(found)
+
+
+def _lost_files(stored: Stored) -> list[Path]:
+    """Return the files that the two checkpoints before `stored` have, and that it lacks.
+
+    No index lists these files. If the older checkpoints lack one too, then it was never written,
+    and the flags that ask for it are at fault.
+    """
+    save = stored.folder.parent
+    older = [folder_of(save, n) for n in iterations(save) if 0 < n < stored.iteration][-2:]
+    patterns = [RUN_CONFIG, OWN_TRAIN_STATE] + ["mp_rank_*/*.pt"] * (stored.format == TORCH)
+    expected = {
+        stored.folder / path.relative_to(folder)
+        for folder in older
+        for pattern in patterns
+        for path in folder.glob(pattern)
+    }
+    return sorted(path for path in expected if not path.exists())
 
 
 @contextmanager

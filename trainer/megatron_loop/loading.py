@@ -39,19 +39,24 @@ def prepare_load(assignment: Assignment, loop: BridgeLoop | MegatronLoop) -> Non
     loop.around_loads(load)
 
 
-def finish_load(assignment: Assignment, iteration: int) -> None:
-    """Check that the rank has loaded a state, and move the newer checkpoints that it has skipped.
-
-    They stay until now, so a job that can load nothing leaves them where they are. No rank can save
-    a later iteration before rank 0 is done with this. Raises StorageUnreadable.
-    """
-    plan, config, flags = assignment.plan, assignment.config, assignment.config.megatron.load
+def check_load(assignment: Assignment, iteration: int) -> None:
+    """Check that the rank has loaded the planned state. Raises StorageUnreadable."""
+    plan, flags = assignment.plan, assignment.config.megatron.load
     if plan.resume_step and not iteration:
         raise StorageUnreadable(
             f"Megatron found no checkpoint of iteration {plan.resume_step} in {flags.folder}"
         )
     if plan.rolls_back and iteration != plan.resume_step:
         raise RuntimeError(f"Megatron loaded iteration {iteration} instead of {plan.resume_step}.")
+
+
+def move_skipped(assignment: Assignment, iteration: int) -> None:
+    """Move the checkpoints after `iteration` aside, as training begins. Raises StorageUnreadable.
+
+    A job that can load nothing, or only evaluates, thus leaves them where they are. No rank can
+    save a later iteration before rank 0 is done with this.
+    """
+    plan, config, flags = assignment.plan, assignment.config, assignment.config.megatron.load
     if assignment.rank or not config.checkpoint.is_on:
         return
     if assignment.snapshots.holders and not plan.rolls_back:
@@ -67,12 +72,16 @@ def finish_load(assignment: Assignment, iteration: int) -> None:
             f"The job would start from its initial weights, but {save} now has a checkpoint of "
             f"iteration {saved}. Start the job again to resume from it."
         )
-    move = partial(set_aside, save, iteration, only_tracked=has_initial)
-    for folder in _in_save(assignment, move):
+    for folder in _in_save(assignment, partial(set_aside, save, iteration)):
         print(
             f"WARNING: The job resumes after iteration {iteration}, so a newer checkpoint was "
             f"moved to {folder}. It stays there until you delete it."
         )
+
+
+def chosen_iteration(assignment: Assignment) -> int | None:
+    """Return the iteration in --save that the user has chosen with --ckpt-step, if any."""
+    return assignment.config.megatron.load.step if _loads_from_save(assignment) else None
 
 
 def _loads_from_save(assignment: Assignment) -> bool:

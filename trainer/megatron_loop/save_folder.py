@@ -16,9 +16,18 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     TRACKER,
     TRAIN_STATE,
     folder_of,
+    point_tracker_at,
+    replace_tracker,
     tracked_iteration,
 )
-from everstep.elastic.run_files.lines import replace_file
+from everstep.trainer.model.megatron_checkpoints import looks_whole
+
+SAVED, UNTRACKED, LOST = "saved", "untracked", "lost"
+"""What a save that raised has left: a checkpoint, one that the tracker does not name, or none."""
+
+
+class TrackerWriteError(OSError):
+    """Raised when a save fails at the tracker, which it writes after the files of all ranks."""
 
 
 class _Replacement(io.BytesIO):
@@ -33,20 +42,27 @@ class _Replacement(io.BytesIO):
             super().close()
             # It is empty if the source of a copy could not be read.
             if content:
-                replace_file(self._path, content)
+                try:
+                    replace_tracker(self._path, content)
+                except OSError as error:
+                    raise TrackerWriteError(error.errno, error.strerror, str(self._path)) from error
 
 
 @contextmanager
-def atomic_trackers() -> Iterator[None]:
+def atomic_trackers(retained: int | None = None) -> Iterator[None]:
     """Replace the files that name the newest checkpoint atomically, within the `with` block.
 
     Megatron truncates them first, so a failed write would leave no checkpoint that it can find.
+    Its retention deletes the iteration that it reads there, so it reads 0 in place of `retained`.
     """
     plain_open = open
 
     def open_file(file: Any, mode: str = "r", *more: Any, **named: Any) -> Any:
-        is_rewritten = mode in ("w", "wb") and isinstance(file, str | Path)
-        if not is_rewritten or Path(file).name not in (TRACKER, TRAIN_STATE):
+        name = Path(file).name if isinstance(file, str | Path) else ""
+        if retained and (name, mode) == (TRACKER, "r"):
+            text = Path(file).read_text(encoding="utf-8")
+            return io.StringIO("0" if text.strip() == str(retained) else text)
+        if mode not in ("w", "wb") or name not in (TRACKER, TRAIN_STATE):
             return plain_open(file, mode, *more, **named)
         content = _Replacement(Path(file).resolve())
         return content if mode == "wb" else io.TextIOWrapper(content, "utf-8")
@@ -63,6 +79,8 @@ class SaveFolder:
         self._new: set[int] = set()
         """The steps whose directory held no checkpoint when their latest save began."""
         self._partial: set[int] = set()
+        self._trackers: dict[int, object] = {}
+        """The version of the tracker files when the latest save of each step began."""
 
     def save_begins(self, step: int) -> None:
         """Prepare for a save, and remove what could not be removed while storage was away."""
@@ -70,10 +88,32 @@ class SaveFolder:
         self._partial.discard(step)
         self._new.discard(step)
         with suppress(OSError):
+            self._trackers[step] = self._tracker_version()
             folder = self._folder(step)
             names = {path.name for path in folder.iterdir()} if folder.exists() else set()
             if not any(name == METADATA or name.startswith("mp_rank_") for name in names):
                 self._new.add(step)
+
+    def outcome(self, step: int, problem: str | None) -> str:
+        """Return what is left of a save that raised on some rank. `problem` is rank 0's error."""
+        is_untracked = (problem or "").startswith(TrackerWriteError.__name__)
+        try:
+            if is_untracked:
+                return UNTRACKED if looks_whole(self._folder(step)) else LOST
+            # The tracker may have named this iteration before the save began to overwrite it.
+            is_rewritten = self._tracker_version() != self._trackers.get(step)
+            is_named = is_rewritten and tracked_iteration(self._location) == step + 1
+            return SAVED if is_named and looks_whole(self._folder(step)) else LOST
+        except OSError:
+            return UNTRACKED if is_untracked else LOST
+
+    def track(self, step: int) -> bool:
+        """Point the tracker at the checkpoint of `step`, and return whether that succeeded."""
+        with suppress(OSError):
+            if looks_whole(self._folder(step)):
+                point_tracker_at(self._location, step + 1)
+                return True
+        return False
 
     def save_failed(self, step: int) -> None:
         """Remove the files of a save, once no rank writes them any more."""
@@ -95,6 +135,11 @@ class SaveFolder:
                 if tracked_iteration(self._location) != step + 1 and self._folder(step).exists():
                     shutil.rmtree(self._folder(step))
                 self._partial.remove(step)
+
+    def _tracker_version(self) -> object:
+        paths = (Path(self._location, name) for name in (TRACKER, TRAIN_STATE))
+        found = (path.stat() for path in paths if path.exists())
+        return [(each.st_ino, each.st_mtime_ns) for each in found]
 
     def _folder(self, step: int) -> Path:
         return folder_of(self._location, step + 1)

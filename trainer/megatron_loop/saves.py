@@ -23,7 +23,7 @@ from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.save_errors import SaveErrors
 from everstep.trainer.megatron_loop.assignment import Assignment
-from everstep.trainer.megatron_loop.save_folder import SaveFolder
+from everstep.trainer.megatron_loop.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
 from everstep.trainer.megatron_loop.votes import Votes
 from everstep.trainer.megatron_loop.watch import Watch
 
@@ -39,7 +39,12 @@ class Saves:
     """The saves of this process. Every rank must make the same calls, and gets the same results."""
 
     def __init__(
-        self, assignment: Assignment, link: AgentLink, watch: Watch, votes: Callable[[], Votes]
+        self,
+        assignment: Assignment,
+        link: AgentLink,
+        watch: Watch,
+        votes: Callable[[], Votes],
+        retained: int | None = None,
     ) -> None:
         self._assignment, self._link, self._watch, self._votes = assignment, link, watch, votes
         self.newest = assignment.plan.checkpoint.step if assignment.plan.checkpoint else -1
@@ -47,10 +52,14 @@ class Saves:
         self.unfinalized: list[int] = []
         """The steps whose saves have neither failed nor been reported as complete."""
         self._failed: int | None = None
+        self._outcome = LOST
+        """What the save of the step `_failed` has left."""
         self._deadline: float | None = None
         self._folder = SaveFolder(assignment.config.checkpoint.location)
         self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
-        SaveErrors(self._agree, self._record_failure, partial(watch.during, Activity.SAVING))
+        SaveErrors(
+            self._agree, self._record_failure, partial(watch.during, Activity.SAVING), retained
+        )
 
     def begin(self, step: int) -> None:
         """Record that a save of `step` begins."""
@@ -84,7 +93,10 @@ class Saves:
             with self._watch.during(Activity.SAVING):
                 time.sleep(min(pause, left))
             pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
-            save()
+            if self._outcome == UNTRACKED:
+                self._track(step)
+            else:
+                save()
 
     def report_finalized(self) -> None:
         """Tell the controller, in the background, that the pending saves are complete."""
@@ -99,24 +111,36 @@ class Saves:
     def _agree(self, words: Collection[str]) -> frozenset[str]:
         return self._votes().cast("save", words).result().words
 
+    def _track(self, step: int) -> None:
+        """Write only the tracker, since another save would overwrite a complete checkpoint."""
+        with self._watch.during(Activity.SAVING):
+            if self._agree([SAVED] * (self._assignment.rank == 0 and self._folder.track(step))):
+                self._failed = None
+                self.unfinalized.append(step)
+
     def _record_failure(self, step: int | None, problem: str | None) -> None:
         assignment, rank = self._assignment, self._assignment.rank
+        what, outcome = "A secondary save", LOST
+        if step is not None:
+            what = f"Saving iteration {step + 1}"
+            (outcome,) = self._agree([self._folder.outcome(step, problem)] if rank == 0 else [])
+            if outcome == SAVED:
+                what, step = f"Iteration {step + 1} is saved, but a write after it", None
         witness = [str(rank)] * bool(problem)
         # Rank 0 is asked first, because a list of all ranks is too large to send to each.
         witnesses = self._agree(witness * (rank == 0)) or self._agree(witness)
         if rank == min(map(int, witnesses), default=0):
             reason = (problem or "a write failed")[:MOST_REASON_CHARACTERS]
             reason = reason.encode(errors="replace").decode()
-            what = "A secondary save" if step is None else f"Saving iteration {step + 1}"
             print(f"everstep: WARNING: {what} failed: {reason}", file=sys.stderr)
             if step is not None:
                 checkpoint = CheckpointId(step, assignment.plan.generation)
                 self._link.send(SaveFailed(checkpoint, assignment.spec.member, reason))
         if step is None:
             return
-        self._failed = step
+        self._failed, self._outcome = step, outcome
         self.unfinalized = [other for other in self.unfinalized if other != step]
-        if rank == 0:
+        if rank == 0 and outcome == LOST:
             self._folder.save_failed(step)
         # The others wait for the removal here, where no collective can time out.
         self._agree(())

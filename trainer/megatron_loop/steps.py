@@ -40,7 +40,12 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Paused
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck
-from everstep.trainer.megatron_loop.loading import finish_load, prepare_load
+from everstep.trainer.megatron_loop.loading import (
+    check_load,
+    chosen_iteration,
+    move_skipped,
+    prepare_load,
+)
 from everstep.trainer.megatron_loop.loggers import Loggers
 from everstep.trainer.megatron_loop.restore import Restore
 from everstep.trainer.megatron_loop.saves import Saves
@@ -99,10 +104,15 @@ class Steps:
         self._interval = 1.0
         # The link's thread sets these two.
         self._save_request, self._wants_pause = assignment.save_request, False
-        self._saves = Saves(assignment, link, watch, lambda: self.votes)
+        self._saves = Saves(
+            assignment, link, watch, lambda: self.votes, chosen_iteration(assignment)
+        )
         self._owes_checkpoint = self._has_trained = self._is_retrying = False
+        self._is_between_steps = False
         library.current().around("checkpoint_and_decide_exit", self._decide_exit)
         library.current().around("train", self._train)
+        if loop is MegatronLoop:
+            library.current().around("maybe_finalize_async_save", self._finalize_saves)
         prepare_load(assignment, self._loop)
         around(torch.cuda.CUDAGraph, "capture_begin", self._capture_graph)
         self._why_no_snapshots = assignment.config.megatron.without_snapshots
@@ -138,7 +148,7 @@ class Steps:
             self._owes_checkpoint = index.owes_checkpoint
             if index.owes_checkpoint:
                 allow_finished_data(is_bridge=assignment.config.megatron.bridge)
-        finish_load(assignment, state.iteration)
+        check_load(assignment, state.iteration)
         self._done = state.iteration - 1
         self._guests.state_loaded(state)
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESHARD))
@@ -150,6 +160,7 @@ class Steps:
         ranks therefore take a new one, and wait until it is on two nodes.
         """
         assignment = self._assignment
+        move_skipped(assignment, self._done + 1)
         memory = SnapshotWriter(
             assignment.snapshots,
             assignment.node,
@@ -184,6 +195,7 @@ class Steps:
 
     def step_begins(self, step: int) -> None:
         """Start a step. Before this process's first step, save any checkpoint that is due."""
+        self._is_between_steps = False
         self._save_if_owed()
         if self._assignment.snapshots.saves_first:
             self._secure_last_save()
@@ -263,6 +275,7 @@ class Steps:
         self._cast_ballot()
         if step >= self._first_to_commit:
             self._note_interval(step, self._take_snapshot())
+        self._is_between_steps = True
         return False
 
     # Snapshots and votes.
@@ -371,6 +384,13 @@ class Steps:
             self._secure_last_save()
         return exits
 
+    def _finalize_saves(self, call: Call) -> Any:
+        # At a change of the batch size, Megatron 0.21 saves and exits before the next step. This
+        # call is the first sign of that exit, and ends the process that a retry would write with.
+        if self._is_between_steps and call.arguments.get("terminate"):
+            self._secure_last_save()
+        return call()
+
     def _train(self, call: Call) -> Any:
         result = call()
         # After a snapshot of the job's last step, no step has begun.
@@ -386,9 +406,11 @@ class Steps:
         self._is_retrying = True
         if self._saves.unfinalized:
             self._finalize()
+        # The agents can write this step's snapshot if the ranks give up, or are stopped.
         if self._snapshot_step < self._done:
-            # The agents can write this snapshot if the ranks give up, or are stopped.
             self.commit_now()
+        else:
+            self.commit_pending()
         self._saves.retry(self._done, self._loop.save)
         self._is_retrying = False
 

@@ -18,9 +18,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
+import yaml
+
 from everstep.elastic.checkpoint.megatron_tracker import (
     BACKENDS,
     METADATA,
+    OWN_TRAIN_STATE,
+    RUN_CONFIG,
     TRACKER,
     TRAIN_STATE,
     latest_iteration,
@@ -147,6 +151,7 @@ def verify(stored: Stored, in_full: Callable[[Path], bool] = lambda _: True) -> 
     if not folder.is_dir():
         return Verdict([f"{folder}: missing, although {TRACKER} names it"], "")
     damages, intact = _of_manifest(folder, in_full)
+    damages += _of_settings(folder)
     for path in sorted({*folder.glob("*.pt"), *folder.glob("mp_rank_*/*.pt")} - intact):
         problems = _of_file(path, path.parent == folder or in_full(path))
         damages += [f"{path}: {problem}" for problem in problems]
@@ -162,6 +167,13 @@ def verify(stored: Stored, in_full: Callable[[Path], bool] = lambda _: True) -> 
     else:
         checked = f"tensors and objects by CRC-32; {METADATA} has no checksum"
     return Verdict(list(dict.fromkeys(damages)), checked)
+
+
+def looks_whole(folder: Path) -> bool:
+    """Return whether no file shows that a checkpoint's save was cut short. Raises OSError."""
+    if (folder / OWN_TRAIN_STATE).exists() and not (folder / RUN_CONFIG).exists():
+        return False
+    return not verify(stored_at(folder), lambda _: False).damages
 
 
 def _snapshots(save: Path) -> list[Stored]:
@@ -194,6 +206,20 @@ def _of_manifest(folder: Path, in_full: Callable[[Path], bool]) -> tuple[list[st
             else:
                 damages.append(f"{path}: its SHA-256 does not match {MANIFEST}")
     return damages, intact
+
+
+def _of_settings(folder: Path) -> Iterator[str]:
+    """Yield a problem for each of a checkpoint's text files that holds no mapping."""
+    for path in folder / BACKENDS, folder / RUN_CONFIG:
+        try:
+            # This also parses JSON, and constructs no objects.
+            parsed = yaml.compose(path.read_bytes(), yaml.SafeLoader)
+        except FileNotFoundError:
+            continue
+        except yaml.YAMLError:
+            parsed = None
+        if not isinstance(parsed, yaml.MappingNode):
+            yield f"{path}: truncated or damaged"
 
 
 def _of_shards(folder: Path, intact: set[Path], in_full: Callable[[Path], bool]) -> Iterator[str]:

@@ -64,4 +64,4 @@ def test_a_job_survives_saves_that_fail_on_one_rank(tmp_path):
         script=SCRIPT,
         transformer_engine=True,
     )
-    check_saves(job, failed=[1, 2, 3, 4, 6], saved=[5, 6])
+    check_saves(job, failed=[1, 2, 3, 4, 6], saved=[5, 6], untracked=[4])

@@ -59,6 +59,21 @@ def test_a_rollback_moves_the_checkpoint_with_corrupt_weights_aside(tmp_path):
 
 
 @pytest.mark.chaos
+def test_ckpt_step_moves_newer_checkpoints_only_to_train_and_keeps_its_own(tmp_path):
+    saved = tmp_path / "saved"
+
+    def run(name, flags):
+        job = run_job(tmp_path / name, *FLAGS, f"--save {saved} --load {saved}", flags, gpus=1)
+        assert job.run.summary["outcome"] in ("saved", "completed"), job.run.output
+        return iterations(saved), latest_iteration(saved), iterations(saved / SKIPPED)
+
+    assert run("first", "--exit-interval 4") == ([2, 4], 4, [])
+    assert run("evaluation", "--ckpt-step 2 --skip-train --eval-iters 0") == ([2, 4], 4, [])
+    flags = "--ckpt-step 2 --exit-interval 6 --save-retain-interval 8"
+    assert run("rollback", flags) == ([2, 6], 6, [4])
+
+
+@pytest.mark.chaos
 def test_a_load_that_keeps_failing_halts_the_job_and_loses_nothing(tmp_path):
     run, saved = partial(run_job, tmp_path, *FLAGS, gpus=1), tmp_path / "saved"
     before = losses(run("--exit-interval 4"))

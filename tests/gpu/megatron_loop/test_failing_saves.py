@@ -45,10 +45,10 @@ def iterations(job, event):
     return [each["step"] + 1 for each in job.entries(event)]
 
 
-def check_saves(job, *, failed, saved):
+def check_saves(job, *, failed, saved, untracked=()):
     assert iterations(job, "checkpoint_given_up") == failed, job.run.output
     assert iterations(job, "checkpoint") == saved
-    assert sorted(int(each.name[5:]) for each in job.folder.glob("saved/iter_*")) == saved
+    assert {int(each.name[5:]) for each in job.folder.glob("saved/iter_*")} == {*saved, *untracked}
     assert latest_iteration(job.folder / "saved") == saved[-1]
     assert len(job.entries("plan")) == 1 and not job.entries("failure")
 
@@ -68,7 +68,7 @@ def test_training_continues_in_place_whichever_file_fails_on_one_rank(stock, tmp
         settings=NO_EARLY_RETRY,
         patches=[partial(fail_writes, *failures)],
     )
-    check_saves(job, failed=[1, 2, 3, 4, 6], saved=[5, 6])
+    check_saves(job, failed=[1, 2, 3, 4, 6], saved=[5, 6], untracked=[4])
     assert all("No space left" in each["reason"] for each in job.entries("checkpoint_given_up"))
     assert "Iteration 6 must be saved before the ranks exit" in job.run.output
     check_same_bits(job, stock(*FLAGS, ranks=2))
@@ -120,7 +120,7 @@ def test_the_next_start_saves_a_last_step_that_could_not_be_saved(tmp_path, is_b
 def test_a_recipe_of_bridge_survives_failed_saves(stock, tmp_path):
     patches = [partial(fail_writes, (0, "saved/latest_"), (1, "iter_0+6/.*distcp"))]
     job = run_recipe(tmp_path, settings=NO_EARLY_RETRY, patches=patches)
-    check_saves(job, failed=[3, 6], saved=[6])
+    check_saves(job, failed=[3, 6], saved=[6], untracked=[3])
     check_same_bits(job, stock(ranks=2, **STOCK))
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.test_failing_saves import check_saves, fail_writes
 from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT, samples
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import run_stock
@@ -41,6 +42,13 @@ def test_megatron_saves_and_exits_at_a_change_and_the_same_command_resumes(stock
     assert len(first.entries("failure")) == 1
     job = run_job(tmp_path, RAMP, SAVES, faults=[again(4, "backward", 1)], **options)
     check_same_bits(job, stock(RAMP, ranks=2, **options))
+
+
+@pytest.mark.chaos
+def test_the_save_before_the_exit_at_a_change_is_retried(tmp_path):
+    patches = [partial(fail_writes, (0, "distcp"), (0, "saved/latest_"))]
+    job = run_job(tmp_path, RAMP, SAVES, patches=patches, script=SCRIPT, transformer_engine=True)
+    check_saves(job, failed=[3, 3], saved=[3])
 
 
 @pytest.mark.chaos

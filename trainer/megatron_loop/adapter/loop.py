@@ -29,6 +29,7 @@ PRIVATE = (
     "megatron.training.training:checkpoint_and_decide_exit",
     "megatron.training.training:evaluate",
     "megatron.training.training:load_checkpoint",
+    "megatron.training.training:maybe_finalize_async_save",
     "megatron.training.training:num_floating_point_operations",
     "megatron.training.training:save_checkpoint_and_time",
     "megatron.training.training:setup_model_and_optimizer",

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
 from everstep.elastic.run_files.lines import replace_file
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
@@ -80,12 +81,22 @@ def _write(record: Path, blend: str, launch: str) -> None:
         print(f"WARNING: everstep may not notice if the next phase repeats this blend: {error}")
 
 
+def _read(record: Path) -> list[str]:
+    try:
+        content = retried(record.read_bytes, f"Reading {record}", IN_RANK_SECONDS)
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    except OSError as error:
+        raise StorageUnreadable(str(error)) from error
+    return content.decode(errors="replace").split()
+
+
 def _check(record: Path, blend: str, launch: str, iteration: int) -> None:
     """End the script if the previous phase had the same blend. All ranks must call this."""
     # Only rank 0 is sure to have built the data sets.
     matches = [False, False]
-    if dist.get_rank() == 0 and record.exists():
-        recorded = record.read_text(encoding="utf-8", errors="replace").split()
+    if dist.get_rank() == 0:
+        recorded = _read(record)
         matches = [blend in recorded, launch in recorded]
     dist.broadcast(shared := torch.tensor(matches, dtype=torch.int, device="cuda"), src=0)
     is_same_blend, is_same_launch = shared.tolist()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
@@ -38,7 +39,8 @@ class SaveErrors:
 
     All ranks call `failed` with the save's step and with the error that they saw, if any. The step
     is None if the loss is not a regular checkpoint, but a non-persistent one or the progress log.
-    The context `writing` is entered for each part of a save that blocks training.
+    The context `writing` is entered for each part of a save that blocks training. No save deletes
+    the checkpoint of the iteration `retained`.
     """
 
     def __init__(
@@ -46,10 +48,12 @@ class SaveErrors:
         agree: Agree,
         failed: Callable[[int | None, str | None], None],
         writing: Callable[[], AbstractContextManager[None]],
+        retained: int | None,
     ) -> None:
         from megatron.core.dist_checkpointing.strategies import fully_parallel
 
         self._agree, self._failed, self._writing = agree, failed, writing
+        self._trackers = partial(atomic_trackers, retained)
         self._write: JointWrite | None = None
         self._step: int | None = None
         self._is_loops_save = self._is_scheduled = False
@@ -81,7 +85,7 @@ class SaveErrors:
         self._step = self._library.iteration(call) - 1 if is_regular else None
         self._is_scheduled = False
         # An asynchronous save writes no tracker yet, and pickles `open` for its writer process.
-        with nullcontext() if self._library.arguments().async_save else atomic_trackers():
+        with nullcontext() if self._library.arguments().async_save else self._trackers():
             # Bridge exports weights after it has scheduled a save, which may still succeed.
             is_written = self._attempt(call, lambda: None if self._is_scheduled else self._step)
         if not is_written:
@@ -97,7 +101,7 @@ class SaveErrors:
         parts = list(request.finalize_fns)
 
         def finalize() -> None:
-            with atomic_trackers():
+            with self._trackers():
                 self._attempt(lambda: [part() for part in parts], lambda: step)
 
         request.finalize_fns[:] = [finalize]

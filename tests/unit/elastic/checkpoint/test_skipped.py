@@ -61,3 +61,15 @@ def test_an_empty_tracker_is_written_again(tmp_path, names):
         os.truncate(tmp_path / name, 0)
     mend_tracker(tmp_path, 10)
     assert (tmp_path / TRACKER).read_text() == "10" and zipfile.is_zipfile(tmp_path / TRAIN_STATE)
+
+
+def test_the_base_of_a_fine_tuning_run_stays(tmp_path):
+    save(tmp_path, 1000, 10, 20)
+    set_aside(tmp_path, 10)
+    assert (iterations(tmp_path), latest_iteration(tmp_path)) == ([10, 1000], 10)
+
+
+def test_the_progress_of_a_frozen_model_is_rewound(tmp_path):
+    point_tracker_at(tmp_path, 20)
+    set_aside(tmp_path, 10)
+    assert latest_iteration(tmp_path) == 10

@@ -5,6 +5,7 @@ The script's flags are given as the launcher has read them, so Megatron is not n
 
 import json
 import os
+import shutil
 import zipfile
 from dataclasses import replace
 from pathlib import Path
@@ -36,6 +37,8 @@ from everstep.trainer.launch.megatron_job import Flags, job_settings
 from everstep.trainer.launch.prepare import Existing, Role, RunRefused, newest_saved, prepare
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script import snapshot
+
+WHOLE = Path(__file__).parents[3] / "released/1b928f8/megatron_loop/saved/iter_0000004"
 
 
 class Job:
@@ -337,8 +340,19 @@ def test_a_run_whose_tracker_is_lost_resumes_from_its_newest_checkpoint(job, los
     assert job.start() == job.start(folder=job.save) == (20, True)
 
 
+@pytest.mark.parametrize("unwritten", ["*", "*metadata*", "metadata.json"])
+def test_a_job_whose_first_save_was_cut_short_starts_again(job, unwritten):
+    ignore = shutil.ignore_patterns(unwritten, "run_config.yaml", "train_state.pt")
+    shutil.copytree(WHOLE, job.save / WHOLE.name, ignore=ignore)
+    assert job.start(folder=job.save) == (0, False), "with a fresh run directory"
+    job.controlled()
+    assert job.start(folder=job.save) == (0, False), "with its own"
+    job.has_snapshot(SnapshotId(1, 3))
+    assert job.start(folder=job.save) == (4, False), "from the snapshot that it was converting"
+
+
 def test_a_new_run_refuses_a_save_with_checkpoints_but_no_tracker(job):
-    (job.save / "iter_0000030").mkdir(parents=True)
+    shutil.copytree(WHOLE, job.save / "iter_0000030")
     with pytest.raises(RunRefused, match=f"iteration 30, but no {TRACKER}"):
         job.prepare(folder=job.save)
 

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from contextlib import contextmanager
-from unittest.mock import Mock, patch
+from unittest.mock import MagicMock, Mock, patch
 
 import pytest
 import torch
@@ -77,9 +77,17 @@ def test_a_tracker_keeps_its_content_if_it_cannot_be_written(tmp_path, name, wri
         with pytest.raises(OSError, match="too large"), no_room():
             write(source, tracker)
         assert tracker.read_text() == "4"
-        write(source, tracker)
-    assert tracker.read_text() == "8"
+        with patch.object(os, "fsync") as fsync:
+            write(source, tracker)
+    assert tracker.read_text() == "8" and fsync.called
     assert set(tmp_path.iterdir()) == {tracker, source}
+
+
+@pytest.mark.parametrize(("retained", "seen"), [(None, "4"), (2, "4"), (4, "0")])
+def test_megatrons_retention_does_not_see_the_retained_iteration(tmp_path, retained, seen):
+    (tmp_path / TRACKER).write_text("4")
+    with atomic_trackers(retained), open(tmp_path / TRACKER) as file:  # noqa: PTH123
+        assert file.read() == seen
 
 
 def write_checkpoint(location):
@@ -111,6 +119,40 @@ def test_a_checkpoint_from_before_the_failed_save_is_kept(tmp_path):
     (folder := SaveFolder(str(tmp_path))).save_begins(3)
     folder.save_failed(3)
     assert path.exists()
+
+
+@pytest.fixture
+def only_rank(tmp_path, monkeypatch):
+    """The saves of a job with one rank, which has written all of iteration 4 but the tracker."""
+    monkeypatch.setattr(saves, "SaveErrors", Mock())
+    monkeypatch.setattr(saves, "FIRST_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(saves.library.Library, "is_saving", lambda _: False)
+    monkeypatch.setattr(saves.Saves, "_agree", staticmethod(frozenset))
+    assignment = Mock(rank=0, **{"spec.clock.now.return_value": 0})
+    assignment.config.checkpoint = Mock(location=str(tmp_path), timeout_seconds=60)
+    (own := saves.Saves(assignment, Mock(), MagicMock(), Mock())).begin(3)
+    (folder := tmp_path / "iter_0000004/mp_rank_00").mkdir(parents=True)
+    torch.save({}, folder / "model_optim_rng.pt")
+    return own
+
+
+def test_an_error_after_the_tracker_was_written_does_not_fail_the_save(only_rank, tmp_path):
+    (tmp_path / TRACKER).write_text("4")
+    only_rank._record_failure(3, "ConnectionError: wandb")
+    assert not only_rank.has_failed(3) and only_rank.unfinalized == [3]
+    only_rank.begin(3)
+    only_rank._record_failure(3, storage_error(FULL))
+    assert only_rank.has_failed(3), "that tracker says nothing about a second save"
+
+
+def test_if_only_the_tracker_fails_the_checkpoint_is_kept_and_not_rewritten(only_rank, tmp_path):
+    (source := tmp_path / "source").write_text("4")
+    with pytest.raises(OSError, match="too large") as raised, atomic_trackers(), no_room():
+        write_text(source, tmp_path / TRACKER)
+    only_rank._record_failure(3, storage_error(raised.value))
+    assert only_rank.has_failed(3) and (tmp_path / "iter_0000004").exists()
+    only_rank.retry(3, Mock(side_effect=AssertionError))
+    assert (tmp_path / TRACKER).read_text() == "4" and only_rank.unfinalized == [3]
 
 
 def test_a_checkpoint_is_reported_and_the_rank_leaves_while_storage_stalls(monkeypatch):

@@ -12,6 +12,7 @@ import torch.distributed.checkpoint as dcp
 from failing_storage import failing_reads, io_error
 
 from everstep.elastic.checkpoint.retries import StorageUnreadable
+from everstep.trainer.megatron_loop.adapter import phases
 from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.load_errors import diagnosed
 
@@ -86,3 +87,40 @@ def test_a_truncated_file_of_the_torch_format_is_damage(tmp_path):
     truncate(path)
     with pytest.raises(CheckpointUnusable, match="truncated"), diagnosed(path.parents[1]):
         torch.load(path)
+
+
+@pytest.mark.parametrize("name", ["metadata.json", "run_config.yaml"])
+@pytest.mark.parametrize("content", [b"", b'{"sharded', bytes(8)])
+def test_a_spoiled_text_file_is_damage(folder, name, content):
+    (folder / name).write_bytes(content)
+    with pytest.raises(CheckpointUnusable, match=name), diagnosed(folder):
+        sys.exit()
+
+
+@pytest.mark.parametrize(
+    "name", ["mp_rank_00/distrib_optim.pt", "mp_rank_01/model_optim_rng.pt", "train_state.pt"]
+)
+def test_a_missing_file_is_damage_only_if_an_older_checkpoint_has_it(tmp_path, name):
+    def write(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        torch.save({}, path)
+
+    older, newer = tmp_path / "iter_0000002", tmp_path / "iter_0000004"
+    for each in older, newer:
+        write(each / "mp_rank_00/model_optim_rng.pt")
+    with pytest.raises(FileNotFoundError), diagnosed(newer):
+        torch.load(newer / name)
+    write(older / name)
+    with pytest.raises(CheckpointUnusable, match=f"{name}: missing"), diagnosed(newer):
+        torch.load(newer / name)
+
+
+def test_reading_the_previous_blend_is_retried(tmp_path, monkeypatch):
+    record = tmp_path / "blend"
+    assert phases._read(record) == []
+    record.write_text("web launch")
+    with failing_reads("blend", 1):
+        assert phases._read(record) == ["web", "launch"]
+    monkeypatch.setattr(phases, "IN_RANK_SECONDS", 0)
+    with failing_reads("blend"), pytest.raises(StorageUnreadable):
+        phases._read(record)
