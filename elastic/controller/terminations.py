@@ -86,9 +86,19 @@ class Terminations:
         if now < self._alive_at + ALIVE_SECONDS:
             return []
         self._alive_at = now
+        if self._loads_only_copy(plan):
+            # The agents save on their own, while the new ranks try to load it in time.
+            return []
         is_urgent = self._is_critical or (job.ending is not None and job.ending.is_urgent)
         # Agents must not lose their notice period waiting for one that is slow to report.
         return [] if is_urgent and self._awaits_reports() else [Send(LeaderAlive())]
+
+    def _loads_only_copy(self, plan: Plan) -> bool:
+        """Return whether the ranks need an unsaved snapshot that leaves with the draining nodes."""
+        if plan.snapshots is None or self._job.is_announced or self._job.ran == plan.generation:
+            return False
+        is_leaving = self.hold_all_copies(plan.snapshots.holders)
+        return is_leaving and not self._states.is_saved(State(plan.resume_step - 1))
 
     def _is_ending(self) -> bool:
         """Return whether the job is already ending in a way that needs no faster save."""
@@ -107,7 +117,7 @@ class Terminations:
     def _needs_them(self, plan: Plan, now: float) -> bool:
         """Return whether the draining nodes take the snapshot, or needed GPUs, with them."""
         job, snapshots = self._job, plan.snapshots
-        if snapshots is None or self.nodes.isdisjoint(snapshots.servers):
+        if snapshots is None or self.nodes.isdisjoint(m.device.node for _, m in plan.placement):
             return False
         nodes = {member.device.node for _, member in plan.whole_placement}
         holders = [(node, snapshots.buddies.get(node, node)) for node in nodes]

@@ -59,11 +59,14 @@ class MegatronOracle(Oracle):
         self._sound_before: int | None = None
         self._given_up: set[str] = set()
         self._addresses: dict[tuple[int, int], str] = {}
+        self._stopped_for_drains: set[int] = set()
         self._dismissed: set[str] = set()
         self._last_state: Shard | None = None
 
     def observe(self, process: Process, change: SimChange, before: Any) -> None:
         if isinstance(change.value, Quiesce) and " leaving: " in change.value.reason:
+            self._stopped_for_drains.add(max(self.plans))
+            self._clock.check(len(self._stopped_for_drains) <= 8, "a drain stops every new plan")
             # A job that cannot spare its draining nodes stops at once, to save.
             self.avoidance.is_calm = False
         super().observe(process, change, before)
