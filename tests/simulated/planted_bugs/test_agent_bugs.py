@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from random_faults import Kind, SimFault
 from sim_agent import SimProcesses
 from sim_worker import SimWorker
 from violations import first_violation
@@ -26,8 +27,16 @@ Node = tuple[World, int]
 def test_a_fence_that_also_kills_those_who_answered_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    def with_unnoticed_hang(seed: int) -> World:
+        world = World(seed)
+        world.injector._faults = [SimFault("computing", 2, Kind.HANG, 1, 0.0, 60.0)]
+        world.injector._fence_if_hung = lambda _: None
+        return world
+
+    for seed in range(8):
+        with_unnoticed_hang(seed).run()
     monkeypatch.setattr(AgentMachine, "_has_answered", lambda machine, member: False)
-    assert "is fenced, but works" in first_violation(since=1485)[0]
+    assert "is fenced, but works" in first_violation(seeds=8, world=with_unnoticed_hang)[0]
 
 
 def test_a_failure_that_is_reported_before_its_process_is_dead_is_found(
@@ -85,7 +94,7 @@ def test_an_agent_that_adopts_its_old_workers_again_is_found(
 def test_an_agent_that_leaves_before_it_handed_over_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(AgentMachine, "_drain", lambda machine: machine._end(Departure.DRAINED))
+    monkeypatch.setattr(AgentMachine, "_drain", lambda machine, _: machine._end(Departure.DRAINED))
     assert first_violation()[0].startswith("a drain alone")
 
 

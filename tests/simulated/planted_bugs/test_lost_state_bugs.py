@@ -1,9 +1,13 @@
 """Planted bugs that throw trained state away, or repeat a failure. Runs with outages find each."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 from msgspec import structs
+from outage_faults import OutageInjector as Faults
 from outage_run import OutageRun
+from repeated_errors import CrashingScript
+from sim_save import Outage
 from violations import first_violation
 
 from everstep.elastic.agent.agent import Agent
@@ -21,8 +25,28 @@ from everstep.elastic.leader.term import Term
 from everstep.trainer.launch import megatron_job
 
 
-def violation(since=0):
-    return first_violation(since, seeds=250, world=OutageRun)[0]
+def violation():
+    return first_violation(seeds=250, world=OutageRun)[0]
+
+
+def violation_with(monkeypatch, *faults, script=""):
+    """Find a rare bug sooner, in runs whose bursts are all these faults. Then take the bug out,
+    since no other test shows that such a run passes without it."""
+    seeds = []
+
+    def run_of(seed):
+        seeds.append(seed)
+        return OutageRun(seed)
+
+    with (
+        patch.object(Faults, "_burst", lambda injector: [fault(injector) for fault in faults]),
+        patch.object(Faults, "_hinder", lambda _: None),
+        patch.object(CrashingScript, "TROUBLES", (script,)),
+    ):
+        found = first_violation(seeds=250, world=run_of)[0]
+        monkeypatch.undo()
+        OutageRun(seeds[-1]).run()
+    return found
 
 
 # Slow is not dead.
@@ -56,7 +80,9 @@ def test_a_job_that_does_not_wait_for_nodes_to_rejoin_is_found(monkeypatch):
 def test_a_leader_that_knows_only_reported_checkpoints_is_found(monkeypatch):
     read = SaveLocation._read
     monkeypatch.setattr(SaveLocation, "_read", lambda save: replace(read(save), checkpoints=()))
-    assert "was intact in a checkpoint" in violation()
+    assert "was intact in a checkpoint" in violation_with(
+        monkeypatch, Faults._slow_agents, Faults._evict
+    )
 
 
 # Unreadable is not damaged.
@@ -74,7 +100,8 @@ def test_a_read_error_that_counts_as_damage_is_found(monkeypatch):
 
 def test_a_return_to_the_initial_weights_is_found(monkeypatch):
     monkeypatch.setattr(Tiers, "has_saved", False)
-    assert "a run that has saved starts anew" in violation()
+    found = violation_with(monkeypatch, Faults._damage_checkpoint, Faults._lose_nodes)
+    assert "a run that has saved starts anew" in found
 
 
 # Every ending saves.
@@ -82,7 +109,7 @@ def test_a_return_to_the_initial_weights_is_found(monkeypatch):
 
 def test_a_job_that_trains_on_through_its_notice_is_found(monkeypatch):
     monkeypatch.setattr(Terminations, "nodes", frozenset())
-    assert "on living nodes" in violation()
+    assert "on living nodes" in violation_with(monkeypatch, Faults._uninstall)
 
 
 def test_agents_that_save_only_when_a_leader_asks_are_found(monkeypatch):
@@ -94,13 +121,20 @@ def test_agents_that_save_only_when_a_leader_asks_are_found(monkeypatch):
 
 
 def test_agents_that_rely_on_a_slow_writer_are_found(monkeypatch):
+    def slow_writer(injector):
+        first = injector._world.agents[0].process
+        injector._due = [("writing", 1, lambda: injector._slow(first, 60.0))]
+
     monkeypatch.setattr(SnapshotKeeper, "_write_backups", lambda *_: None)
-    assert "on living nodes" in violation()
+    assert "on living nodes" in violation_with(monkeypatch, slow_writer, Faults._cancel)
 
 
 def test_a_snapshot_write_that_is_not_retried_is_found(monkeypatch):
+    def full_disk(injector):
+        injector._world.save.fail(Outage.FULL, 200.0)
+
     monkeypatch.setattr(SnapshotWrites, "will_retry", lambda *_: False)
-    assert "on living nodes" in violation()
+    assert "on living nodes" in violation_with(monkeypatch, full_disk, script="even to save")
 
 
 # Errors that repeat.
@@ -118,4 +152,9 @@ def test_a_crash_that_is_retried_for_ever_is_found(monkeypatch):
 
 def test_a_gpu_that_is_blamed_for_the_script_is_found(monkeypatch):
     monkeypatch.setattr(Attempts, "is_excused", lambda *_: False)
-    assert "is quarantined for an error of the script" in violation()
+    monkeypatch.setattr(Attempts, "close", lambda *_: [])
+    # A quarantine takes three crashes, and the third would be found first.
+    monkeypatch.setattr(CrashingScript, "reported", lambda *_: None)
+    assert "is quarantined for an error of the script" in violation_with(
+        monkeypatch, script="crash"
+    )
