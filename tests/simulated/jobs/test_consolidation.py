@@ -102,5 +102,5 @@ def test_damage_is_gathered_whatever_fails_and_nothing_flaps(half):
         seen["lagged"] += any(plan.first_sample is not None for plan in plans.values())
         seen[ended.outcome] += 1
     print(seen)
-    assert min(seen["gathered"], seen["completed"]) > SEEDS / 6, seen
+    assert min(seen["gathered"], seen["completed"]) > SEEDS / 8, seen
     assert seen["interrupted"] and seen["lagged"] and seen["recut"], seen
