@@ -61,7 +61,8 @@ def full_journal(cluster, rng):
 
 
 def full_disk(cluster, rng):
-    args = {"seconds": rng.randint(5, 15), "pattern": rng.choice(["*", "*.distcp"])}
+    # A fault with a duration could be over before a slow save opens its first file.
+    args = {"count": rng.randint(1, 3), "pattern": rng.choice(["*", "*.distcp"])}
     cluster.inject("disk_full", CHECKPOINTS, phase="checkpoint", args=args)
     cluster.entry("checkpoint_given_up")
     saved = len(cluster.news("checkpoint"))
@@ -138,8 +139,8 @@ def vote_without_token(cluster, _rng):
     listeners = {each.pid for each in psutil.net_connections("tcp") if each.laddr.port == port}
     assert listeners & {*cluster.processes()}, "The port is not the job's."
     store = TCPStore("127.0.0.1", port, timeout=timedelta(seconds=60))
-    for step in range(cluster.committed, cluster.committed + 8):
-        store.add(f"everstep/vote {step}/exit", 1)
+    for vote in range(cluster.committed + 8):
+        store.add(f"everstep/vote {vote}/exit", 1)
     _check_undisturbed(cluster, steps=8)
 
 
