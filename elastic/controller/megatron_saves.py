@@ -1,7 +1,7 @@
 """The controller's record of the checkpoints of a job on Megatron's loop. This module is pure.
 
 Megatron writes the checkpoints, and the first rank reports each complete one. The checkpoints
-belong to the user, so the controller neither lists nor removes them. Checkpoints are ordered by
+belong to the user, so the controller never removes any of them. Checkpoints are ordered by
 step alone, because their directory names contain only the iteration, and because a user may have
 trained under plain torchrun between two launches of the job.
 """
