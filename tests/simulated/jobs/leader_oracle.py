@@ -86,7 +86,7 @@ class LeaderOracle(OracleState):
                 self._check_plan(plan)
                 if plan.rolls_back:
                     self._returns[plan.generation] = plan
-                    self.saves.rolled_back(plan)
+                    self.saves.rolled_back(plan, may_forget=self._disk.has_failed)
                 self.plans[plan.generation] = plan
             case Failed():
                 member = Member(value.failure.device, value.failure.incarnation)

@@ -115,11 +115,15 @@ class SavesOracle:
         """The worker that sealed a checkpoint has said so."""
         self._reported.add(checkpoint)
 
-    def rolled_back(self, plan: Plan) -> None:
-        """The job goes back: what was saved of the steps that it takes again is of no use."""
+    def rolled_back(self, plan: Plan, *, may_forget: bool = False) -> None:
+        """The job goes back: what was saved of the steps that it takes again is of no use.
+
+        `may_forget`: a leader may have been lost before it could journal that a checkpoint is
+        damaged. Its successor then tries that one again, and the workers refuse it again.
+        """
         self._returns.append(plan)
         check, checkpoint = self._clock.check, plan.checkpoint
-        if checkpoint is None:
+        if checkpoint is None or (may_forget and (plan.tier, checkpoint) in self._refused):
             return
         known = [checkpoint] if plan.sources else self._location.complete()
         usable = checkpoint in self._usable(known, plan.tier)

@@ -6,7 +6,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 import pytest
-from violations import first_violation
+from random_faults import Kind, SimFault
+from sim_agent import HEALTH
+from violations import first_violation, first_violation_with
 
 from everstep.elastic.agent.progress import PendingProgress
 from everstep.elastic.controller.adoption import Adoption
@@ -59,7 +61,10 @@ def test_a_take_over_that_leaves_the_loss_of_a_node_untold_is_found(
         return [] if found else record_losses(failures, lost, evidence, now)
 
     monkeypatch.setattr(Failures, "record_losses", late)
-    found = first_violation()[0]
+    # The agent's lease ends before the leader's.
+    agent = SimFault("computing", 2, Kind.AGENT_CUT, 1, 0.0, 30.0)
+    leader = SimFault("computing", 2, Kind.LEADER_KILL, 1, HEALTH.lease_seconds - 1.5, 30.0)
+    found = first_violation_with(monkeypatch, agent, leader)
     assert "the journal lacks" in found and "'failure'" in found
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from violations import first_violation
+from random_faults import Kind, SimFault
+from violations import first_violation, first_violation_with
 
 from everstep.elastic.planning import planner
 from everstep.elastic.planning.job_shape import JobShape
@@ -23,7 +24,8 @@ def test_going_back_although_memory_helps_is_found(monkeypatch: pytest.MonkeyPat
         return from_memory(shape, situation)
 
     monkeypatch.setattr(planner, "_plan_from_memory", whole_replicas_alone)
-    assert "rolls back, but all is held" in first_violation()[0]
+    kills = SimFault("computing", 4, Kind.KILL, 3, 0.0, 30.0)
+    assert "rolls back, but all is held" in first_violation_with(monkeypatch, kills)
 
 
 def test_a_successor_whose_counts_do_not_roll_back_is_found(

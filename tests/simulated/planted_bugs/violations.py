@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from clock import Violation
+from random_faults import SimFault
 from world import World
 
 SEEDS = 2000
@@ -20,3 +23,19 @@ def first_violation(since: int = 0, seeds: int = SEEDS, world: type[World] = Wor
             print(f"found by seed {seed}: {str(violation).splitlines()[0]}")
             return str(violation).splitlines()
     raise AssertionError(f"{seeds} seeds did not find it")
+
+
+def first_violation_with(monkeypatch, *faults: SimFault) -> str:
+    """Find a rare bug in runs with only these faults, and check that the run passes without it."""
+    seeds = []
+
+    def world_of(seed: int) -> World:
+        seeds.append(seed)
+        world = World(seed)
+        world.injector._faults = [replace(fault) for fault in faults]
+        return world
+
+    found = first_violation(seeds=100, world=world_of)[0]
+    monkeypatch.undo()
+    world_of(seeds[-1]).run()
+    return found
