@@ -94,13 +94,17 @@ class SnapshotSearch:
         return plan.snapshots.servers.keys() - reported if plan and plan.snapshots else set()
 
     def _may_have_trained_on(self, best: State | None) -> bool:
-        """Return whether absent nodes may have both copies of a shard of an unreported step."""
+        """Return whether absent nodes may have the only copy of a shard of an unreported step."""
         plan, absent = self._job.plan, self._absent()
         if plan is None or plan.snapshots is None or plan.generation == self._accounted_for:
             return False
         is_of_plan = best and best.snapshot and best.snapshot.generation == plan.generation
-        nodes = absent.intersection(member.device.node for _, member in plan.whole_placement)
-        if is_of_plan or absent.isdisjoint(plan.snapshots.buddies.get(n, n) for n in nodes):
+        agents, servers = self._job.members.agents, plan.snapshots.servers
+        # An agent that was restarted has lost its memory, so its empty report proves nothing.
+        witnesses = {n for n in servers.keys() - absent if agents[n].snapshots == servers[n]}
+        nodes = {member.device.node for _, member in plan.whole_placement}
+        pairs = ({node, plan.snapshots.buddies.get(node, node)} for node in nodes)
+        if is_of_plan or not any(pair & absent and not pair & witnesses for pair in pairs):
             self._accounted_for = plan.generation
         return plan.generation != self._accounted_for
 

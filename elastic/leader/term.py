@@ -78,6 +78,7 @@ from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
     ComponentFault,
+    LeaderAlive,
     Quiesce,
     Reported,
     Requested,
@@ -213,6 +214,10 @@ class Term:
         self._recorder.record(self._clock.now(), finish)
 
     async def _work(self) -> Finish:
+        for record in self._agents:
+            if record.ready and self._handled == self._begins_at:
+                # The first leader replays nothing, so it would miss the workers that preceded it.
+                self._recorder.record(self._clock.now(), record)
         begun = self._controller.begin(self._recorder.journaled, self._clock.now())
         finish = await self._perform(begun)
         while finish is None:
@@ -270,7 +275,10 @@ class Term:
             match effect:
                 case Send((Adopt() | PlanChange()) as plan):
                     await store.create(key_of(self._job, plan), encode(plan), guard=guard)
-                case Send(Quiesce() as order):
+                case Send(LeaderAlive()) if self._watched < self._announced:
+                    # Agents must not rely on a leader that would not hear them.
+                    continue
+                case Send((Quiesce() | LeaderAlive()) as order):
                     key = key_of(self._job, order)
                     self._announced = await store.put(key, encode(order), guard=guard)
                 case Send(message):
@@ -299,8 +307,11 @@ class Term:
 
     async def _unregister(self, node: int) -> None:
         """Delete a node's record, unless it has registered again while this leader was slow."""
-        key = agent_key(self._job, node)
-        record = decode(self._job, key, value) if (value := await self._store.get(key)) else None
+        key, asked_at = agent_key(self._job, node), self._monotonic()
+        value = await self._store.get(key)
+        if self._monotonic() - asked_at > OUTAGE_SECONDS:
+            value = await self._store.get(key)
+        record = decode(self._job, key, value) if value else None
         if isinstance(record, AgentRecord) and record.life == self._lives.get(node):
             await self._store.delete(key, guard=self._leadership.guard)
 

@@ -384,3 +384,5 @@ def test_a_candidate_leads_only_once_it_has_read_the_journal(tmp_path, monkeypat
 
     asyncio.run(main())
     assert [each["generation"] for each in journal(tmp_path) if each["event"] == "plan"] == [7, 8]
+    ready = [each["ready"] for each in journal(tmp_path) if each["event"] == "workers_ready"]
+    assert sum(map(len, ready)) == SHAPE.workers, "workers that preceded the leader are missing"

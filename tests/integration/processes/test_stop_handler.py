@@ -19,7 +19,7 @@ def test_the_first_signal_saves_and_the_next_ends_the_job_at_once(saves: bool) -
     for number in (signal.SIGTERM, signal.SIGINT):
         handler(number)
     assert requests == [
-        StopRequested("the launcher received SIGTERM", save=saves),
+        StopRequested("the launcher received SIGTERM", save=saves, is_urgent=True),
         StopRequested("the launcher received SIGINT"),
     ]
     assert ["A second signal ends it immediately" in each for each in said] == [True] * saves

@@ -49,7 +49,7 @@ class MegatronOracle(Oracle):
     def __init__(self, world: MegatronWorld) -> None:
         super().__init__(world.clock, world.disk, world.shape, world.location, NO_SAVES)
         # It knows everstep's own checkpoints only.
-        self.saves.rolled_back = lambda plan: None
+        self.saves.rolled_back = lambda plan, **_more: None
         self.avoidance.planned = lambda *_: None
         self.is_stopped = False
         self._world = world
@@ -120,6 +120,9 @@ class MegatronOracle(Oracle):
 
     def overwrites(self, memory: SimMemory, slot: SlotId) -> None:
         """A writer is about to use a slot again."""
+        if memory.node not in self.plans[max(self.plans)].snapshots.servers:
+            # A dropped node may still count a vote of its old plan, which `commits` ignores.
+            return
         held = memory.shards._held.get(slot)
         is_committed = held is not None and held.snapshot == self._snapshot
         self._clock.check(not is_committed, "the committed snapshot is overwritten in %s", slot)
