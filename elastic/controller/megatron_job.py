@@ -419,7 +419,7 @@ class MegatronJob(Job):
         if (waits := self.search.wait(now)) is not None:
             if not self.search.is_blind(now):
                 return result + waits
-            self._end.begin("halted", f"--save cannot be read: {self.saves.location_fails}")
+            self._end.begin("halted", self.saves.location_fails)
             return result + self._end.finish(None)
         state = self._states.to_load()
         if isinstance(state, NoPlan):

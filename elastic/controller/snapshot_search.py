@@ -37,7 +37,7 @@ class SnapshotSearch:
         self._rules = rules_of(job.shape)
         self._on_disk = SnapshotsFound()
         self._looked_for: object = None
-        self._looked_at = -math.inf
+        self._looked_at, self._looked_after = -math.inf, 0.0
         self._is_looking = False
         self._noted_in, self._noted_after = 0, 0.0
         self._accounted_for = 0
@@ -52,7 +52,8 @@ class SnapshotSearch:
     def is_blind(self, now: float) -> bool:
         """Return whether the disk has been unreadable for checkpoint.timeout_seconds."""
         seconds = self._job.checkpoint_settings.timeout_seconds
-        return self._is_looking and now >= self._looked_at + seconds
+        # This clock stops while the store or the leader holds up the look.
+        return self._is_looking and self._job.quiescence.waited(now) >= self._looked_after + seconds
 
     def wait(self, now: float) -> list[Effect] | None:
         """Continue the search, or return None if no newer snapshot can be expected."""
@@ -142,6 +143,7 @@ class SnapshotSearch:
 
     def _look(self, now: float) -> list[Effect]:
         self._looked_for, self._looked_at, self._is_looking = self._circumstances(), now, True
+        self._looked_after = self._job.quiescence.waited(now)
         return [FindSnapshots()]
 
     def _with_disk(self) -> State | None:
