@@ -108,7 +108,10 @@ def test_a_stored_job_begins_again_with_the_weights_that_it_had(store: str, tmp_
     folder, run = Path(shutil.copytree(HERE / "34fa3e2", tmp_path / "release")), "runs/dense"
     steps = folder / run / "steps.jsonl"
     then = [*map(json.loads, steps.read_text().splitlines())]
+    # Only a run that has never saved starts again from its initial weights.
     shutil.rmtree(folder / run / "checkpoints")
+    entries = (journal := folder / run / "journal.jsonl").read_text().splitlines(keepends=True)
+    journal.write_text("".join(e for e in entries if json.loads(e)["event"] != "checkpoint"))
     settings = "--set", "train.steps=9", "--set", f"store.kind={store}"
     everstep(folder, "run", "dense.yaml", "--run-dir", run, *settings)
     now = [*map(json.loads, steps.read_text().splitlines())][:-1]
