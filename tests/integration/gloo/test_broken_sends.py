@@ -9,7 +9,7 @@ import torch.distributed as dist
 from test_acked_exchange import connect
 
 from everstep.ntp.comm.process_groups import is_connection_error
-from everstep.ntp.layout.atoms import Box
+from everstep.ntp.layout.guest_routes import Box
 from everstep.ntp.model.local_shards import StateBlock
 from everstep.ntp.reshard.chunks import TransferLimits
 from everstep.ntp.reshard.run import BoxMove, reshard
