@@ -150,7 +150,7 @@ conda-test: conda-install bridge-install $(OLDEST)/.version-$(OLDEST_MEGATRON) $
 		tests/e2e/scripts/test_megatron_lm_loop.py \
 		tests/released/test_released_megatron_lm.py tests/integration/gloo/test_models.py \
 		tests/integration/gloo/test_models_beside_megatron.py -k 'megatron_lm or beside or regains or uneven_shards or fast_paths'
-	$(CONDA_PYTEST) tests/unit/ntp/sync tests/unit/trainer/step/test_optim.py tests/unit/ntp/model/test_rotary.py
+	$(CONDA_PYTEST) tests/unit/ntp/sync tests/unit/trainer/own_loop/step/test_optim.py tests/unit/ntp/model/test_rotary.py
 	$(CONDA_PYTEST) tests/gpu/transformer_engine tests/gpu/stock_megatron tests/gpu/megatron_loop
 	$(OLDEST_PYTEST) -m 'chaos or not chaos' tests/gpu/megatron_loop/test_any_version.py \
 		tests/gpu/megatron_loop/test_muon.py::test_layer_wise_muon_with_qk_clip_ends_on_the_same_bits

@@ -29,7 +29,7 @@ from rich.table import Table
 from benchmarks.lib import megatron_losses
 from benchmarks.lib.common import DEMO_CONFIG, progress, run_everstep, run_main, scratch_folder
 from benchmarks.lib.pipeline_events import played
-from everstep.elastic.planning.forecast import Plans, plans_after
+from everstep.elastic.planning.own_loop.forecast import Plans, plans_after
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.atoms import KV_GROUP, MLP_COLUMN, QUERY_HEAD
 from everstep.ntp.layout.geometry import ReplicaLayout

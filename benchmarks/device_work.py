@@ -26,10 +26,10 @@ from everstep.ntp.layout import micro_batches
 from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.model import windows
 from everstep.ntp.model.attention import CausalAttention
-from everstep.trainer.checkpoint.chunk_digest import chunk_digest, chunk_keys
 from everstep.trainer.model.provider import definition_of
-from everstep.trainer.step.initial_weights import initialize
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.checkpoint.chunk_digest import chunk_digest, chunk_keys
+from everstep.trainer.own_loop.step.initial_weights import initialize
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 SHAPE = ModelShape(28, 3072, 24, 8, 128, 8192, 32_000, gated=True, bias=False, tied=False)
 TARGET_SECONDS = 20

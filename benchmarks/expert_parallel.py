@@ -12,10 +12,10 @@ import time
 from pathlib import Path
 from statistics import median
 
-from everstep.elastic.planning import ep_group_pace
-from everstep.elastic.planning.forecast import Forecast, forecast, stopped
 from everstep.elastic.planning.job_shape import preferred_devices
-from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.own_loop import ep_group_pace
+from everstep.elastic.planning.own_loop.forecast import Forecast, forecast, stopped
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.protocol.expert_moves import expert_moves
 from everstep.elastic.protocol.plan import Plan
 from everstep.trainer.config.file import load

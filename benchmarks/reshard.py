@@ -58,7 +58,7 @@ from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, w
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
 from everstep.ntp.reshard.chunks import MIB, TransferLimits
 from everstep.ntp.reshard.plan import ReshardPlan
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 TP_BASE, REPLICAS = 2, 2
 WIDE = 8

@@ -40,8 +40,8 @@ from everstep.elastic.run_files.lines import read_summary
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.config.file import load
 from everstep.trainer.model.metadata import model_metadata
-from everstep.trainer.rerun.state_digest import Compared, state_digest
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.rerun.state_digest import Compared, state_digest
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 TWO_WORKERS = (
     *SHAPE,

@@ -12,7 +12,7 @@ from typing import Any
 from benchmarks.gpu_check import aborts, watched
 from benchmarks.gpu_check.session import Row, Session, is_emulated, measured, needs, promise
 from benchmarks.lib.common import DEMO_CONFIG, BenchmarkError, EverstepRun, run_everstep
-from everstep.elastic.planning.forecast import Forecast, forecast
+from everstep.elastic.planning.own_loop.forecast import Forecast, forecast
 from everstep.elastic.run_files.speed import speed_of
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape

@@ -28,12 +28,12 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
-from everstep.trainer.rerun.runtime import MOST_TOLERANCE
-from everstep.trainer.step.device import take_device
-from everstep.trainer.step.initial_weights import initialize
-from everstep.trainer.step.layout_switch import model_numerics
-from everstep.trainer.step.optim import Optimizer, adam_settings
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.rerun.runtime import MOST_TOLERANCE
+from everstep.trainer.own_loop.step.device import take_device
+from everstep.trainer.own_loop.step.initial_weights import initialize
+from everstep.trainer.own_loop.step.layout_switch import model_numerics
+from everstep.trainer.own_loop.step.optim import Optimizer, adam_settings
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 ACTIVE = (0, 1, 3)
 MODEL = (

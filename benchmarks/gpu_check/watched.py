@@ -19,7 +19,7 @@ from everstep.elastic.agent.processes import WorkerSpec
 from everstep.trainer.cli import main as commands
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.launch import run_spec
-from everstep.trainer.step.worker_entry import worker_main
+from everstep.trainer.own_loop.step.worker_entry import worker_main
 
 ROUND = 6
 """Number of steps in which a worker is lost and returns. The last step waits for that worker."""
@@ -36,7 +36,7 @@ def main() -> None:
 
 
 def _worker(connection: Connection, spec: WorkerSpec) -> None:
-    from everstep.trainer.step.loop import StepLoop
+    from everstep.trainer.own_loop.step.loop import StepLoop
 
     workers = Payload.model_validate_json(spec.payload).config.parallel.devices
     take_step = StepLoop._step

@@ -14,7 +14,7 @@ from rich.table import Table
 
 from benchmarks.lib.common import progress
 from everstep.elastic.planning.job_shape import preferred_devices
-from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss
+from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron_job import Flags, job_settings

@@ -14,11 +14,11 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.checkpoint.chunk_file import StateChunk
-from everstep.trainer.checkpoint.saved_job import SavedJob, SlotState
-from everstep.trainer.checkpoint.saver import Saver
-from everstep.trainer.checkpoint.writer import Writer
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.own_loop.checkpoint.saved_job import SavedJob, SlotState
+from everstep.trainer.own_loop.checkpoint.saver import Saver
+from everstep.trainer.own_loop.checkpoint.writer import Writer
+from everstep.trainer.weights.chunk_file import StateChunk
 
 WRITER_SECONDS = 60.0
 """Time limit for replacing a writer process."""

@@ -43,7 +43,7 @@ def rank_server(logs: Path) -> Iterator[ForkServer]:
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     logs.mkdir(parents=True, exist_ok=True)
     with closing(
-        ForkServer(("everstep.trainer.step.preload",), logs / "fork_server.log")
+        ForkServer(("everstep.trainer.own_loop.step.preload",), logs / "fork_server.log")
     ) as server:
         yield server
 

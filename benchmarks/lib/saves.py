@@ -26,13 +26,13 @@ from benchmarks.lib.ways_to_save import EVERSTEP, OTHERS, Everstep, Way
 from everstep.elastic.checkpoint.folder import Checkpoint, read_manifest
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.ntp.layout.geometry import full_layout
-from everstep.trainer.checkpoint.chunk_file import held_chunks, read_chunks
-from everstep.trainer.checkpoint.saved_job import SlotState
-from everstep.trainer.checkpoint.staging import new_memory
-from everstep.trainer.checkpoint.writer import Writer
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.metadata import model_metadata
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.checkpoint.saved_job import SlotState
+from everstep.trainer.own_loop.checkpoint.staging import new_memory
+from everstep.trainer.own_loop.checkpoint.writer import Writer
+from everstep.trainer.own_loop.step.shard_state import ShardState
+from everstep.trainer.weights.chunk_file import held_chunks, read_chunks
 
 STEP_SECONDS = 0.25
 """Duration of a step's forward and backward passes. They run on a GPU, and need no CPU."""
@@ -138,7 +138,7 @@ def _update(state: ShardState) -> None:
 
 
 def _restore(state: ShardState, folder: Path) -> None:
-    """Read the slot's whole state, as `trainer.step.restoring` does, and check it."""
+    """Read the slot's whole state, as `trainer.own_loop.step.restoring` does, and check it."""
     expected = [flat.clone() for flat in state.persistent]
     for flat in state.persistent:
         flat.zero_()

@@ -22,7 +22,7 @@ from everstep.elastic.agent.spawn import ForkServer
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.config.file import load
 from everstep.trainer.model.metadata import model_metadata
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 LIMIT_SECONDS = 120.0
 """Time limit for one run of a system."""

@@ -32,11 +32,11 @@ from benchmarks.lib.rank_saver import WRITER_SECONDS, RankSaver, shard_of
 from benchmarks.lib.ranks import give
 from benchmarks.lib.turns import processor_seconds
 from everstep.elastic.protocol.messages import Finalized, ShardWritten
-from everstep.trainer.checkpoint.chunk_file import StateChunk
-from everstep.trainer.checkpoint.saved_job import SlotState
-from everstep.trainer.checkpoint.staging import new_memory
-from everstep.trainer.checkpoint.writer import WriteManifest, Writer, WriteShard, Written
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.own_loop.checkpoint.saved_job import SlotState
+from everstep.trainer.own_loop.checkpoint.staging import new_memory
+from everstep.trainer.own_loop.checkpoint.writer import WriteManifest, Writer, WriteShard, Written
+from everstep.trainer.weights.chunk_file import StateChunk
 
 WARM_UP_STEPS = 3
 TIMEOUT = timedelta(minutes=5)

@@ -14,8 +14,8 @@ from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.reshard.chunks import TransferLimits
 from everstep.ntp.reshard.plan import ReshardPlan
-from everstep.trainer.step.resharding import Resharding, StageStates
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.resharding import Resharding, StageStates
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 CPU = torch.device("cpu")
 

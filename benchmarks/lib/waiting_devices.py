@@ -14,7 +14,7 @@ from unittest.mock import patch
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.trainer.cli import main as commands
 from everstep.trainer.launch import run_spec
-from everstep.trainer.step.worker_entry import worker_main
+from everstep.trainer.own_loop.step.worker_entry import worker_main
 
 SAMPLE_SECONDS = 0.04
 """Simulated time of one sample through the whole model."""
@@ -52,7 +52,7 @@ def _in_layers(connection: Connection, spec: WorkerSpec) -> None:
 
 def _worker(connection: Connection, spec: WorkerSpec) -> None:
     from everstep.ntp.comm.work_clock import WorkClock
-    from everstep.trainer.step.step_data import StepData
+    from everstep.trainer.own_loop.step.step_data import StepData
 
     batch_of = StepData.batch
 

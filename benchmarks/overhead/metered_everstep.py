@@ -15,7 +15,7 @@ from benchmarks.overhead.metered import MeteredSteps
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.trainer.cli import main as commands
 from everstep.trainer.launch import run_spec
-from everstep.trainer.step.worker_entry import worker_main
+from everstep.trainer.own_loop.step.worker_entry import worker_main
 
 
 def main() -> None:

@@ -1,8 +1,8 @@
 """The workers' reports of numerical faults, and the controller's response. This module is pure.
 
-The workers agree among themselves on the diagnosis of an anomaly (`trainer.rerun`). If a GPU is at
-fault, its process is killed, which is then handled as an ordinary failure. A GPU with transient
-errors is removed once it has had too many.
+The workers agree among themselves on the diagnosis of an anomaly (`trainer.own_loop.rerun`). If a
+GPU is at fault, its process is killed, which is then handled as an ordinary failure. A GPU with
+transient errors is removed once it has had too many.
 """
 
 from __future__ import annotations

@@ -35,15 +35,15 @@ from everstep.elastic.controller.events import (
     SnapshotsFound,
     Tick,
 )
-from everstep.elastic.controller.everstep_job import EverstepJob
-from everstep.elastic.controller.megatron_job import MegatronJob
+from everstep.elastic.controller.megatron.job import MegatronJob
+from everstep.elastic.controller.own_loop.job import EverstepJob
+from everstep.elastic.controller.own_loop.stage_updates import NO_STAGING, Staging
+from everstep.elastic.controller.own_loop.tuning import Tuning
 from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
 from everstep.elastic.controller.profiles import Profiles
 from everstep.elastic.controller.saves import NO_SAVES
-from everstep.elastic.controller.stage_updates import NO_STAGING, Staging
 from everstep.elastic.controller.start import await_first_agent, start_without_late_workers
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
-from everstep.elastic.controller.tuning import Tuning
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (

@@ -14,7 +14,7 @@ from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.generations import Job
 from everstep.elastic.controller.journal_entries import drained_entry
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.planner import can_replace, newcomers, still_needed
+from everstep.elastic.planning.own_loop.planner import can_replace, newcomers, still_needed
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.straggler_mitigation import best_to_exclude, gain_of_rebalancing
 from everstep.elastic.protocol.journal.requests import DrainWaitsEntry

@@ -33,26 +33,26 @@ from everstep.elastic.controller.journal_entries import (
     restored_entry,
 )
 from everstep.elastic.controller.membership import Membership
+from everstep.elastic.controller.own_loop.remedies import handle_anomaly
+from everstep.elastic.controller.own_loop.stage_updates import NO_STAGING, StageUpdates, Staging
 from everstep.elastic.controller.pending_reruns import PendingReruns
 from everstep.elastic.controller.phases import Phases, Transition
 from everstep.elastic.controller.quiescence import Quiescence
 from everstep.elastic.controller.read_retries import ReadRetries
 from everstep.elastic.controller.recoveries import Recoveries
-from everstep.elastic.controller.remedies import handle_anomaly
 from everstep.elastic.controller.same_error import SameError
 from everstep.elastic.controller.scaling import Scaling
 from everstep.elastic.controller.shortage import Shortage
 from everstep.elastic.controller.skipped_updates import SkippedUpdates
 from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.slow_user_code import SlowUserCode
-from everstep.elastic.controller.stage_updates import NO_STAGING, StageUpdates, Staging
 from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.controller.start import can_start
 from everstep.elastic.controller.tiers import NO_NEW_START, Tiers
 from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, preferred_devices
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.pace import Pipeline
-from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.replica_speed import ReplicaSpeed, ReplicaSpeeds
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.straggler_mitigation import speeds_by_devices

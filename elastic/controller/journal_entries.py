@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.recut_traffic import recut_elements
+from everstep.elastic.planning.own_loop.recut_traffic import recut_elements
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.expert_moves import moved_atoms
 from everstep.elastic.protocol.journal.entry import JournalEntry

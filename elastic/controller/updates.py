@@ -10,8 +10,8 @@ Only one update is in progress at a time:
 4. If that plan is replaced sooner, for whatever reason, the next plan has the old command again.
 
 So a trial lasts for exactly one plan, and a new leader finds its outcome in the plans.
-`elastic.controller.command_updates` has the specifics of Megatron's loop, and
-`elastic.controller.stage_updates` has those of everstep's loop.
+`elastic.controller.megatron.command_updates` has the specifics of Megatron's loop, and
+`elastic.controller.own_loop.stage_updates` has those of everstep's loop.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.controller import Controller
-from everstep.elastic.controller.stage_updates import NO_STAGING, Staging
+from everstep.elastic.controller.own_loop.stage_updates import NO_STAGING, Staging
 from everstep.elastic.controller.takeover import JobSnapshot
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code

@@ -144,7 +144,7 @@ class MegatronRules:
     update: Update | None = None
     """The `everstep update` from before the job's restart that still applies, if any."""
     modules: tuple[ModuleGrid, ...] = ()
-    """The modules of a MIMO model, if each has its own GPUs (`elastic.planning.module_choice`)."""
+    """The modules of a MIMO model, if each has its own GPUs (`megatron.module_choice`)."""
     shares_save: bool = False
     """Whether --save may have checkpoints that the run does not continue, as with --finetune."""
 

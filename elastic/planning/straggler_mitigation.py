@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import replace
 
-from everstep.elastic.planning.batch_split import split_batch, step_of
-from everstep.elastic.planning.ep_group_pace import by_group, group_costs
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
-from everstep.elastic.planning.megatron_step import slowed_time
+from everstep.elastic.planning.megatron.step import slowed_time
+from everstep.elastic.planning.own_loop.batch_split import split_batch, step_of
+from everstep.elastic.planning.own_loop.ep_group_pace import by_group, group_costs
+from everstep.elastic.planning.own_loop.planner import layout_now
 from everstep.elastic.planning.pace import Pipeline, paces, slot_work
 from everstep.elastic.planning.placement import Row
-from everstep.elastic.planning.planner import layout_now
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.plan import Plan

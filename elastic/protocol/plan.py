@@ -98,7 +98,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The surviving workers that move to another position (replica, pipeline stage, TP rank), each
     listed with its old position. They send their old shards and receive new ones. If another worker
     fills the old position of a mover or donor, that position is listed with a replica number beyond
-    the job's real ones (`elastic.planning.reshard_moves`)."""
+    the job's real ones (`elastic.planning.own_loop.reshard_moves`)."""
     newcomers: tuple[Member, ...]
     """The workers that start without training state, and discard any that they held. Empty if no
     worker's state is used."""
@@ -192,7 +192,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     kept_gradients: KeptGradients | None = msgspec.field(default=None, name="salvage")
     """The gradients that are kept from an interrupted attempt at `resume_step`, if any."""
     draws_by_counters: bool = False
-    """Whether initial weights use counter-based random numbers (`trainer.step.initial_weights`)."""
+    """Whether initial weights use counter-based random numbers (`initial_weights`)."""
     first_sample: int | None = None
     """The global index of the first sample of `resume_step`, or None as long as no step has
     deferred samples to a later one (`elastic.protocol.data_order`)."""

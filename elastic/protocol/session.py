@@ -11,19 +11,20 @@ apply it with that vote. Otherwise no rank has updated its parameters, and s is 
 loses a committed step.
 
 If the result of a vote is suspicious, no rank holds it. All ranks then compute the step again or
-leave it to the controller (`trainer.rerun`), so the step is redone if a failure occurs meanwhile.
+leave it to the controller (`trainer.own_loop.rerun`), so the step is redone if a failure occurs
+meanwhile.
 
 A layout change is decided in the same way. A worker that has received its new shards keeps the old
 ones until it has passed a barrier after the exchange. A rank that has passed the barrier knows that
 every rank has received everything. So if any survivor has switched to a layout, every worker in
 that layout holds it, as either its current or its pending state. A worker that is leaving also
 keeps its old shards until it has passed the barrier, in case the new layout is lost
-(`elastic.planning.recoverable_state`).
+(`elastic.planning.own_loop.recoverable_state`).
 
 A rank *keeps* its gradients if it is stopped after its backward pass but before another replica's
 gradients were added to them. It reports the recovery generation in which it computed them.
-`elastic.planning.kept_gradients` decides which of these gradients are used, and the rest are
-discarded.
+`elastic.planning.own_loop.kept_gradients` decides which of these gradients are used, and the rest
+are discarded.
 """
 
 from __future__ import annotations

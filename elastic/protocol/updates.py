@@ -28,7 +28,7 @@ class Update(msgspec.Struct, frozen=True, array_like=True):
     settings: str
     """The changed settings by their dotted names, as JSON."""
     shape: bytes = b""
-    """The values that the planner of Megatron's loop needs (`elastic.planning.command_shape`)."""
+    """The values that the planner of Megatron's loop needs (`planning.megatron.command_shape`)."""
     files: bytes = b""
     """The user's changed source files, if any (`trainer.script.code_changes`)."""
 

@@ -9,7 +9,7 @@ from functools import cache
 from math import ceil, inf, sqrt
 from statistics import fmean, stdev
 
-from everstep.elastic.planning.full_replicas import rules_of
+from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.simulation.engine import LOSSES, Result, simulate
 from everstep.elastic.simulation.failures import DAY, Trace
 from everstep.elastic.simulation.policies import why_not

@@ -13,18 +13,18 @@ from collections import Counter
 from functools import cache, lru_cache, partial
 from math import ceil
 
-from everstep.elastic.planning.batch_split import best_step
-from everstep.elastic.planning.full_replicas import fewest_replicas, rules_of
-from everstep.elastic.planning.guest_costs import (
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.choice import allowed_sizes, best_first
+from everstep.elastic.planning.megatron.full_replicas import fewest_replicas, rules_of
+from everstep.elastic.planning.megatron.guest_costs import (
     GuestSize,
     guest_memory_problem,
     whole_memory_problem,
 )
-from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron_choice import allowed_sizes, best_first
-from everstep.elastic.planning.megatron_step import plan_step
+from everstep.elastic.planning.megatron.step import plan_step
 from everstep.elastic.planning.memory import memory_fit, overfull_ep_groups
-from everstep.elastic.planning.throughput import ReplicaKind, throughput_model
+from everstep.elastic.planning.own_loop.batch_split import best_step
+from everstep.elastic.planning.own_loop.throughput import ReplicaKind, throughput_model
 from everstep.elastic.simulation.layouts import Layout, Layouts
 from everstep.elastic.simulation.scenario import Scenario
 

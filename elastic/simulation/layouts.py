@@ -12,19 +12,19 @@ from collections.abc import Mapping, Set
 from functools import lru_cache
 from typing import NamedTuple
 
-from everstep.elastic.planning.batch_split import split_batch
-from everstep.elastic.planning.consolidation import consolidate
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
-from everstep.elastic.planning.megatron_choice import choose_replicas
+from everstep.elastic.planning.megatron.choice import choose_replicas
 from everstep.elastic.planning.memory import whole_problem
+from everstep.elastic.planning.own_loop.batch_split import split_batch
+from everstep.elastic.planning.own_loop.consolidation import consolidate
+from everstep.elastic.planning.own_loop.plan_choice import Choice, choose
+from everstep.elastic.planning.own_loop.planner import layout_of
+from everstep.elastic.planning.own_loop.throughput import throughput_model
 from everstep.elastic.planning.placement import (
     Placement,
     survivors_in_place,
     workers_on_preferred_devices,
 )
-from everstep.elastic.planning.plan_choice import Choice, choose
-from everstep.elastic.planning.planner import layout_of
-from everstep.elastic.planning.throughput import throughput_model
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.simulation.scenario import Scenario

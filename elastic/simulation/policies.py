@@ -14,10 +14,10 @@ from dataclasses import replace
 from functools import cache
 from math import inf
 
-from everstep.elastic.planning.full_replicas import rules_of
-from everstep.elastic.planning.guest_costs import whole_memory_problem
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron_step import plan_step
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.guest_costs import whole_memory_problem
+from everstep.elastic.planning.megatron.step import plan_step
 from everstep.elastic.planning.memory import full_ep_group_problem, memory_fit, whole_problem
 from everstep.elastic.planning.shard_holders import shard_count
 from everstep.elastic.simulation.costs import FREE
@@ -74,7 +74,7 @@ class EverstepLoop(Strategy):
         self.block, self.note, self._layouts = source.block, source.note, source.layouts
         self.recovery = self.rejoin = costs.nccl + costs.warm_up + costs.reshard
         self.step_ratio, self._gain = costs.everstep_ratio, 0.0
-        # As in `elastic.controller.tuning`, a second plan must pay off before the next failure.
+        # As in `controller.own_loop.tuning`, a second plan must pay off before the next failure.
         self._least_gain = (self.rejoin + costs.step) * scenario.failures_per_second
 
     def layout(self, replicas: int) -> Layout:
@@ -127,7 +127,7 @@ class MegatronLoop(Strategy):
     def grows(self, present: Layout, possible: Layout) -> bool:
         """Return whether a better layout gains enough to restart all ranks.
 
-        The rule is that of `elastic.planning.megatron_choice.is_worth_a_restart`.
+        The rule is that of `elastic.planning.megatron.choice.is_worth_a_restart`.
         """
         shape, gain = self._shape, possible.throughput - present.throughput
         if rules_of(shape).keeps_every_guest:

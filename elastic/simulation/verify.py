@@ -10,9 +10,13 @@ from typing import NamedTuple
 
 from numpy.random import Generator, default_rng
 
-from everstep.elastic.planning.forecast import stopped
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.planner import gain_of_consolidation, newcomers, plan_generation
+from everstep.elastic.planning.own_loop.forecast import stopped
+from everstep.elastic.planning.own_loop.planner import (
+    gain_of_consolidation,
+    newcomers,
+    plan_generation,
+)
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.simulation.layouts import Layout, Planner

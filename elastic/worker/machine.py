@@ -31,7 +31,8 @@ long as it can need to reach the boundary (`seconds_to_stop`), and then aborts t
 
 *Kept gradients.* At the boundary, a rank of a healthy replica holds that replica's gradients. It
 keeps them if a stop was announced before other replicas' gradients were added. The next plan may
-continue from these gradients (`elastic.planning.kept_gradients`), and otherwise discards them.
+continue from these gradients (`elastic.planning.own_loop.kept_gradients`), and otherwise discards
+them.
 
 *Checkpoints.* Each tier is saved every `save_every` steps, and after the next step when the
 controller requests it. A request may reach some ranks before a vote and others after it, so the

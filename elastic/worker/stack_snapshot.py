@@ -21,7 +21,7 @@ from everstep.ntp.comm.process_groups import ProcessGroups
 FRAMES = 8
 PLUMBING = re.compile(r"/ntp/comm/|/torch/(distributed/|nn/modules/module|autograd/function)")
 RARE = re.compile(
-    r"/(convert_frame|compile_fx|autotuner|cpp_extension)\.py|/triton/compiler/|/trainer/checkpoint/"
+    r"/(convert_frame|compile_fx|autotuner|cpp_extension)\.py|/triton/compiler/|/trainer/own_loop/checkpoint/"
 )
 """The pattern of source files whose stack frames show rare, slow work: compiling kernels or saving
 a checkpoint."""

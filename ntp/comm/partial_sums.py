@@ -3,8 +3,8 @@
 The ranks of a replica depend on each other, so one rank's wrong result reaches all of them with the
 next collective. But each rank's *input* to that collective is its own. The faulty rank is therefore
 the first one whose contribution is not finite, or differs from another run on the same samples.
-`trainer.rerun.culprit` searches for that rank. Each contribution is recorded as its sum, which
-reveals any NaN or infinity and nearly any other difference.
+`trainer.own_loop.rerun.culprit` searches for that rank. Each contribution is recorded as its sum,
+which reveals any NaN or infinity and nearly any other difference.
 
 Few steps are ever rerun, so the first run of a step sums only a sample of each large contribution.
 The sample is a band that shifts by its own width from row to row, and so touches every row and

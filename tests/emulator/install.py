@@ -21,7 +21,7 @@ def install():
         after_import(module, lambda _, part=part: _part(part).install())
     after_import("everstep.trainer.launch.preflight", _count_gpus)
     after_import("everstep.trainer.launch.preflight", _find_kernels)
-    after_import("everstep.trainer.step.preload", _import_compiler)
+    after_import("everstep.trainer.own_loop.step.preload", _import_compiler)
     if os.environ.get("EMULATED_TRANSFORMER_ENGINE"):
         _part("engine").install()
 

@@ -9,7 +9,7 @@ from typing import Any
 from builders import answer, devices_of
 
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
-from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.session import Session

@@ -3,7 +3,7 @@
 from builders import devices_of
 
 from everstep.elastic.planning.job_shape import preferred_devices
-from everstep.elastic.planning.megatron_planner import Restart, State, plan_restart
+from everstep.elastic.planning.megatron.planner import Restart, State, plan_restart
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import NoPlan

@@ -14,10 +14,10 @@ from everstep.elastic.checkpoint.manifest import Manifest, StateKind, saved_tens
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
-from everstep.trainer.checkpoint.chunk_file import write_shard
-from everstep.trainer.checkpoint.saved_job import SlotState
-from everstep.trainer.checkpoint.torch_metadata import finalize
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.checkpoint.saved_job import SlotState
+from everstep.trainer.own_loop.checkpoint.torch_metadata import finalize
+from everstep.trainer.own_loop.step.shard_state import ShardState
+from everstep.trainer.weights.chunk_file import write_shard
 
 CPU = torch.device("cpu")
 

@@ -59,7 +59,7 @@ def plan(
     The exit code is 0 if the job would continue, 2 if the command was refused, and 3 if the job
     would halt, wait for GPUs or exceed `--gpu-memory`.
     """
-    from everstep.elastic.planning.forecast import Plans, failed_coordinates, forecast
+    from everstep.elastic.planning.own_loop.forecast import Plans, failed_coordinates, forecast
     from everstep.elastic.protocol.plan import NoPlan
     from everstep.trainer.launch.written_job import Use
     from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape

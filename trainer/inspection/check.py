@@ -40,9 +40,9 @@ from everstep.trainer.inspection.copies import in_forked_children
 from everstep.trainer.model.metadata import Checked
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import Request
-from everstep.trainer.step.initial_weights import own_values
-from everstep.trainer.step.optim import AdamSettings, Optimizer
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.initial_weights import own_values
+from everstep.trainer.own_loop.step.optim import AdamSettings, Optimizer
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 STEPS, SAMPLES, LENGTH = 3, 3, 11
 TOLERANCE: Final = 1e-5

@@ -8,7 +8,7 @@ from math import lcm
 from typing import Any
 
 from everstep.elastic.planning.module_grids import LANGUAGE
-from everstep.trainer.megatron_loop.adapter.mimo_reading import Grids
+from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 
 _OF_ONE_GRID = "context", "adjacent_replicas", "virtual_stages", "microbatch_group"
 

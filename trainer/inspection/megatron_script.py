@@ -17,10 +17,11 @@ from everstep.trainer.config.script import Script
 from everstep.trainer.inspection.megatron_modules import add_grids, of_language_model
 from everstep.trainer.inspection.megatron_sizes import expert_layers, model_sizes
 from everstep.trainer.launch.megatron_job import Flags
-from everstep.trainer.megatron_loop.adapter import guest_limits, installation, names, reading
-from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
-from everstep.trainer.megatron_loop.adapter.mimo_reading import Grids
-from everstep.trainer.megatron_loop.adapter.snapshot_limits import why_no_snapshots
+from everstep.trainer.megatron_loop.adapter import installation, names, reading
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
+from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
+from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
+from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
 
 
 def read(question: bytes) -> Flags:

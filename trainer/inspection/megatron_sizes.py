@@ -10,7 +10,7 @@ from dataclasses import asdict
 from typing import Any
 
 from everstep.trainer.config.megatron import ModelSizesConfig
-from everstep.trainer.megatron_loop.adapter.guest_limits import sizes_of
+from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import sizes_of
 
 
 def model_sizes(args: Namespace) -> dict[str, Any] | None:

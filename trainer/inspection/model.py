@@ -64,7 +64,7 @@ def checked(question: bytes) -> Answer:
     request, found = msgspec.json.decode(question, type=Request), Answer()
     if request.script:
         # Import this once, instead of in every child process.
-        resolve_name("everstep.trainer.step.script_preload")
+        resolve_name("everstep.trainer.own_loop.step.script_preload")
     try:
         (found,) = in_forked_children(1, lambda _: _measured(request))
         return structs.replace(found, checked=check(request))

@@ -12,7 +12,7 @@ import sys
 from typing import Final
 
 from everstep.elastic.config.differences import differing
-from everstep.elastic.planning.command_shape import command_shape
+from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 from everstep.trainer.config.aliases import name_in
 from everstep.trainer.config.file import load_settings

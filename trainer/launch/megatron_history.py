@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from everstep.elastic.controller.megatron_saves import CorruptSteps, journaled_checkpoints
+from everstep.elastic.controller.megatron.saves import CorruptSteps, journaled_checkpoints
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, TakenBackEntry

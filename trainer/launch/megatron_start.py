@@ -33,8 +33,8 @@ from everstep.elastic.checkpoint.megatron_tracker import (
 from everstep.elastic.checkpoint.retries import is_transient, retried
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart
-from everstep.elastic.planning.command_shape import command_shape
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_config, read_earlier

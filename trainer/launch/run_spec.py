@@ -12,7 +12,7 @@ from everstep.elastic.agent.processes import WorkerMain
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.store import StoreConfig
-from everstep.elastic.controller.stage_updates import Staging
+from everstep.elastic.controller.own_loop.stage_updates import Staging
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec
@@ -34,8 +34,8 @@ from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.model.metadata import model_digest, model_metadata, provider_files
 from everstep.trainer.model.resume_invariants import stored_settings
 from everstep.trainer.model.revisions import has_fixed_microbatches
+from everstep.trainer.own_loop.step.worker_entry import worker_main
 from everstep.trainer.script import snapshot
-from everstep.trainer.step.worker_entry import worker_main
 
 
 def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> RunSpec:
@@ -49,7 +49,7 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Run
     config = as_trained(config, run_dir)
     checked = config.model.check and not config.model.is_plain
     preload, metrics = (
-        ["everstep.trainer.step.preload", "everstep.trainer.cli.main"],
+        ["everstep.trainer.own_loop.step.preload", "everstep.trainer.cli.main"],
         tuple[str, ...](),
     )
     imported, search_path, reads_ahead = tuple[str, ...](), tuple(sys.path), True
@@ -58,7 +58,7 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> Run
         corpus, metrics, reads_ahead = found.data, found.metrics, not found.loss_draws
         imported, search_path = found.files, found.search_path
         copies = {"data.valid": found.valid} if found.valid else {}
-        preload.append("everstep.trainer.step.script_preload")
+        preload.append("everstep.trainer.own_loop.step.script_preload")
     else:
         corpus, copies = checked_data(config)
     model = model_metadata(config, checked=checked)

@@ -18,12 +18,12 @@ from everstep.elastic.protocol.messages import RecoveryPhase, StepDone
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
 from everstep.ntp.sync.guest_link import OneByOne, buffer_for
-from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
-from everstep.trainer.megatron_loop.adapter.guest_blocks import Shards
-from everstep.trainer.megatron_loop.adapter.guest_loop import GuestLoop
-from everstep.trainer.megatron_loop.adapter.guest_metrics import Buffers, Sums
-from everstep.trainer.megatron_loop.adapter.guest_model import PaddedModel
-from everstep.trainer.megatron_loop.adapter.state import Progress
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
+from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
+from everstep.trainer.megatron_loop.adapter.reduced_tp.loop import GuestLoop
+from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers, Sums
+from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
+from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Dismissed, Paused
 from everstep.trainer.megatron_loop.guest_rendezvous import (

@@ -15,12 +15,12 @@ from torch import Tensor
 from everstep.elastic.protocol.messages import GuestsRefused, StepDone
 from everstep.elastic.worker.link import AgentLink
 from everstep.ntp.sync.guest_link import AllAtOnce
-from everstep.trainer.megatron_loop.adapter import guest_steps
-from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
-from everstep.trainer.megatron_loop.adapter.guest_blocks import Shards
-from everstep.trainer.megatron_loop.adapter.guest_metrics import Buffers, Reports, Sums
-from everstep.trainer.megatron_loop.adapter.guest_model import why_not_padded
-from everstep.trainer.megatron_loop.adapter.state import TrainingState, progress_at
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
+from everstep.trainer.megatron_loop.adapter.reduced_tp import steps as guest_steps
+from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
+from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers, Reports, Sums
+from everstep.trainer.megatron_loop.adapter.reduced_tp.model import why_not_padded
+from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, progress_at
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import GuestUnfit
 from everstep.trainer.megatron_loop.guest_rendezvous import (

@@ -16,7 +16,7 @@ from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.ntp.layout.guest_routes import Block, coverage_error
 from everstep.ntp.sync.guest_link import Held, Link, Route, in_planned_order, routes
-from everstep.trainer.megatron_loop.adapter.state import Progress
+from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import GuestUnfit
 from everstep.trainer.megatron_loop.signed_store import SignedStore

@@ -25,7 +25,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     iterations,
 )
 from everstep.elastic.checkpoint.retries import StorageUnreadable, is_transient
-from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
+from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.errors import is_lost_peer
 from everstep.trainer.model.megatron_checkpoints import TORCH, Stored, stored_at, verify
 from everstep.trainer.script.tracebacks import is_device_error

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 from everstep.elastic.checkpoint.megatron_tracker import folder_of, mend_tracker, tracked_iteration
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
 from everstep.elastic.checkpoint.skipped import set_aside
-from everstep.trainer.megatron_loop.adapter.bridge_loop import BridgeLoop
-from everstep.trainer.megatron_loop.adapter.loop import MegatronLoop
+from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
+from everstep.trainer.megatron_loop.adapter.steps.loop import MegatronLoop
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.load_errors import diagnosed

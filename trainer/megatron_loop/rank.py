@@ -35,15 +35,15 @@ from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop import worlds
-from everstep.trainer.megatron_loop.adapter import (
+from everstep.trainer.megatron_loop.adapter.bridge import library as bridge_library
+from everstep.trainer.megatron_loop.adapter.steps import (
     arguments,
-    bridge_library,
     data_indexes,
     hyperparameters,
     phases,
     workarounds,
 )
-from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
+from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Dismissed, GuestUnfit, Paused, is_lost_peer
 from everstep.trainer.megatron_loop.guest import GuestRank

@@ -17,7 +17,7 @@ from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter.rerun import Checked, Finding, RerunMachine
+from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding, RerunMachine
 from everstep.trainer.megatron_loop.assignment import Assignment
 
 if TYPE_CHECKING:

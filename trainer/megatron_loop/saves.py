@@ -21,7 +21,7 @@ from everstep.elastic.worker.link import AgentLink
 from everstep.health.formatting import duration
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.save_errors import SaveErrors
+from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
 from everstep.trainer.megatron_loop.votes import Votes

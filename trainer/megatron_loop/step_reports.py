@@ -20,7 +20,7 @@ from torch import Tensor
 from everstep.elastic.protocol.messages import StepDone, StepMetrics
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.loop import Logged
+from everstep.trainer.megatron_loop.adapter.steps.loop import Logged
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.host_copies import HostCopies
 from everstep.trainer.process.gpu_metrics import gpus_of, peak_flops, peak_memory

@@ -30,12 +30,13 @@ from everstep.elastic.snapshots.client import SnapshotReader, SnapshotWriter
 from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter import library, loggers
-from everstep.trainer.megatron_loop.adapter.bridge_loop import BridgeLoop
-from everstep.trainer.megatron_loop.adapter.finished_data import allow_finished_data
-from everstep.trainer.megatron_loop.adapter.loop import Logged, MegatronLoop
-from everstep.trainer.megatron_loop.adapter.mimo_loaders import ReplicaLoaders
-from everstep.trainer.megatron_loop.adapter.state import TrainingState
+from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
+from everstep.trainer.megatron_loop.adapter.mimo.loaders import ReplicaLoaders
+from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
+from everstep.trainer.megatron_loop.adapter.steps import loggers
+from everstep.trainer.megatron_loop.adapter.steps.finished_data import allow_finished_data
+from everstep.trainer.megatron_loop.adapter.steps.loop import Logged, MegatronLoop
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Paused

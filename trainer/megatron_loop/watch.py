@@ -34,10 +34,11 @@ from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.hangs import StackSnapshot
 from everstep.health.heartbeat import Activity, ActivityLog, Heartbeat
-from everstep.trainer.megatron_loop.adapter import data_waits, library
-from everstep.trainer.megatron_loop.adapter.attention import around_core_attention
-from everstep.trainer.megatron_loop.adapter.fault_points import FaultPoints
-from everstep.trainer.megatron_loop.adapter.timeouts import DistributedTimeout
+from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.steps import data_waits
+from everstep.trainer.megatron_loop.adapter.steps.attention import around_core_attention
+from everstep.trainer.megatron_loop.adapter.steps.fault_points import FaultPoints
+from everstep.trainer.megatron_loop.adapter.steps.timeouts import DistributedTimeout
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.faults import RankFaults

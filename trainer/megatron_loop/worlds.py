@@ -15,13 +15,11 @@ from fractions import Fraction
 import torch.distributed as dist
 
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.trainer.megatron_loop.adapter import (
-    bridge_fewer_replicas,
-    fewer_replicas,
-    mimo_fewer_replicas,
-)
-from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Guests, Replicas
-from everstep.trainer.megatron_loop.adapter.mimo_grids import SmallerGrids
+from everstep.trainer.megatron_loop.adapter.bridge import fewer_replicas as bridge_fewer_replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import world as fewer_replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Guests, Replicas
+from everstep.trainer.megatron_loop.adapter.mimo import fewer_replicas as mimo_fewer_replicas
+from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.signed_store import SignedStore
 from everstep.trainer.model.job_shape import module_grids

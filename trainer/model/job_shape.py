@@ -17,8 +17,8 @@ from everstep.elastic.planning.job_shape import (
 )
 from everstep.elastic.planning.job_shape import cluster_devices as devices_of
 from everstep.elastic.planning.megatron_model import MegatronModel
-from everstep.elastic.planning.mirror_ring import with_best_mirror_ring
 from everstep.elastic.planning.module_grids import ModuleGrid
+from everstep.elastic.planning.own_loop.mirror_ring import with_best_mirror_ring
 from everstep.elastic.planning.pace import paces
 from everstep.elastic.protocol.data_order import merged
 from everstep.health.events import DeviceId

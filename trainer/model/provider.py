@@ -177,7 +177,7 @@ def _provided(request: Request) -> Definition:
 
 
 def _check_draws(config: Any) -> None:
-    """Raise ModelRefused for a custom init_method, which `trainer.step.initial_weights` ignores."""
+    """Raise ModelRefused for a custom init_method, which `initial_weights` ignores."""
     usual = config.init_method_std
     residual = usual / (config.num_layers * (1 if config.is_hybrid_model else 2)) ** 0.5
     for name, deviation in (("", usual), ("embedding_", usual), ("output_layer_", residual)):

@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.forecast import Forecast, plans_after
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.memory import adoption_problem
-from everstep.elastic.planning.mirror_ring import on_one_node, with_best_mirror_ring
+from everstep.elastic.planning.own_loop.forecast import Forecast, plans_after
+from everstep.elastic.planning.own_loop.mirror_ring import on_one_node, with_best_mirror_ring
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted

@@ -12,9 +12,14 @@ from rich.console import Console, Group
 from rich.progress import track
 from rich.text import Text
 
-from everstep.elastic.planning.forecast import Plans, absorbing_batch, plans_after, slot_bytes
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.memory import plan_warning
+from everstep.elastic.planning.own_loop.forecast import (
+    Plans,
+    absorbing_batch,
+    plans_after,
+    slot_bytes,
+)
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.formatting import counted
 from everstep.ntp.layout.groups import Coordinate

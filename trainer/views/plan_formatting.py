@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 
 from everstep.elastic.planning.explain import slot_name
-from everstep.elastic.planning.forecast import Forecast, ReplicasAlike
-from everstep.elastic.planning.guest_costs import GuestSize
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss, single_losses
+from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss, single_losses
+from everstep.elastic.planning.megatron.guest_costs import GuestSize
+from everstep.elastic.planning.own_loop.forecast import Forecast, ReplicasAlike
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted

@@ -8,10 +8,10 @@ from collections.abc import Collection, Iterator, Sequence
 from rich.console import Group
 from rich.text import Text
 
-from everstep.elastic.planning.full_replicas import rules_of
-from everstep.elastic.planning.guest_costs import guest_bytes, whole_bytes
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
-from everstep.elastic.planning.megatron_forecast import Outcome, outcome_of_loss, single_losses
+from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss, single_losses
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.guest_costs import guest_bytes, whole_bytes
 from everstep.elastic.planning.module_grids import ModuleGrid
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId

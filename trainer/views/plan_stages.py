@@ -16,9 +16,9 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from everstep.elastic.planning.ep_group_pace import by_group
-from everstep.elastic.planning.forecast import Forecast, plans_after, slot_bytes
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.own_loop.ep_group_pace import by_group
+from everstep.elastic.planning.own_loop.forecast import Forecast, plans_after, slot_bytes
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import SlotRef

@@ -14,8 +14,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from textwrap import wrap
 
-from everstep.elastic.planning.forecast import Forecast, ReplicasAlike, stage_moves
 from everstep.elastic.planning.job_shape import ElementBytes
+from everstep.elastic.planning.own_loop.forecast import Forecast, ReplicasAlike, stage_moves
 from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ShardMap, SlotRef
 from everstep.ntp.layout.ranges import cut

@@ -16,14 +16,14 @@ from rich.table import Table
 from rich.text import Text
 
 from everstep.elastic.planning.explain import slot_name
-from everstep.elastic.planning.forecast import (
+from everstep.elastic.planning.job_shape import ElementBytes
+from everstep.elastic.planning.memory import sharding_problem
+from everstep.elastic.planning.own_loop.forecast import (
     Forecast,
     ReplicasAlike,
     imbalance,
     slot_bytes,
 )
-from everstep.elastic.planning.job_shape import ElementBytes
-from everstep.elastic.planning.memory import sharding_problem
 from everstep.elastic.planning.pace import slot_work
 from everstep.health.formatting import counted
 from everstep.ntp.layout.atoms import AtomSizes

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.forecast import Forecast, failed_coordinates, forecast
+from everstep.elastic.planning.own_loop.forecast import Forecast, failed_coordinates, forecast
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import HangEntry

@@ -9,7 +9,7 @@ from typing import Any, Final
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import has_bridge
 from everstep.trainer.config.hub import model_location
-from everstep.trainer.megatron_loop.adapter import bridge_export
+from everstep.trainer.megatron_loop.adapter.bridge import export as bridge_export
 from everstep.trainer.weights.megatron_model import read_run_config
 
 ROW_PARALLEL: Final = ("linear_proj", "linear_fc2")

@@ -18,7 +18,7 @@ from everstep.trainer.config.bridged import has_bridge
 from everstep.trainer.config.hub import model_location
 from everstep.trainer.config.model import ModelConfig, is_for_speed
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.megatron_loop.adapter import bridge_export
+from everstep.trainer.megatron_loop.adapter.bridge import export as bridge_export
 from everstep.trainer.megatron_loop.adapter.bridge_models import Mappings, without_mtp
 from everstep.trainer.weights.adapters import hf_source
 from everstep.trainer.weights.hf_names import Cut

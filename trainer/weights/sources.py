@@ -14,12 +14,12 @@ from everstep.elastic.checkpoint.folder import Checkpoint, join, read_manifest
 from everstep.elastic.checkpoint.manifest import ChunkRecord, StateKind
 from everstep.ntp.layout.atoms import TensorSpec, Update
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.checkpoint.chunk_file import read_chunk, read_index
 from everstep.trainer.config.families.table import FAMILIES
 from everstep.trainer.config.hf import text_model
 from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.model.resume_invariants import UNPADDED
 from everstep.trainer.weights import hf_files
+from everstep.trainer.weights.chunk_file import read_chunk, read_index
 from everstep.trainer.weights.hf_names import Cut, hf_cuts
 
 

@@ -40,8 +40,8 @@ def server() -> spawn.ForkServer:
 
 @cache
 def _server(is_emulated: bool, has_engine: bool, has_bridge: bool) -> spawn.ForkServer:
-    preload = ("everstep.trainer.step.preload", "everstep.trainer.launch.local", __name__)
-    preload += ("everstep.trainer.step.script_preload",)
+    preload = ("everstep.trainer.own_loop.step.preload", "everstep.trainer.launch.local", __name__)
+    preload += ("everstep.trainer.own_loop.step.script_preload",)
     if is_emulated and find_spec("megatron.training"):
         preload += ("everstep.trainer.megatron_loop.preload", "tests.gpu.stock_megatron.help_texts")
     if is_emulated:

@@ -15,7 +15,7 @@ from unittest.mock import patch
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.trainer.cli import main as commands
 from everstep.trainer.launch import run_spec
-from everstep.trainer.step.worker_entry import worker_main
+from everstep.trainer.own_loop.step.worker_entry import worker_main
 
 DEVICE_SECONDS = 0.2
 _ROOT = str(Path(__file__).parents[3])
@@ -33,7 +33,7 @@ def main() -> None:
 
 
 def _worker(connection: Connection, spec: WorkerSpec) -> None:
-    from everstep.trainer.step.loop import StepLoop
+    from everstep.trainer.own_loop.step.loop import StepLoop
 
     take_step = StepLoop._step
 

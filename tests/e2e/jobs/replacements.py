@@ -3,7 +3,7 @@
 import threading
 
 from everstep.elastic.worker.machine import WorkerMachine
-from everstep.trainer.step.loop import StepLoop
+from everstep.trainer.own_loop.step.loop import StepLoop
 
 WAIT_SECONDS = 60
 

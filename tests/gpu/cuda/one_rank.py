@@ -11,9 +11,9 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
-from everstep.trainer.step.initial_weights import initialize
-from everstep.trainer.step.layout_switch import model_numerics
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.initial_weights import initialize
+from everstep.trainer.own_loop.step.layout_switch import model_numerics
+from everstep.trainer.own_loop.step.shard_state import ShardState
 from tests.e2e.jobs.launcher import SMALL_JOB
 
 

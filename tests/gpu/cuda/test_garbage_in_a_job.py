@@ -5,7 +5,7 @@ import gc
 from story import members_of, story, story_rank
 from test_training_equivalence import configuration
 
-from everstep.trainer.step.loop import StepLoop
+from everstep.trainer.own_loop.step.loop import StepLoop
 
 
 def steps_and_collections(rank, config, chapters):

@@ -4,7 +4,7 @@ import pytest
 from story import members_of, story, story_rank
 from test_training_equivalence import configuration
 
-from everstep.trainer.step.loop import StepLoop
+from everstep.trainer.own_loop.step.loop import StepLoop
 from tests.emulator.trace import SYNCHRONIZE, traced
 
 STEPS = 2

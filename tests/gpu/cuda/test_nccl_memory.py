@@ -2,7 +2,7 @@
 
 import torch
 
-from everstep.trainer.step.training import Training
+from everstep.trainer.own_loop.step.training import Training
 from tests.e2e.jobs.launcher import shape
 from tests.gpu.cuda.jobs import KILLED_IN, check_lost_and_returned, kill, run_on_gpus
 

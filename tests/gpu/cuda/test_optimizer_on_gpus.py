@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from tests.emulator.forking import call
-from tests.unit.trainer.step.test_optim import check_like_adamw, check_places_and_cuts
+from tests.unit.trainer.own_loop.step.test_optim import check_like_adamw, check_places_and_cuts
 
 
 @pytest.mark.parametrize("check", [check_like_adamw, check_places_and_cuts])

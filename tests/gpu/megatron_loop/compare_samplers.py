@@ -8,8 +8,8 @@ from megatron.training.datasets.data_samplers import (
 )
 from megatron.training.training import cyclic_iter
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas_data import DealtSampler
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import DealtSampler
 
 FULL, FEWER, STEPS = 4, 3, 9
 

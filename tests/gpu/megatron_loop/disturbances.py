@@ -113,7 +113,7 @@ def spoil_while_training(*files):
 
 def cut_checkpoint(iteration):
     """A file of this checkpoint in the folder `saved` loses its end before Megatron loads it."""
-    from everstep.trainer.megatron_loop.adapter.loop import MegatronLoop
+    from everstep.trainer.megatron_loop.adapter.steps.loop import MegatronLoop
 
     load = MegatronLoop.load_checkpoint
 

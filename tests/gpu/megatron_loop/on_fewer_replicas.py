@@ -5,7 +5,8 @@ import runpy
 import sys
 from pathlib import Path
 
-from everstep.trainer.megatron_loop.adapter import fewer_replicas, fewer_replicas_padding
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import padding as fewer_replicas_padding
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import world as fewer_replicas
 
 # A planted bug: the wrapper of this name lets padding count.
 if planted := os.environ.get("PADDING_COUNTS_IN"):

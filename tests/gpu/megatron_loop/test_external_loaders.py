@@ -23,7 +23,7 @@ needs_packages = pytest.mark.skipif(not PACKAGES.exists(), reason="run `make loa
 
 def ask_often():
     """A patch: the state is taken in the third step and the fifth, between their microbatches."""
-    from everstep.trainer.megatron_loop.adapter import external_loaders
+    from everstep.trainer.megatron_loop.adapter.snapshots import external_loaders
 
     external_loaders.READS_PER_STATE = 5
 

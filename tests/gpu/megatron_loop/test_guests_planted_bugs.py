@@ -65,7 +65,7 @@ def left_out_of_the_gradient_norm():
 
 
 def left_out_for_layer_norms():
-    from everstep.trainer.megatron_loop.adapter.guest_blocks import Shards
+    from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
 
     taken = Shards.taken
 

@@ -34,7 +34,7 @@ def test_sft_continues_on_a_spare(stock, tmp_path):
 
 
 def record_random_states():
-    from everstep.trainer.megatron_loop.adapter.state import TrainingState
+    from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 
     load = TrainingState.load_random_states
 

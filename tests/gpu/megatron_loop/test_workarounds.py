@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from everstep.trainer.inspection.copies import in_forked_children
-from everstep.trainer.megatron_loop.adapter import workarounds
+from everstep.trainer.megatron_loop.adapter.steps import workarounds
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, run_stock
 from tests.gpu.stock_megatron.results import bit_differences

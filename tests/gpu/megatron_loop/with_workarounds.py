@@ -4,7 +4,7 @@ import runpy
 import sys
 from pathlib import Path
 
-from everstep.trainer.megatron_loop.adapter import workarounds
+from everstep.trainer.megatron_loop.adapter.steps import workarounds
 
 workarounds.install()
 sys.argv = sys.argv[1:]

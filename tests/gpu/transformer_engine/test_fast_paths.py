@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import torch
 
-from everstep.trainer.step.loop import StepLoop
+from everstep.trainer.own_loop.step.loop import StepLoop
 from tests.e2e.jobs.launcher import shape
 from tests.emulator.forking import call
 from tests.gpu.cuda.jobs import STEPS, check_survives, kill, run_on_gpus

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from everstep.trainer.step.optim import _adam_class
+from everstep.trainer.own_loop.step.optim import _adam_class
 from tests.emulator.forking import call
-from tests.unit.trainer.step.test_optim import check_like_adamw, check_places_and_cuts
+from tests.unit.trainer.own_loop.step.test_optim import check_like_adamw, check_places_and_cuts
 
 
 def with_fused_adam(check):

@@ -31,8 +31,8 @@ from everstep.ntp.model.binding import tensors_of
 from everstep.ntp.model.local_shards import BufferPlacement, LocalShards
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.ntp.reshard.plan import ReshardPlan
-from everstep.trainer.step.optim import AdamSettings, Optimizer
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.optim import AdamSettings, Optimizer
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 SHAPE = model_shape(
     heads=10, kv_groups=5, kv_channels=2, ffn=23, vocab=37, bias=True, norm_bias=True

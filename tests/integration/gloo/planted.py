@@ -17,8 +17,8 @@ import everstep.ntp.model.layers
 import everstep.ntp.reshard.run
 import everstep.ntp.sync.bucket_sync
 import everstep.ntp.sync.bundles
-import everstep.trainer.step.data_parallel
-import everstep.trainer.step.layout_switch
+import everstep.trainer.own_loop.step.data_parallel
+import everstep.trainer.own_loop.step.layout_switch
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.comm import tags
 from everstep.ntp.comm.exchange import Message
@@ -32,11 +32,11 @@ from everstep.ntp.sync.bucket_sync import BucketSync
 from everstep.ntp.sync.bundles import Bundle
 from everstep.ntp.sync.ddp import DdpBucket
 from everstep.ntp.sync.grad_sync import GradientSync
-from everstep.trainer.step.initial_weights import initialize
-from everstep.trainer.step.layout_switch import LayoutSwitch
-from everstep.trainer.step.shard_state import ShardState
-from everstep.trainer.step.train_state import TrainState
-from everstep.trainer.step.training import Training
+from everstep.trainer.own_loop.step.initial_weights import initialize
+from everstep.trainer.own_loop.step.layout_switch import LayoutSwitch
+from everstep.trainer.own_loop.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.train_state import TrainState
+from everstep.trainer.own_loop.step.training import Training
 
 
 def _change_views(change: Callable[[str, Tensor], Tensor], *modules: Any) -> None:
@@ -102,7 +102,7 @@ def seeded_per_rank() -> None:
     def seeded(state: ShardState, seed: int, *arguments: Any) -> None:
         initialize(state, seed + 10 * state.layout.replica + state.slot, *arguments)
 
-    everstep.trainer.step.layout_switch.initialize = seeded
+    everstep.trainer.own_loop.step.layout_switch.initialize = seeded
 
 
 def replicated_skipped() -> None:
@@ -336,7 +336,7 @@ def dummy_microbatches_counted() -> None:
 
 def experts_not_summed() -> None:
     """Each team keeps its own gradients of the experts, and mirrors get none."""
-    everstep.trainer.step.data_parallel._experts = lambda plan, place, groups, held: [
+    everstep.trainer.own_loop.step.data_parallel._experts = lambda plan, place, groups, held: [
         BucketSync(bucket, groups.stage) for bucket in held[0].buckets
     ]
 

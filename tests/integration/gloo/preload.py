@@ -13,7 +13,7 @@ from pathlib import Path
 # Context parallelism imports it in the first step, which takes each rank over a second.
 import torch.nn.attention.bias
 
-import everstep.trainer.step.preload
+import everstep.trainer.own_loop.step.preload
 from everstep.trainer.inspection.model import reply
 from everstep.trainer.model import in_subprocess
 

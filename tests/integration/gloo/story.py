@@ -23,7 +23,7 @@ from torch import Tensor
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.in_worker import FaultHook
-from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.kept_gradients import KeptGradients
 from everstep.elastic.protocol.messages import Adopt, Quiesce, Quiesced, StepDone
@@ -38,8 +38,8 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.model.pipeline import ForwardBackward
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.step.garbage import manual_collection
-from everstep.trainer.step.loop import StepLoop
+from everstep.trainer.own_loop.step.garbage import manual_collection
+from everstep.trainer.own_loop.step.loop import StepLoop
 
 
 @dataclass(frozen=True, slots=True)

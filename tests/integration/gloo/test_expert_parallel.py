@@ -20,9 +20,9 @@ from everstep.ntp.comm.communicator import CPU
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.metadata import sharded
-from everstep.trainer.rerun.corruption import Corruption
-from everstep.trainer.rerun.state_check import StateCheck
-from everstep.trainer.rerun.state_digest import Compared
+from everstep.trainer.own_loop.rerun.corruption import Corruption
+from everstep.trainer.own_loop.rerun.state_check import StateCheck
+from everstep.trainer.own_loop.rerun.state_digest import Compared
 
 WATCHED = (0, 2, 4)
 TOLERANCE = 1e-9

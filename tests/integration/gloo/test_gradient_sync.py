@@ -45,8 +45,8 @@ from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.roles import Holders, part_of
 from everstep.ntp.sync.grad_sync import GradientSync
-from everstep.trainer.step.data_parallel import connect
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.data_parallel import connect
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 SPECS = tensor_specs(SHAPE)
 

@@ -24,7 +24,7 @@ from everstep.trainer.inspection import model as examination
 from everstep.trainer.model.metadata import inspect_model
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
-from everstep.trainer.step.initial_weights import own_values
+from everstep.trainer.own_loop.step.initial_weights import own_values
 from tests.e2e.jobs.checks import check_like_calm
 from tests.e2e.jobs.launcher import ONE_PIECE, run_job
 

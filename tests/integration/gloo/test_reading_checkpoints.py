@@ -26,7 +26,7 @@ from everstep.elastic.checkpoint.manifest import MANIFEST, StateKind, encode
 from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.planning.job_shape import preferred_devices
-from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
@@ -37,9 +37,9 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.model.binding import tensors_of
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
-from everstep.trainer.step.shard_state import ShardState
-from everstep.trainer.step.training import Training
-from everstep.trainer.step.weights_digest import WeightsDigest
+from everstep.trainer.own_loop.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.training import Training
+from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
 
 
 def write_manifest(checkpoint: Checkpoint, **changes: Any) -> None:

@@ -18,8 +18,8 @@ import torch
 
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis
-from everstep.trainer.rerun.machine import Next, RerunMachine, RerunState
-from everstep.trainer.rerun.results import LocalBatchResult, StepResult
+from everstep.trainer.own_loop.rerun.machine import Next, RerunMachine, RerunState
+from everstep.trainer.own_loop.rerun.results import LocalBatchResult, StepResult
 
 FINE, WRONG, LARGE, LARGER = 2.0, math.nan, 90.0, 95.0
 SCRIPTS = [

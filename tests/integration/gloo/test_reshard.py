@@ -22,8 +22,8 @@ from everstep.ntp.layout.atoms import atom_elements_by_axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.reshard.chunks import TransferLimits
 from everstep.ntp.reshard.plan import ReshardPlan
-from everstep.trainer.step.shard_state import ShardState
-from everstep.trainer.step.weights_digest import WeightsDigest
+from everstep.trainer.own_loop.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
 
 SPECS = tensor_specs(SHAPE)
 SIZES = atom_elements_by_axis(SPECS)

@@ -26,7 +26,7 @@ from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, with_active
 from everstep.ntp.reshard.chunks import TransferLimits
 from everstep.ntp.reshard.plan import ReshardPlan
 from everstep.ntp.reshard.senders import NoHolder
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 CONFIRMATION_BYTES = 1
 

@@ -33,14 +33,14 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.checkpoint.chunk_file import held_chunks, read_chunks
-from everstep.trainer.checkpoint.saved_job import SavedJob, SlotState
-from everstep.trainer.checkpoint.saver import Saver
-from everstep.trainer.checkpoint.staging import new_memory
-from everstep.trainer.checkpoint.writer import Writer
 from everstep.trainer.config.file import load
-from everstep.trainer.step.shard_state import ShardState
-from everstep.trainer.step.weights_digest import WeightsDigest
+from everstep.trainer.own_loop.checkpoint.saved_job import SavedJob, SlotState
+from everstep.trainer.own_loop.checkpoint.saver import Saver
+from everstep.trainer.own_loop.checkpoint.staging import new_memory
+from everstep.trainer.own_loop.checkpoint.writer import Writer
+from everstep.trainer.own_loop.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
+from everstep.trainer.weights.chunk_file import held_chunks, read_chunks
 
 MEMBER = Member(DeviceId(0, 0), 1)
 SMALL = ("model.num_layers=2", "model.hidden_size=32", "model.ffn_hidden_size=44")

@@ -17,7 +17,7 @@ from test_process_groups import LAYOUTS
 from everstep.ntp.comm.communicator import GroupAborted
 from everstep.ntp.layout.groups import GroupAxis
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.step.training import Training
+from everstep.trainer.own_loop.step.training import Training
 
 
 @pytest.mark.parametrize("name", JOBS)

@@ -10,8 +10,8 @@ from test_training_equivalence import configuration
 
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.rerun.corruption import Corruption
-from everstep.trainer.step.training import Training
+from everstep.trainer.own_loop.rerun.corruption import Corruption
+from everstep.trainer.own_loop.step.training import Training
 
 OWNER, OTHER_OWNER, MIRROR = Coordinate(0, 0, 1), Coordinate(1, 0, 1), Coordinate(4, 0, 0)
 GUEST = Coordinate(2, 0, 1)

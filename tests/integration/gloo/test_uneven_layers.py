@@ -38,7 +38,7 @@ from everstep.ntp.model.layers import build_chunk
 from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
 from everstep.ntp.model.slot import Slot
 from everstep.trainer.model.provider import definition_of
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 SEQUENCE = 16
 TOLERANCE = 1e-12

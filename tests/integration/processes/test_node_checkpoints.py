@@ -37,7 +37,7 @@ from everstep.elastic.checkpoint.served_files import FileServer, open_served, se
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.layout.guest_routes import Box
-from everstep.trainer.checkpoint.chunk_file import StateChunk, read_chunks
+from everstep.trainer.weights.chunk_file import StateChunk, read_chunks
 
 SHAPE = model_shape(layers=1)
 LAYOUT = full_layout(atom_counts(SHAPE), 2, 2)

@@ -1,7 +1,7 @@
 """The checkpoint writer process of a simulated worker.
 
-Like `trainer.checkpoint.writer`, it carries out one order at a time, and each order takes time. The
-writer ends with its worker at the latest, and leaves an unfinished write as it is.
+Like `trainer.own_loop.checkpoint.writer`, it carries out one order at a time, and each order takes
+time. The writer ends with its worker at the latest, and leaves an unfinished write as it is.
 """
 
 from __future__ import annotations

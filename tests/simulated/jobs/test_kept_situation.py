@@ -8,7 +8,7 @@ import pytest
 
 from everstep.elastic.controller import generations
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from tests.simulated.jobs.world import World

@@ -7,8 +7,9 @@ from guest_world import GuestWorld
 from msgspec.structs import replace
 from violations import first_violation
 
-from everstep.elastic.controller import draining, megatron_job
-from everstep.elastic.controller.guest_refusal import GuestRefusal
+from everstep.elastic.controller import draining
+from everstep.elastic.controller.megatron import job as megatron_job
+from everstep.elastic.controller.megatron.guest_refusal import GuestRefusal
 from everstep.elastic.protocol.plan import Plan
 
 

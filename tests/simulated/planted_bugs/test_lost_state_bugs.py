@@ -14,11 +14,11 @@ from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
 from everstep.elastic.controller.attempts import Attempts
 from everstep.elastic.controller.generations import Job
-from everstep.elastic.controller.megatron_job import MegatronJob
+from everstep.elastic.controller.megatron.job import MegatronJob
+from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
+from everstep.elastic.controller.megatron.snapshot_writes import SnapshotWrites
+from everstep.elastic.controller.megatron.terminations import Terminations
 from everstep.elastic.controller.quiescence import Quiescence
-from everstep.elastic.controller.snapshot_search import SnapshotSearch
-from everstep.elastic.controller.snapshot_writes import SnapshotWrites
-from everstep.elastic.controller.terminations import Terminations
 from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.leader.checkpoint_location import SaveLocation
 from everstep.elastic.leader.term import Term

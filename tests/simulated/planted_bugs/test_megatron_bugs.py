@@ -8,8 +8,8 @@ import pytest
 from megatron_world import MegatronWorld
 from violations import first_violation
 
-from everstep.elastic.controller import megatron_job
-from everstep.elastic.controller.megatron_states import MegatronStates
+from everstep.elastic.controller.megatron import job as megatron_job
+from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.snapshots.commits import Commits
 
 

@@ -10,9 +10,9 @@ import pytest
 from violations import first_violation
 
 from everstep.elastic.controller.membership import Membership
-from everstep.elastic.planning import (
+from everstep.elastic.planning import placement
+from everstep.elastic.planning.own_loop import (
     kept_gradients,
-    placement,
     plan_choice,
     planner,
     recoverable_state,

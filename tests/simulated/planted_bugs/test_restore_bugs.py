@@ -6,8 +6,8 @@ import pytest
 from random_faults import Kind, SimFault
 from violations import first_violation, first_violation_with
 
-from everstep.elastic.planning import planner
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.own_loop import planner
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.plan import NoPlan, Plan
 

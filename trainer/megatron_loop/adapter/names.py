@@ -66,7 +66,7 @@ def private_names() -> list[str]:
     The lists are parsed from source, because importing the modules may fail.
     """
     entries: set[str] = set()
-    for file in Path(__file__).parent.glob("*.py"):
+    for file in Path(__file__).parent.rglob("*.py"):
         for statement in ast.parse(file.read_bytes()).body:
             match statement:
                 case ast.Assign([ast.Name("PRIVATE")], value) | ast.AnnAssign(

@@ -23,7 +23,8 @@ import torch
 
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.script import Script
-from everstep.trainer.megatron_loop.adapter import arguments, bridge_config, workarounds
+from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
+from everstep.trainer.megatron_loop.adapter.steps import arguments, workarounds
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.model.in_subprocess import refusal_for
 from everstep.trainer.script import snapshot

@@ -31,7 +31,7 @@ from everstep.elastic.checkpoint.manifest import (
 )
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import full_layout
-from everstep.trainer.checkpoint.torch_metadata import finalize
+from everstep.trainer.own_loop.checkpoint.torch_metadata import finalize
 
 SHAPE = model_shape(layers=1)
 LAYOUT = full_layout(atom_counts(SHAPE), 1, 1)

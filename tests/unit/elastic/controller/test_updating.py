@@ -9,7 +9,7 @@ from journals import OUTCOMES
 from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.controller.phases import Phase
-from everstep.elastic.planning.command_shape import command_shape
+from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import Anomaly, Failed, Fence, Quiesce, StopRequested
 from everstep.elastic.protocol.snapshots import SnapshotId

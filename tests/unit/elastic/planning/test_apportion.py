@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.elastic.planning.batch_split import apportion
+from everstep.elastic.planning.own_loop.batch_split import apportion
 
 whole_costs = st.lists(st.integers(1, 12), min_size=1, max_size=5)
 measured_costs = st.lists(st.floats(1e-9, 1e3), min_size=1, max_size=12)

@@ -8,8 +8,8 @@ import pytest
 from builders import job_shape
 
 from benchmarks.lib.layouts import vacate
-from everstep.elastic.planning.batch_split import sample_costs
 from everstep.elastic.planning.job_shape import SplitBatchBy
+from everstep.elastic.planning.own_loop.batch_split import sample_costs
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from everstep.elastic.planning.job_shape import PlacementRules
 from everstep.elastic.planning.memory import memory_fit
-from everstep.elastic.planning.planner import gain_of_consolidation, newcomers
+from everstep.elastic.planning.own_loop.planner import gain_of_consolidation, newcomers
 from everstep.elastic.protocol.plan import Action, Plan
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts

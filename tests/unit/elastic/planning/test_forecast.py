@@ -11,7 +11,8 @@ from builders import DEMO, devices_of, job_shape
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everstep.elastic.planning.forecast import (
+from everstep.elastic.planning.job_shape import ElementBytes, JobShape, PlacementRules
+from everstep.elastic.planning.own_loop.forecast import (
     Forecast,
     failed_coordinates,
     forecast,
@@ -19,7 +20,6 @@ from everstep.elastic.planning.forecast import (
     plans_after,
     slot_bytes,
 )
-from everstep.elastic.planning.job_shape import ElementBytes, JobShape, PlacementRules
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
@@ -32,8 +32,8 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes
 from everstep.trainer.model.job_shape import job_shape as shape_of
 from everstep.trainer.model.metadata import model_metadata
-from everstep.trainer.step.optim import Optimizer, adam_settings
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.optim import Optimizer, adam_settings
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 ONE = ElementBytes(1, 1, 1)
 

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
-from everstep.elastic.planning.guest_costs import GuestSize, pace
 from everstep.elastic.planning.job_shape import GuestRules
-from everstep.elastic.planning.megatron_step import plan_step
-from everstep.elastic.planning.planner import newcomers
+from everstep.elastic.planning.megatron.guest_costs import GuestSize, pace
+from everstep.elastic.planning.megatron.step import plan_step
+from everstep.elastic.planning.own_loop.planner import newcomers
 from everstep.elastic.protocol.plan import Action, NoPlan
 from everstep.elastic.protocol.plan_delta import changed, difference
 

@@ -7,7 +7,8 @@ from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
 from benchmarks.lib.megatron_losses import DEEPSEEK_V3, MegatronJob, llama
-from everstep.elastic.planning.guest_costs import (
+from everstep.elastic.planning.job_shape import GuestRules
+from everstep.elastic.planning.megatron.guest_costs import (
     STAGING_BYTES,
     GuestSize,
     guest_bytes,
@@ -15,8 +16,7 @@ from everstep.elastic.planning.guest_costs import (
     transfer_time,
     whole_bytes,
 )
-from everstep.elastic.planning.job_shape import GuestRules
-from everstep.elastic.planning.planner import newcomers
+from everstep.elastic.planning.own_loop.planner import newcomers
 from everstep.elastic.planning.straggler_mitigation import best_to_exclude
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.protocol.snapshots import Guest

@@ -28,7 +28,7 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
 from everstep.elastic.planning.job_shape import preferred_devices
-from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.plan_delta import changed, difference

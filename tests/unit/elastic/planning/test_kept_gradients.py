@@ -18,9 +18,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
 
-from everstep.elastic.planning.batch_split import apportion
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.own_loop.batch_split import apportion
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.kept_gradients import Kept, KeptGradients
 from everstep.elastic.protocol.plan import NoPlan, Plan

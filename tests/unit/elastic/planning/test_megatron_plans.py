@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
-from everstep.elastic.planning.megatron_planner import (
+from everstep.elastic.planning.megatron.planner import (
     buddy_ring,
     fallback_for,
     states_in_memory,

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
-from everstep.elastic.planning.module_choice import MOST_PASSES, smallest_job
+from everstep.elastic.planning.megatron.module_choice import MOST_PASSES, smallest_job
 from everstep.elastic.planning.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
-from everstep.elastic.planning.planner import newcomers
+from everstep.elastic.planning.own_loop.planner import newcomers
 from everstep.elastic.planning.straggler_mitigation import kinds_of_work
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.trainer.views.plan_formatting import after_a_loss

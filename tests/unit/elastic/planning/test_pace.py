@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from benchmarks.cost_of_loss import Job, played_rate
 from benchmarks.lib.pipeline_events import played
-from everstep.elastic.planning.forecast import absorbing_batch, plans_after
+from everstep.elastic.planning.own_loop.forecast import absorbing_batch, plans_after
 from everstep.elastic.planning.pace import Pipeline, calibrated, paces, slot_work
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import full_layout, with_active

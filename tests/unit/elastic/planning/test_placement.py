@@ -9,9 +9,9 @@ from builders import job_shape
 from clusters import Cluster, start
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.planning import plan_choice
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
-from everstep.elastic.planning.planner import newcomers
+from everstep.elastic.planning.own_loop import plan_choice
+from everstep.elastic.planning.own_loop.planner import newcomers
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes

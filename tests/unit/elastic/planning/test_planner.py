@@ -13,13 +13,13 @@ from journals import fields_of
 from msgspec import structs
 
 from everstep.elastic.controller.journal_entries import plan_entries
-from everstep.elastic.planning import planner
-from everstep.elastic.planning.batch_split import split_batch
-from everstep.elastic.planning.forecast import stage_moves
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, preferred_devices
+from everstep.elastic.planning.own_loop import planner
+from everstep.elastic.planning.own_loop.batch_split import split_batch
+from everstep.elastic.planning.own_loop.forecast import stage_moves
+from everstep.elastic.planning.own_loop.plan_choice import Choice
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.placement import AvailableWorkers, Placement
-from everstep.elastic.planning.plan_choice import Choice
-from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.messages import Quiesced

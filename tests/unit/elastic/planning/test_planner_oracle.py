@@ -12,11 +12,11 @@ from clusters import Cluster, start
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from everstep.elastic.planning.batch_split import split_batch
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
 from everstep.elastic.planning.memory import memory_fit
+from everstep.elastic.planning.own_loop.batch_split import split_batch
+from everstep.elastic.planning.own_loop.planner import newcomers, plan_generation
 from everstep.elastic.planning.pace import Pipeline, paces
-from everstep.elastic.planning.planner import newcomers, plan_generation
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member

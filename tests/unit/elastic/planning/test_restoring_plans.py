@@ -9,8 +9,8 @@ from builders import answer, job_shape
 from clusters import Cluster, start
 
 from everstep.elastic.checkpoint.manifest import INITIAL, CheckpointId
-from everstep.elastic.planning.forecast import stage_moves
-from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.own_loop.forecast import stage_moves
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.plan import Action, Plan, StateSource
 from everstep.elastic.protocol.plan_delta import changed, difference

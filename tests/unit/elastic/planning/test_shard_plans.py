@@ -15,7 +15,6 @@ from journals import fields_of
 from typer.testing import CliRunner
 
 from everstep.elastic.controller.journal_entries import plan_entry
-from everstep.elastic.planning.forecast import forecast, plans_after, stopped
 from everstep.elastic.planning.job_shape import (
     ElementBytes,
     JobShape,
@@ -23,7 +22,8 @@ from everstep.elastic.planning.job_shape import (
     preferred_devices,
 )
 from everstep.elastic.planning.memory import sharding_problem
-from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.own_loop.forecast import forecast, plans_after, stopped
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.shard_holders import choose_holders
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.plan_delta import changed, difference

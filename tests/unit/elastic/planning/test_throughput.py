@@ -9,16 +9,16 @@ from builders import job_shape
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.elastic.planning.batch_split import apportion, best_step
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
-from everstep.elastic.planning.pace import fullest_slot
-from everstep.elastic.planning.replica_speed import ReplicaSpeed
-from everstep.elastic.planning.throughput import (
+from everstep.elastic.planning.own_loop.batch_split import apportion, best_step
+from everstep.elastic.planning.own_loop.throughput import (
     TYPICAL_SLOWNESS,
     ReplicaKind,
     relative_slowness,
     throughput_model,
 )
+from everstep.elastic.planning.pace import fullest_slot
+from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import full_layout, with_active
 

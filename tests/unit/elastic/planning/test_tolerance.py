@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.planning.batch_split import apportion, best_step, step_of
+from everstep.elastic.planning.own_loop.batch_split import apportion, best_step, step_of
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.pace import Pipeline
-from everstep.elastic.planning.planner import plan_generation
 from everstep.elastic.protocol.data_order import data_parts
 from everstep.elastic.protocol.plan_delta import changed, difference
 from everstep.health.events import DeviceId

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from everstep.elastic.planning.job_shape import SplitBatchBy
-from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.keys import COMPRESS_BYTES, decode, encode, key_of
 from everstep.elastic.protocol.messages import Adopt, StoreMessage, WholePlan

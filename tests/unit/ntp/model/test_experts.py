@@ -15,7 +15,7 @@ from torch import Tensor
 
 from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
-from everstep.elastic.planning.planner import plan_generation
+from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.plan import Action, Plan
 from everstep.elastic.protocol.session import Session
@@ -40,8 +40,8 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.model.provider import definition_of
-from everstep.trainer.step.initial_weights import initialize
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.initial_weights import initialize
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 CPU = torch.device("cpu")
 SHAPE = builders.model_shape(

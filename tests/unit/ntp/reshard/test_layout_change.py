@@ -21,7 +21,7 @@ from everstep.ntp.layout.buckets import atom_boxes
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.model.local_shards import ALIGNMENT, LocalShards, common_views
 from everstep.ntp.reshard.layout_change import LayoutChange
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.shard_state import ShardState
 
 SHAPE = model_shape(heads=16, kv_groups=8, ffn=47, vocab=61, bias=True, norm_bias=True)
 SPECS = tensor_specs(SHAPE)

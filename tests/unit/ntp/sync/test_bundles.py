@@ -10,8 +10,8 @@ from everstep.ntp.comm.exchange import Message
 from everstep.ntp.layout.roles import Roles, part_of
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.ntp.sync.bundles import Bundle, Peers
-from everstep.trainer.step.optim import Optimizer
-from everstep.trainer.step.shard_state import ShardState
+from everstep.trainer.own_loop.step.optim import Optimizer
+from everstep.trainer.own_loop.step.shard_state import ShardState
 from tests.unit.ntp.layout.test_buckets import SHAPE, numbered, tensors
 
 CPU = torch.device("cpu")

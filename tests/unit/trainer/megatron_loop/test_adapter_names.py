@@ -9,7 +9,8 @@ from types import ModuleType
 import pytest
 
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.megatron_loop.adapter import arguments, names
+from everstep.trainer.megatron_loop.adapter import names
+from everstep.trainer.megatron_loop.adapter.steps import arguments
 
 ADAPTER = Path(names.__file__).parent
 

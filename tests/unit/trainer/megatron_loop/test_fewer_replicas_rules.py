@@ -5,8 +5,8 @@ from itertools import count, product
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas_batch import Guests, Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas_limits import why_not
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Guests, Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
 
 
 def dealt(replicas, full_counts):

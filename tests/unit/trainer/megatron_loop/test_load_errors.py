@@ -12,8 +12,8 @@ import torch.distributed.checkpoint as dcp
 from failing_storage import failing_reads, io_error
 
 from everstep.elastic.checkpoint.retries import StorageUnreadable
-from everstep.trainer.megatron_loop.adapter import phases
-from everstep.trainer.megatron_loop.adapter.loop import CheckpointUnusable
+from everstep.trainer.megatron_loop.adapter.steps import phases
+from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.load_errors import diagnosed
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

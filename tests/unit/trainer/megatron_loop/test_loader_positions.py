@@ -13,7 +13,10 @@ import numpy as np
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter.external_loaders import READS_PER_STATE, ExternalLoaders
+from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import (
+    READS_PER_STATE,
+    ExternalLoaders,
+)
 from everstep.trainer.megatron_loop.plain_values import from_plain, to_plain
 
 

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from everstep.trainer.megatron_loop.adapter.mimo_loaders import DealtLoader, ReplicaLoaders
-from everstep.trainer.megatron_loop.adapter.plain_loaders import with_position
+from everstep.trainer.megatron_loop.adapter.mimo.loaders import DealtLoader, ReplicaLoaders
+from everstep.trainer.megatron_loop.adapter.snapshots.plain_loaders import with_position
 
 
 @pytest.fixture(autouse=True)

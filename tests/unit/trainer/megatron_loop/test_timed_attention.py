@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter.attention import around_core_attention
+from everstep.trainer.megatron_loop.adapter.steps.attention import around_core_attention
 
 
 class DotProductAttention(torch.nn.Module):

@@ -19,7 +19,7 @@ from everstep.trainer.data.replica_batch import ReplicaBatch, indices_of
 from everstep.trainer.data.samples import open_samples
 from everstep.trainer.model.resume_invariants import changes, resume_invariants, softmax_rows
 from everstep.trainer.model.revisions import revised
-from everstep.trainer.step.loss_scale import LossScale, initial_scale
+from everstep.trainer.own_loop.step.loss_scale import LossScale, initial_scale
 
 JOURNAL = Path("tests/released/3005860/megatron/runs/focal/journal.jsonl")
 RELEASED = json.loads(JOURNAL.read_text().splitlines()[0])["settings"]

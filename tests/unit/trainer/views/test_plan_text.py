@@ -15,7 +15,7 @@ from builders import DEMO
 from rich.console import Console
 from typer.testing import CliRunner, Result
 
-from everstep.elastic.planning.forecast import Forecast, failed_coordinates, forecast
+from everstep.elastic.planning.own_loop.forecast import Forecast, failed_coordinates, forecast
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load

@@ -1,0 +1,240 @@
+"""The end of a job on Megatron's loop. This module is pure.
+
+Normally the script ends the job. To end sooner, the job has its ranks save and exit. If the ranks
+are gone, as before a halt, they are restarted only to save the in-memory snapshot as a checkpoint.
+If the new ranks raise an exception, fail `SAVE_ATTEMPTS` times or have too few GPUs, the agents
+write the snapshot to disk. If the end has a deadline, the agents write the snapshot first, because
+new ranks may take too long to start. After SIGTERM, it does not even wait for the running ranks.
+
+While the snapshot is the only copy of committed steps, no deadline ends the job. It holds the
+snapshot, and tries to write it for checkpoint.timeout_seconds.
+
+A new leader learns from the stored `SaveRequested` that the job is ending.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import takewhile
+
+from msgspec.structs import replace
+
+from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.controller.ending import FINAL_OUTCOMES, Ending, end
+from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.megatron.script_errors import ScriptErrors
+from everstep.elastic.controller.megatron.states import MegatronStates
+from everstep.elastic.planning.megatron.planner import State
+from everstep.elastic.protocol.journal.job import HaltEntry
+from everstep.elastic.protocol.messages import SaveRequested, ScriptEnded
+from everstep.health.formatting import duration
+
+SAVE_ATTEMPTS = 3
+"""The number of restarts that may fail to save a final checkpoint before the agents write the
+in-memory snapshot to disk instead."""
+WRITING_FRACTION = 0.25
+"""The final fraction of checkpoint.grace_seconds that is reserved for writing the in-memory
+snapshot to disk. If no checkpoint is saved by then, the ranks are stopped and the agents write the
+snapshot."""
+
+
+class MegatronEnding:
+    """The shutdown of a job on Megatron's loop that is stopped, halted or done with its script."""
+
+    def __init__(
+        self, job: Job, states: MegatronStates, errors: ScriptErrors, checkpoints: CheckpointConfig
+    ) -> None:
+        self._job, self._saves, self._states = job, job.saves, states
+        self._errors, self._checkpoints = errors, checkpoints
+        self._ended: tuple[ScriptEnded, float] | None = None
+        """The script's end, and the time until which the first rank's report is awaited."""
+        self._cannot_save = ""
+        """The reason why no further generation tries to save the last checkpoint, if any."""
+
+    def record_script_end(self, ended: ScriptEnded, now: float) -> None:
+        """Record that a rank's training script has ended. Ignore ranks of reduced-TP replicas."""
+        plan = self._job.plans[ended.generation]
+        # The first rank reports its checkpoint before it reports the end.
+        if ended.member == plan.whole_placement[0].member:
+            self._ended = ended, now
+        elif self._ended is None and ended.member not in plan.guest_members:
+            self._ended = ended, now + self._job.limits.quiesce_timeout_seconds
+
+    def if_script_ended(self) -> list[Effect]:
+        """End the job at once if the script has ended with nothing to save."""
+        return [] if self._ended is None else self._with_script(self._ended[0])
+
+    def halt(self, reason: str, now: float) -> list[Effect]:
+        """End a job that cannot continue, after saving its committed steps."""
+        job = self._job
+        if job.ending is not None:
+            self._cannot_save = reason
+        else:
+            self.begin("halted", job.failures.with_first_failure(reason))
+        if not job.plans or not self._saves.is_on:
+            return self.finish(None)
+        return self.store(now) + job.announce(reason, True, now)
+
+    def begin(self, outcome: str, reason: str, deadline: float = math.inf) -> None:
+        """Begin shutting the job down. The deadline of an earlier stop request still applies."""
+        job = self._job
+        if job.ending is None or job.ending.outcome not in FINAL_OUTCOMES:
+            before = job.ending
+            job.ending = Ending(job.phases, outcome, reason, self._states.committed, deadline)
+            if before is not None:
+                job.ending.deadline, job.ending.is_urgent = before.deadline, before.is_urgent
+
+    def take_over(self, request: SaveRequested | None) -> None:
+        """Continue ending the job, if the previous leader had begun to."""
+        job = self._job
+        if request is None or not request.last:
+            return
+        job.ending = Ending(job.phases, request.outcome, request.reason, request.after, math.inf)
+        job.ending.asked_in, job.ending.asked_at = request.generation, request.at
+        if request.outcome not in FINAL_OUTCOMES:
+            job.ending.deadline = request.at + self._checkpoints.grace_seconds
+
+    def store(self, now: float, generation: int = 0) -> list[Effect]:
+        """Ask the ranks to save a checkpoint and exit. `generation` identifies their launch.
+
+        The request is written to the store even if no ranks are running, so that a controller that
+        takes over as leader knows that the job is shutting down.
+        """
+        ending = self._job.ending
+        if ending is None or (ending.asked_at < math.inf and generation in (0, ending.asked_in)):
+            return []
+        ending.asked_in, ending.asked_at = generation, min(ending.asked_at, now)
+        request = SaveRequested(
+            generation, self._states.committed, ending.reason, True, ending.asked_at
+        )
+        return [Send(replace(request, outcome=ending.outcome))]
+
+    def advance(self, now: float) -> list[Effect]:
+        """End the job if its script has ended, or make progress on a requested shutdown."""
+        job = self._job
+        if self._ended is not None:
+            ended, awaited_until = self._ended
+            is_known = not self._saves.is_on or self._saves.holds(ended.step - 1)
+            if not is_known and now < awaited_until:
+                return []
+            if ends := self._with_script(ended):
+                return ends
+        ending, plan = job.ending, job.plan
+        if ending is None:
+            return []
+        if plan is None or plan.snapshots is None or not self._saves.is_on:
+            return self.finish(None)
+        is_exposed = self._states.takes_snapshots and (
+            self._states.writes.is_under_way or not self._states.is_saved(None)
+        )
+        if now >= ending.deadline + is_exposed * self._checkpoints.timeout_seconds:
+            return self.finish(None, "saving took too long")
+        is_urgent = ending.is_urgent and not plan.snapshots.saves_first
+        hurries = self._cannot_save or (is_exposed and (is_urgent or self._is_short_of_time(now)))
+        if hurries and not job.stops_at_once:
+            return self.store(now) + job.announce(ending.reason, True, now)
+        if job.is_announced:
+            return self.store(now)
+        if plan.snapshots.saves_first:
+            seconds = job.limits.progress_initial_seconds + self._checkpoints.timeout_seconds
+            is_late = now >= job.planned_at + seconds
+            return self.halt(f"saving took more than {duration(seconds)}", now) if is_late else []
+        # Ranks that are starting may not get to save before the deadline.
+        is_recovering = job.ran != job.generation and bool(plan.snapshots.holders)
+        if ending.outcome in FINAL_OUTCOMES or is_recovering:
+            return self.store(now) + job.announce(ending.reason, True, now)
+        if job.ran == job.generation:
+            return self.store(now, job.generation)
+        if self._states.committed < plan.resume_step:
+            # The ranks are still loading from disk, so there is nothing new to save.
+            return self.finish(None)
+        return self.store(now)
+
+    def _is_short_of_time(self, now: float) -> bool:
+        """Return whether the shutdown deadline leaves only enough time to write the snapshot."""
+        seconds = WRITING_FRACTION * self._checkpoints.grace_seconds
+        return self._job.ending is not None and now >= self._job.ending.deadline - seconds
+
+    def without_ranks(self, state: State, now: float) -> list[Effect] | None:
+        """End a job whose ranks have stopped, if that is possible without restarting them.
+
+        Returns None if the ranks must first be restarted to save a checkpoint.
+        """
+        assert self._job.ending is not None
+        has_deadline = self._job.ending.deadline < math.inf
+        # torchrun cannot load a snapshot, so the time that is left is used to make it a checkpoint.
+        converts = has_deadline and bool(state.holders) and not self._saves.holds(state.step - 1)
+        if not (self._states.is_unsaved(state) or (converts and self._saves.is_on)):
+            return self.finish(state)
+        if why_not := self._why_not_save(now):
+            return self.by_writing(state, why_not, now)
+        return self._write(state, now) if has_deadline else None
+
+    def _write(self, state: State, now: float) -> list[Effect] | None:
+        """Have the agents write the snapshot. Returns None once that has succeeded or timed out."""
+        writes = self._states.writes
+        if not self._states.is_unsaved(state):
+            return None
+        order = writes.begin(state, now)
+        return self.store(now) + order if order or writes.will_retry(state, now) else None
+
+    def _why_not_save(self, now: float) -> str:
+        """Return why the ranks must not be restarted to save a final checkpoint.
+
+        The result is an empty string if they may be restarted.
+        """
+        if self._is_short_of_time(now):
+            return "saving took too long"
+        newest_first = (self._job.plans[number] for number in sorted(self._job.plans, reverse=True))
+        tried = list(takewhile(lambda p: p.snapshots and p.snapshots.saves_first, newest_first))
+        if tried and (errors := self._errors.raised_in(tried[0].generation)):
+            return f"the script raised {errors[0].text}"
+        if len(tried) >= SAVE_ATTEMPTS:
+            return f"{len(tried)} attempts failed"
+        return self._cannot_save
+
+    def by_writing(self, state: State, why: str, now: float) -> list[Effect]:
+        """Have the nodes' agents write the in-memory snapshot to disk, and then end the job.
+
+        `why` is the reason why the ranks cannot save a regular checkpoint instead.
+        """
+        if (waits := self._write(state, now)) is not None:
+            return waits
+        problem = f"{why}; the snapshot could not be written either: {self._states.writes.problem}"
+        return self.finish(state, problem)
+
+    def _with_script(self, ended: ScriptEnded) -> list[Effect]:
+        """End the job with its script. Returns no effects if the snapshot must be written first."""
+        job = self._job
+        steps = ended.step + 1
+        is_unsaved = self._saves.is_on and not self._saves.holds(ended.step - 1)
+        failure = self._saves.failure(ended.step - 1) if is_unsaved else None
+        if job.ending is None and failure:
+            self.begin("interrupted", f"iteration {steps} could not be saved: {failure}")
+        if job.ending is None and ended.is_early:
+            self.begin("interrupted", f"Megatron exited after iteration {steps}")
+        if is_unsaved and job.ending is not None:
+            if not self._states.takes_snapshots:
+                return self.finish(State(ended.step))
+            self._ended, self._cannot_save = None, failure or "the script saved none"
+            return []
+        if not ended.is_early and (job.ending is None or job.ending.outcome not in FINAL_OUTCOMES):
+            return end(job.phases, "completed", f"all {steps} steps are committed")
+        return self.finish(State(ended.step))
+
+    def finish(self, state: State | None, problem: str = "") -> list[Effect]:
+        """End the job now, and report whether its final training state was saved to disk.
+
+        `state` is that final state, or None for the state after the last committed step. `problem`
+        is the reason to report if the state was not saved.
+        """
+        job = self._job
+        assert job.ending is not None
+        outcome, reason = job.ending.outcome, job.ending.reason
+        if self._states.is_saved(state):
+            outcome = outcome if outcome in FINAL_OUTCOMES else "saved"
+        elif problem:
+            reason += f"; its last checkpoint could not be saved: {problem}"
+        entries = [HaltEntry(reason=reason)] if outcome == "halted" else []
+        return [*entries, *end(job.phases, outcome, reason)]

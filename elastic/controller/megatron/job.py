@@ -1,0 +1,619 @@
+"""The controller's state of a job on Megatron's loop. This module is pure.
+
+Such a job has the same phases as any `Job`, with these differences:
+
+- **Training state** is in the agents' memory (`megatron_states`), so a plan waits for every agent's
+  report. The wait for an agent that does not answer lasts health.lease_seconds, or longer if
+  committed steps would be lost without it (`snapshot_search`).
+- **A new plan restarts all ranks**, so the job first waits for workers that are starting
+  (`replacements`). The job grows only if steps become shorter, a reduced-TP replica returns to full
+  TP, or scaling was requested.
+- **With too few GPUs**, the agents write the snapshot to disk. The job waits for GPUs for
+  cluster.return_timeout_seconds, and then ends. It can resume from that snapshot.
+- **Nodes that are told to stop** get no more ranks, and may force a save (`terminations`).
+- **A replica that lost a GPU** may continue at a reduced TP degree without optimizer state, as a
+  *guest*. Its speed is measured (`guest_calibration`). There are no guests when the ranks restart
+  only to save a checkpoint, or to rerun a step on other GPUs.
+- **Guests are disabled** until the job's next start (`guest_refusal`) if a rank rejects them, after
+  `GUEST_ATTEMPTS` plans in a row without a committed step, or before the job would halt for a
+  repeated error. No GPU is blamed, and replicas that lost a GPU are then dropped.
+- **A layout that runs out of memory** is not used again until the job's next start, and neither
+  is a smaller one. Other errors that repeat halt the job (`attempts`, `script_errors`).
+- **The command may change** while the job runs (`updates`).
+- **The script ends the job** (`megatron_ending`).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Collection, Iterable
+
+from everstep.elastic.checkpoint.manifest import Tier
+from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.controller.anomalies import describe
+from everstep.elastic.controller.draining import let_go
+from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.megatron.command_updates import CommandUpdates
+from everstep.elastic.controller.megatron.ending import MegatronEnding
+from everstep.elastic.controller.megatron.guest_calibration import GuestCalibration
+from everstep.elastic.controller.megatron.guest_refusal import GuestRefusal
+from everstep.elastic.controller.megatron.replacements import Replacements
+from everstep.elastic.controller.megatron.saves import CorruptSteps, MegatronSaves
+from everstep.elastic.controller.megatron.script_errors import ScriptErrors
+from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
+from everstep.elastic.controller.megatron.states import MegatronStates
+from everstep.elastic.controller.megatron.terminations import Terminations
+from everstep.elastic.controller.same_error import ErrorKind
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.planner import (
+    Restart,
+    State,
+    fallback_for,
+    plan_restart,
+)
+from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
+from everstep.elastic.protocol.journal.checkpoints import (
+    NoSnapshotsEntry,
+    SnapshotDamagedEntry,
+    SnapshotWrittenEntry,
+)
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import WaitingForDevicesEntry
+from everstep.elastic.protocol.journal.training import StepsCorruptEntry
+from everstep.elastic.protocol.messages import (
+    Anomaly,
+    ConnectionLost,
+    Fence,
+    GuestsRefused,
+    PhaseDone,
+    RecoveryPhase,
+    SaveRequested,
+    ScriptEnded,
+    ScriptRaised,
+    ScriptReport,
+    SnapshotDamaged,
+    SnapshotInterval,
+    SnapshotWritten,
+    WorkerStatus,
+)
+from everstep.elastic.protocol.plan import NoPlan, PendingRerun, Plan
+from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.protocol.topology import Member
+from everstep.health.events import FaultKind
+from everstep.health.formatting import counted, duration
+from everstep.health.hangs import Cause
+
+GUEST_ATTEMPTS = 3
+"""The number of plans in a row with reduced-TP guests that may fail before committing a step."""
+RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Megatron's checks"
+
+
+class MegatronJob(Job):
+    """The controller's state of a job on Megatron's loop, built from the store."""
+
+    saves: MegatronSaves
+    updates: CommandUpdates
+
+    def _prepare(self, checkpoints: CheckpointConfig, now: float) -> None:
+        self.updates = CommandUpdates(self, self._plan_with)
+        self._rules = rules = rules_of(self.shape)
+        # Ranks are awaited until the script has ended, which may be long after its last step.
+        self._last_step = sys.maxsize
+        saves = MegatronSaves(checkpoints, rules, self.shape.workers, now)
+        self.saves = self.tiers[Tier.SHARED] = saves
+        for plan in self.plans.values():
+            saves.discard_steps(plan.generation, plan.resume_step)
+        self._errors = ScriptErrors()
+        self._states = MegatronStates(self, saves, checkpoints)
+        self._end = MegatronEnding(self, self._states, self._errors, checkpoints)
+        self.search = SnapshotSearch(self, self._states)
+        self._terminations = Terminations(self, self._states)
+        self._replacements = Replacements(self)
+        self._refusal = GuestRefusal(rules.why_no_guests)
+        self.guest_calibration = GuestCalibration(self)
+        self._has_loaded = any(plan.resume_step > rules.first_step for plan in self.plans.values())
+        self._restart_for: str | None = None
+        """The reason why the latest plan's ranks have stopped, if no worker failed."""
+        self._pending_rerun_is_open = False
+
+    @property
+    def committed(self) -> int:
+        """The last step that a rank reported and that was not rolled back."""
+        return self._states.committed
+
+    @property
+    def survives_a_pause(self) -> bool:
+        """Whether new ranks would have a snapshot or a checkpoint to load."""
+        return self._states.takes_snapshots or self.saves.is_on
+
+    @property
+    def looks_for_snapshots(self) -> bool:
+        """Whether the job's first plan is due, and waits only for a look at the disk."""
+        return not self.plans and self.search.is_waiting
+
+    def check_terminations(self, now: float) -> list[Effect]:
+        """Save at once if the job needs nodes that were told to stop."""
+        return self._terminations.check(now)
+
+    def _reported(self, plan: Plan) -> int:
+        return self.committed
+
+    # Reports.
+
+    def record_script_report(
+        self, note: ScriptReport | SnapshotDamaged | SnapshotWritten, now: float
+    ) -> list[Effect]:
+        """Record a report about the user's script or a snapshot. `complete_if_done` acts on it."""
+        is_current = getattr(note, "generation", None) == max(self.plans, default=0)
+        match note:
+            case ScriptEnded() if is_current:
+                self._end.record_script_end(note, now)
+            case ScriptRaised() | GuestsRefused() if self.updates.was_reverted(note.generation):
+                # The error came from a command that has been reverted.
+                return []
+            case ScriptRaised() if self.updates.is_on_trial(note.generation):
+                self._fail_trial(f"{note.member.device} raised {note.error}", note.traceback)
+            case GuestsRefused() if self.updates.is_on_trial(note.generation) and self._has_guests:
+                self._fail_trial(f"guests cannot run: {note.reason}")
+            case GuestsRefused():
+                return self._refusal.record(note)
+            case ScriptRaised():
+                if is_current and self._restart_for is None:
+                    self._restart_for = f"{note.member.device} raised {note.error}"
+                    if not self.is_announced:
+                        self.failures.attempts.record_other_cause()
+                return self._errors.record(note)
+            case SnapshotInterval():
+                return self._states.record_interval(note)
+            case SnapshotDamaged(node, snapshot, rank):
+                self.quiescence.forget_shard(node, snapshot, rank)
+                return [SnapshotDamagedEntry(node=node, step=snapshot.step, rank=rank)]
+            case SnapshotWritten():
+                self._states.writes.record(note)
+        return []
+
+    def record_lost_connection(self, lost: ConnectionLost, now: float) -> None:
+        """Record an error of NCCL or gloo, which counts if the ranks could connect at their start.
+
+        Otherwise the network may be down for a while, and the job keeps trying.
+        """
+        if self.ran == lost.generation:
+            self.failures.attempts.record_error(ErrorKind.CONNECTION, lost.detail, now, lost.member)
+
+    def _fail_trial(self, reason: str, traceback: str = "") -> None:
+        """Record that the ranks failed with a new command from `everstep update`, which reverts it.
+
+        The error is not counted against any GPU or against the previous training command.
+        """
+        self.updates.record_failure(reason, traceback)
+        self._restart_for = self._restart_for or reason
+
+    @property
+    def _has_guests(self) -> bool:
+        return self.plan is not None and bool(self.plan.guests)
+
+    def record_phase(self, done: PhaseDone) -> list[Effect]:
+        """Record that a rank finished a phase of its startup."""
+        if done.phase is not RecoveryPhase.REBUILD and not self._is_guest(done.member):
+            self._has_loaded = True
+        return super().record_phase(done)
+
+    def _is_guest(self, member: Member) -> bool:
+        return self.plan is not None and member in self.plan.guest_members
+
+    def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
+        """Record a wrong result that Megatron's rerun state machine found.
+
+        `complete_if_done` acts on the report. The report is accepted even if an unrelated recovery
+        has begun, because a recovery restarts all ranks and none would report the result again.
+        """
+        if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
+            self._fail_trial(f"{describe(anomaly)}: {anomaly.reason}")
+            return []
+        result = self.anomalies.record(anomaly)
+        if not result or anomaly.generation != max(self.plans):
+            return result
+        cause = f"{describe(anomaly)}: {anomaly.reason}"
+        if anomaly.remedy is Remedy.REDO:
+            # After a transient error, the same GPUs rerun the step.
+            suspects = anomaly.suspects if anomaly.is_open else ()
+            self.pending_reruns.open = PendingRerun(
+                anomaly.step, anomaly.kind, suspects, has_moved=False
+            )
+            self._restart_for = cause
+        elif anomaly.remedy is Remedy.ROLLBACK:
+            self._states.rollback, self._restart_for = (anomaly.sound_before, cause), cause
+            # Megatron's tracker may name a checkpoint of these steps, which no start may load.
+            result.append(
+                StepsCorruptEntry(
+                    generation=anomaly.generation, step=anomaly.sound_before, last_step=anomaly.step
+                )
+            )
+            if not self.anomalies.may_roll_back(anomaly.step):
+                settings = self.anomalies.settings
+                self._end.begin(
+                    "halted",
+                    f"{cause}, after {settings.max_rollbacks} rollbacks within "
+                    f"{settings.rollback_window_steps} steps; the weights were last known to be "
+                    f"intact after iteration {anomaly.sound_before}, and the next start loads no "
+                    "later checkpoint; raise rerun.max_rollbacks to continue",
+                )
+        elif anomaly.remedy is Remedy.HALT:
+            self._states.rollback = anomaly.step, cause
+            is_undecided = anomaly.diagnosis is Diagnosis.UNDECIDED
+            outcome = "resume_to_disambiguate" if is_undecided else "failed_on_result_validation"
+            self._end.begin(outcome, cause)
+        return result
+
+    def recall(
+        self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
+    ) -> list[Effect]:
+        """Restore what the ranks have reported so far, after a change of leader.
+
+        The reports are read from the workers' statuses and from the journal.
+        """
+        self.saves.recall(journaled)
+        self._states.corrupt = CorruptSteps(journaled)
+        self._errors.recall(journaled, self.plans.keys())
+        if not self.plans:
+            return []
+        for written in journaled.of(SnapshotWrittenEntry):
+            if written.step >= self._rules.first_step:
+                self._states.writes.written.add(SnapshotId(written.generation, written.step))
+        if any(entry.generation >= min(self.plans) for entry in journaled.of(NoSnapshotsEntry)):
+            self._states.takes_snapshots = False
+        self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
+        self._require_memory()
+        result = self._refusal.recall(self.plans, statuses, journaled)
+        for status in statuses:
+            if RecoveryPhase.RESHARD in status.phases and not self._is_guest(status.member):
+                self._has_loaded = True
+            if not self.saves.is_discarded(status.committed_in, status.committed):
+                self._states.committed_before = max(self._states.committed_before, status.committed)
+            if status.finalized is not None:
+                result += self.saves.record(status.finalized, now)
+            if status.script is not None:
+                result += self.record_script_report(status.script, now)
+            if status.anomaly is not None and status.anomaly.generation == max(self.plans):
+                result += self.record_anomaly(status.anomaly, now)
+        pending_rerun = self.plans[max(self.plans)].pending_rerun
+        self._pending_rerun_is_open = (
+            pending_rerun is not None and self.committed < pending_rerun.step
+        )
+        return result
+
+    def complete_if_done(self, now: float) -> list[Effect]:
+        """End the job if its script has ended, or restart the ranks after a reported problem."""
+        result = self._judge_suspects() + self.end_if_saved(now)
+        if self._announced or self.phases.is_interrupted:
+            return result
+        if self._refusal.reason and self._has_guests:
+            self.recoveries.forget_fruitless()
+            return result + self.announce(f"guests cannot run: {self._refusal.reason}", True, now)
+        if self._restart_for is None:
+            return result
+        return result + self.announce(self._restart_for, True, now)
+
+    def _judge_suspects(self) -> list[Effect]:
+        """Readmit or remove the GPUs suspected of an error, once other GPUs have rerun the step."""
+        plan = self.plan
+        if plan is None or self.committed < plan.resume_step:
+            return []
+        if (
+            self._pending_rerun_is_open
+            and plan.pending_rerun
+            and self.committed >= plan.pending_rerun.step
+        ):
+            # Suspects that were not fenced in the meantime may rejoin the job.
+            self._pending_rerun_is_open = False
+            self.members.changes += 1
+        result: list[Effect] = []
+        for device, error in self._errors.take_confirmed_suspects(self.committed):
+            member = self.members.workers().get(device)
+            if member is not None and member not in self.placed:
+                evidence = f"{error}; the step succeeded once its rank had moved to another GPU"
+                result.append(Send(Fence(member, FaultKind.PROCESS_EXIT, evidence)))
+        return result
+
+    def halt_if_diverged(self, now: float) -> list[Effect]:
+        """Do nothing, because Megatron itself handles steps that skip their optimizer update."""
+        return []
+
+    def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
+        """Start a recovery from a deadlock, and report the ranks that caused it as hung.
+
+        The controller orders these ranks killed. Otherwise they would be stopped like healthy
+        ranks, no failure would be counted, and a GPU that hangs repeatedly would never be
+        quarantined.
+        """
+        hang, generation = self.stalls.hang, self.generation
+        result = super().break_stall(awaited, now)
+        if self.generation == generation:
+            return result
+        named = [rank.device for rank in hang.named] if hang and hang.cause is Cause.STUCK else []
+        if self.ran == generation and self.stalls.is_in_step:
+            error = str(hang or "all ranks wait for each other")
+            self.failures.attempts.record_error(ErrorKind.HANG, error, now, devices=named)
+        workers = self.members.workers()
+        stuck = (workers[device] for device in named if device in workers)
+        fences = [
+            Send(Fence(member, FaultKind.HANG, str(hang), is_certain=True)) for member in stuck
+        ]
+        return [*fences, *result]
+
+    # Plans.
+
+    def situation(self, now: float) -> Situation:
+        situation, plan = self.failures.attempts.avoiding(super().situation(now)), self.plan
+        pending_rerun = plan.pending_rerun if plan and self._pending_rerun_is_open else None
+        under_test = (
+            {member.device for member in pending_rerun.suspects}
+            if pending_rerun and pending_rerun.has_moved
+            else set()
+        )
+        leaving = situation.leaving | under_test
+        is_rerun_pending = self.pending_reruns.devices or (
+            pending_rerun and (pending_rerun.suspects or pending_rerun.has_moved)
+        )
+        # A GPU on which the script raised an exception leaves only if a spare replaces it.
+        suspects = self._errors.suspects - leaving
+        return dataclasses.replace(
+            situation,
+            leaving=leaving | suspects,
+            degraded=(situation.degraded - under_test) | suspects,
+            rollback=self._states.rollback[1] if self._states.rollback else None,
+            guests_refused=self._refusal.reason,
+            guests_paused=RERUN_PENDING if is_rerun_pending else "",
+        )
+
+    def nodes_in_use(self) -> frozenset[int]:
+        """Return the nodes that the job needs, which therefore may not leave it.
+
+        The job needs every node that runs ranks. During a restart, it also needs the nodes that
+        have the in-memory snapshot from which the ranks resume.
+        """
+        plan, nodes = self.plan, super().nodes_in_use()
+        if plan is None or plan.snapshots is None:
+            return nodes
+        if plan.generation == self.ran and not self.updates.is_on_trial(plan.generation):
+            return nodes
+        return nodes.union(plan.snapshots.servers)
+
+    def begin_after(self, generation: int) -> None:
+        """Continue the plan numbering of an earlier run, whose last plan was `generation`.
+
+        If the job loads a snapshot from a later plan, the numbering continues from that plan.
+        """
+        on_disk = self._rules.snapshot_on_disk
+        super().begin_after(max(generation, on_disk.generation if on_disk else 0))
+
+    def plan_if_quiesced(self, now: float) -> list[Effect]:
+        """Make the next plan once all workers have stopped and all agents have reported."""
+        if not self.plans:
+            return super().plan_if_quiesced(now)
+        if self.quiescence.awaited or self._awaits_agents(now) or self.awaits_storage(now):
+            return []
+        return self.plan_now(now)
+
+    def _awaits_agents(self, now: float) -> bool:
+        """Return whether to wait for a node that has not yet listed its in-memory snapshots."""
+        if self.members.agents.keys() <= self.quiescence.snapshots.keys():
+            return False
+        return self.quiescence.waited(now) < self.limits.lease_seconds
+
+    def plan_now(self, now: float) -> list[Effect]:
+        """Assign ranks to the ready workers in a new plan. If that is impossible, wait or halt."""
+        result = self.updates.record_commit(self.committed)
+        if ends := self._end.if_script_ended():
+            return result + ends
+        agents = self.members.agents
+        holding = {node: agents[node].life for node in self.quiescence.snapshots if node in agents}
+        result += self.saves.finalize_last(now) + self._states.writes.check(holding, now)
+        if self._states.writes.is_under_way:
+            # New ranks could reuse the memory that is being written.
+            return result
+        if (waits := self.search.wait(now)) is not None:
+            if not self.search.is_blind(now):
+                return result + waits
+            self._end.begin("halted", self.saves.location_fails)
+            return result + self._end.finish(None)
+        state = self._states.to_load()
+        if isinstance(state, NoPlan):
+            if self.ending is None:
+                self._end.begin("halted", self.failures.with_first_failure(state.reason))
+            return result + self._end.finish(None)
+        result += self.updates.record_commit(state.step)
+        result += self._judge_errors(state, now) + self._judge_recoveries()
+        self.updates.prepare_plan()
+        result += self._judge_attempt(state)
+        self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
+        if self.ending is not None and (last := self._end.without_ranks(state, now)) is not None:
+            return result + last
+        is_leaving = self._terminations.hold_all_copies(state.holders)
+        if is_leaving and (order := self._states.write(state, now)):
+            return result + order
+        if self.ending is not None and self._save_fails_again:
+            return result + self._end.by_writing(state, self.failures.attempts.describe(), now)
+        restart, situation = self._restart(state), self.situation(now)
+        if self.ending is None:
+            situation = self._terminations.without_them(situation)
+        plan = plan_restart(self.shape, situation, restart)
+        if isinstance(plan, NoPlan) and self._terminations.nodes:
+            result += self._states.write(state, now)
+        if (waits := self._replacements.wait(situation, restart, plan, now)) is not None:
+            return result + waits
+        if isinstance(plan, Plan) and not self.ending and self.failures.attempts.is_hopeless(plan):
+            self._end.begin("halted", self.failures.attempts.describe())
+            self.failures.attempts.acquit()
+            return result + self.plan_now(now)
+        if isinstance(plan, Plan):
+            return result + self._end.store(now) + self._publish(plan, now)
+        if self.ending is not None:
+            return result + self._end.by_writing(state, plan.reason, now)
+        return result + self._await_devices(state, plan.reason, now)
+
+    @property
+    def _save_fails_again(self) -> bool:
+        """Whether the ranks that were only to save a checkpoint had an error that repeats."""
+        snapshots = self.plan.snapshots if self.plan else None
+        return bool(snapshots and snapshots.saves_first and self.failures.attempts.repeated)
+
+    def _plan_with(self, shape: JobShape, now: float) -> Plan | NoPlan:
+        if not self.survives_a_pause:
+            return NoPlan("it has neither snapshots nor --save, so a restart would lose the run")
+        restart = Restart(State(self.committed), self.committed, self.members.agents)
+        return plan_restart(shape, self.situation(now), restart)
+
+    def _restart(self, state: State) -> Restart:
+        has_run = bool(self.plans) and self.ran == max(self.plans)
+        redone = has_run and self._announced is not None and self._announced.urgent
+        committed, is_ending = self.committed, self.ending is not None
+        fallback = fallback_for(state, self._states.loadable(), committed)
+        return Restart(state, committed, self.members.agents, redone, is_ending, fallback)
+
+    def _publish(self, plan: Plan, now: float) -> list[Effect]:
+        before, committed = self.plan, min(self.committed, plan.resume_step - 1)
+        pending_rerun = before.pending_rerun if before and self._pending_rerun_is_open else None
+        if (
+            self.pending_reruns.open is None
+            and pending_rerun is not None
+            and pending_rerun.step >= plan.resume_step
+        ):
+            self.pending_reruns.open = pending_rerun
+        self._pending_rerun_is_open = self.pending_reruns.open is not None
+        result = super()._publish(self.guest_calibration.hand_to(plan), now)
+        self.saves.discard_steps(plan.generation, plan.resume_step)
+        self._states.committed_before = committed
+        self._restart_for = self._states.rollback = None
+        self._replacements = Replacements(self)
+        self.failures.attempts.begin()
+        self.watch_stalls()
+        return result
+
+    def _judge_errors(self, state: State, now: float) -> list[Effect]:
+        """Halt the job if the training script has raised the same error twice at one step.
+
+        The job retries instead if a spare can replace the only GPU that had the error, if disabling
+        reduced TP may help, or if the number of replicas has just changed.
+        """
+        is_resized = self.plan is not None and self.plan.full_replicas != self.shape.full_replicas
+        if self.ending is not None or is_resized:
+            return []
+        for error in self._errors.raised_in(max(self.plans, default=0)):
+            if len(error.generations) < 2:
+                break
+            if self._has_loaded and len(error.devices) == 1:
+                self._errors.suspect(error)
+                plan = plan_restart(self.shape, self.situation(now), self._restart(state))
+                # Without a plan the job waits for devices, and is judged again when they come.
+                if isinstance(plan, NoPlan) or all(
+                    member.device not in error.devices for member in plan.members
+                ):
+                    continue
+            if all(self.plans[number].guests for number in error.generations & self.plans.keys()):
+                return self._refuse_guests(f"while the job had guests, {error}")
+            self._end.begin("halted", str(error))
+            break
+        return []
+
+    def _judge_attempt(self, state: State) -> list[Effect]:
+        """Rule out the latest plan's layout, if it may be the cause of an error that repeats."""
+        attempts = self.failures.attempts
+        result = attempts.close(max(state.step, self.committed) + 1)
+        if attempts.repeated and all(attempt.had_guests for attempt in attempts.repeated):
+            result += self._refuse_guests(f"while the job had guests, {attempts.describe()}")
+            attempts.acquit()
+        elif attempts.repeated and all(
+            attempt.kind == ErrorKind.MEMORY and attempt.missing_gpus
+            for attempt in attempts.repeated
+        ):
+            if self._has_guests:
+                result += self._refuse_guests(attempts.describe())
+            attempts.acquit()
+        self._require_memory()
+        return result
+
+    def _require_memory(self) -> None:
+        """Keep the job larger than every layout that ran out of memory.
+
+        With fewer replicas still, each GPU would hold at least as much.
+        """
+        shape, rules = self.shape, rules_of(self.shape)
+        for unfit in self.failures.attempts.unfit():
+            replicas = unfit.gpus // (shape.tensor * shape.stages)
+            if replicas >= rules.fewest_replicas:
+                why = f"it ran out of memory on {counted(unfit.gpus, 'GPU')} ({unfit.error})"
+                rules = dataclasses.replace(rules, fewest_replicas=replicas + 1, why_not_fewer=why)
+                self.shape = dataclasses.replace(shape, megatron=rules)
+
+    def _judge_recoveries(self) -> list[Effect]:
+        """Disable reduced TP if several restarts in a row with it have committed no step.
+
+        This happens, for example, if a reduced-TP replica always hangs.
+        """
+        attempts = min(GUEST_ATTEMPTS, self.limits.max_fruitless_recoveries)
+        newest = [self.plans[number] for number in sorted(self.plans)[-attempts:]]
+        if self.recoveries.fruitless < attempts or not all(plan.guests for plan in newest):
+            return []
+        return self._refuse_guests(f"{attempts} generations in a row with guests committed no step")
+
+    def _refuse_guests(self, reason: str) -> list[Effect]:
+        self.recoveries.forget_fruitless()
+        return self._refusal.refuse(max(self.plans), reason)
+
+    def _await_devices(self, state: State, reason: str, now: float) -> list[Effect]:
+        """Write the snapshot to disk and wait for more GPUs, because too few are left to train."""
+        if not self.plans:
+            may_start = self.shortage.may_get_workers(now, self.limits.corroboration_seconds)
+            return [] if may_start else self.halt(reason, now)
+        leaving = self._terminations
+        if leaving.nodes and self.shape.return_seconds is None:
+            self._end.begin("interrupted", f"{leaving.reason}: {reason}", leaving.deadline(now))
+            return self._end.store(now)
+        seconds = self.shape.return_seconds or self.limits.spawn_timeout_seconds
+        result: list[Effect] = []
+        if self.shortage.since is None:
+            self.shortage.since = now
+            result.append(WaitingForDevicesEntry(step=state.step, reason=reason, seconds=seconds))
+        result += self._states.write(state, now)
+        if self._states.is_unsaved(state):
+            if self._states.writes.is_under_way or self._states.writes.will_retry(state, now):
+                return result
+        elif leaving.nodes:
+            # Their successors, such as the pods of a StatefulSet, start only once they are gone.
+            for agent in self.members.draining:
+                result += let_go(self, agent)
+        if now < self.shortage.since + seconds:
+            return result
+        reason = self.failures.with_first_failure(
+            f"{reason}, and no GPUs arrived within {duration(seconds)}"
+        )
+        is_saved = self._states.is_saved(state)
+        self._end.begin("interrupted" if is_saved else "halted", reason)
+        return result + self._end.finish(state, self._states.writes.problem if not is_saved else "")
+
+    # The end.
+
+    def halt(self, reason: str, now: float) -> list[Effect]:
+        """End a job that cannot continue, after saving its committed steps."""
+        return self._end.halt(reason, now)
+
+    def _exhausted(self, cause: str, urgent: bool) -> str | None:
+        """Count a recovery, and return the reason to halt if it exceeds a limit.
+
+        A job that is ending is limited by `SAVE_ATTEMPTS` instead.
+        """
+        return super()._exhausted(cause, urgent) if self.ending is None else None
+
+    def resume_ending(self, request: SaveRequested | None) -> None:
+        """Continue ending the job, if the previous leader had begun to."""
+        self._end.take_over(request)
+
+    def end_if_saved(self, now: float) -> list[Effect]:
+        """End the job if its script has ended, or make progress on a requested shutdown."""
+        # The run must know of an update before it ends with a checkpoint of the new command.
+        return self.updates.record_commit(self.committed) + self._end.advance(now)

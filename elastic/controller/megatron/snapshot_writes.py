@@ -1,0 +1,116 @@
+"""Snapshots that the agents write to disk because no ranks can run to save a checkpoint.
+
+This module is pure. Each rank's shard is written by one of the nodes that hold a copy of it. If
+that node is lost or its copy is damaged, the request is sent again to the remaining nodes with a
+copy. The retry waits until all other nodes have answered, because their answers could otherwise be
+mistaken for answers to the retry. If the storage fails, the same nodes try again with backoff.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.planning.megatron.planner import State
+from everstep.elastic.protocol.journal.checkpoints import (
+    SnapshotNotWrittenEntry,
+    SnapshotWrittenEntry,
+)
+from everstep.elastic.protocol.messages import SnapshotWritten, WriteSnapshot
+from everstep.elastic.protocol.snapshots import NO_NODE, SnapshotId
+from everstep.health.formatting import duration
+
+SHORTEST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 30.0
+
+
+class SnapshotWrites:
+    """A tracker of the agents' writes of in-memory snapshots to the directory `save`.
+
+    A job waits `timeout_seconds` for a snapshot to be written, counting all attempts. `written` has
+    the snapshots that were written completely, and `problem` says why the last write failed.
+    """
+
+    def __init__(self, save: str, timeout_seconds: float) -> None:
+        self.written: set[SnapshotId] = set()
+        self.problem = ""
+        self._save, self._timeout_seconds = save, timeout_seconds
+        self._order: WriteSnapshot | None = None
+        self._awaited: set[int] = set()
+        self._holding: Mapping[int, int] = {}
+        self._deadline = 0.0
+        self._first_tried: dict[SnapshotId, float] = {}
+        self._failed: WriteSnapshot | None = None
+        self._retry_at = 0.0
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether agents are writing a snapshot to disk."""
+        return self._order is not None
+
+    def states(self) -> list[State]:
+        """Return the snapshots on disk as training states that ranks can load."""
+        return [
+            State(saved.step, saved, folder=saved.folder_in(self._save)) for saved in self.written
+        ]
+
+    def will_retry(self, state: State, now: float) -> bool:
+        """Return whether a snapshot that could not be written is still worth waiting for."""
+        assert state.snapshot is not None
+        return now < self._first_tried.get(state.snapshot, now) + self._timeout_seconds
+
+    def begin(self, state: State, now: float) -> list[Effect]:
+        """Tell the nodes' agents to write an in-memory snapshot to disk.
+
+        Nothing happens if the same nodes have only just failed to write it.
+        """
+        assert state.snapshot is not None
+        writers, load = [], Counter[int]()
+        for holders in state.holders:
+            writers.append(NO_NODE if NO_NODE in holders else min(holders, key=load.__getitem__))
+            load[writers[-1]] += 1
+        order = WriteSnapshot(state.snapshot, tuple(writers), state.snapshot.folder_in(self._save))
+        if order == self._failed and now < self._retry_at:
+            return []
+        self._first_tried.setdefault(state.snapshot, now)
+        self._order, self._awaited, self.problem = order, set(writers) - {NO_NODE}, ""
+        self._deadline = now + self._timeout_seconds
+        return [Send(order)] if self._awaited else self.check(self._holding, now)
+
+    def record(self, answer: SnapshotWritten) -> None:
+        """Record that an agent has written its shards or failed to."""
+        if self._order and self._order.snapshot == answer.snapshot and answer.node in self._awaited:
+            self._awaited.remove(answer.node)
+            if answer.problem:
+                self.problem = f"node{answer.node}: {answer.problem}"
+
+    def check(self, holding: Mapping[int, int], now: float) -> list[Effect]:
+        """Record the result of writing a snapshot to disk, once no agent is still writing.
+
+        `holding` has the life number of each agent that has listed its snapshots. An agent that has
+        registered again since the last call knows nothing of the order.
+        """
+        order, before, self._holding = self._order, self._holding, holding
+        if order is None:
+            return []
+        if lost := {node for node in self._awaited if holding.get(node) != before[node]}:
+            self._awaited -= lost
+            self.problem = f"node{min(lost)} was lost before it had written its shards"
+        if self._awaited and now < self._deadline:
+            return []
+        if self._awaited:
+            waited = duration(self._timeout_seconds)
+            self.problem = f"node{min(self._awaited)} has not written its shards after {waited}"
+        self._order = None
+        (generation, step), folder = order.snapshot, order.folder
+        if self.problem:
+            tried = now - self._first_tried[order.snapshot]
+            pause = min(max(tried, SHORTEST_PAUSE_SECONDS), LONGEST_PAUSE_SECONDS)
+            self._failed, self._retry_at = order, now + pause
+            return [
+                SnapshotNotWrittenEntry(
+                    generation=generation, step=step, folder=folder, reason=self.problem
+                )
+            ]
+        self.written.add(order.snapshot)
+        return [SnapshotWrittenEntry(generation=generation, step=step, folder=folder)]

@@ -1,0 +1,134 @@
+"""The training states that new ranks on Megatron's loop could load. This module is pure.
+
+The ranks load the latest of these states:
+
+- a complete snapshot in the agents' memory,
+- a checkpoint that the first rank reported or that the job started from,
+- a snapshot that the agents wrote to disk.
+
+If none of these exists, the script's own flags decide what is loaded, but a run that has saved
+never returns to its initial weights. The agents keep the loaded snapshot until the new ranks have
+committed a new one. If that snapshot has no backup copies, they also keep the one before it.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.megatron.saves import CorruptSteps, MegatronSaves
+from everstep.elastic.controller.megatron.snapshot_writes import SnapshotWrites
+from everstep.elastic.controller.tiers import NO_NEW_START
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.planner import State, newest_state, states_in_memory
+from everstep.elastic.protocol.journal.checkpoints import NoSnapshotsEntry, SnapshotIntervalEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.messages import SnapshotInterval
+from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.protocol.snapshots import SnapshotId
+
+
+class MegatronStates:
+    """The snapshots and checkpoints from which `job` could restart."""
+
+    def __init__(self, job: Job, saves: MegatronSaves, checkpoints: CheckpointConfig) -> None:
+        self._job, self._saves, self._location = job, saves, checkpoints.location
+        self._rules = rules = rules_of(job.shape)
+        self.writes = SnapshotWrites(checkpoints.location, checkpoints.timeout_seconds)
+        if rules.snapshot_on_disk is not None:
+            self.writes.written.add(rules.snapshot_on_disk)
+        self.committed_before = rules.first_step - 1
+        """The last committed step that is known from earlier generations or leaders."""
+        self.first_step = rules.first_step
+        self.rollback: tuple[int, str] | None = None
+        """The first step whose state is corrupt, and the reason."""
+        self.corrupt = CorruptSteps(Journaled())
+        """The steps that earlier leaders found to be corrupt."""
+        self.takes_snapshots = True
+        """Whether the job takes snapshots, which is assumed until a rank reports otherwise."""
+
+    @property
+    def committed(self) -> int:
+        """The last step that a rank reported and that was not rolled back."""
+        commits = self._job.commits
+        return max(self.committed_before, commits.newest if commits.steps else -1)
+
+    def record_interval(self, report: SnapshotInterval) -> list[Effect]:
+        """Log a rank's report of how often it takes in-memory snapshots, or of why it takes none.
+
+        Many ranks report the reason for taking none, but it is logged only once.
+        """
+        if not report.why_none:
+            return [SnapshotIntervalEntry(step=report.step, steps=report.steps)]
+        is_news, self.takes_snapshots = self.takes_snapshots, False
+        entry = NoSnapshotsEntry(
+            generation=report.generation, reason=report.why_none, saves=self._saves.is_on
+        )
+        return [entry] if is_news else []
+
+    def loadable(self) -> list[State]:
+        """Return all snapshots and checkpoints that new ranks could load."""
+        job = self._job
+        agents, reported = job.members.agents, job.quiescence.snapshots
+        in_memory = states_in_memory({n: held for n, held in reported.items() if n in agents})
+        snapshots = [
+            state
+            for state in (*in_memory, *self.writes.states())
+            if state.snapshot is not None
+            and (state.folder or state.snapshot.generation in job.plans)
+            and self.is_valid(state)
+        ]
+        sound_before = self.rollback[0] if self.rollback else sys.maxsize
+        states = [state for state in snapshots if state.step < sound_before]
+        if (checkpoint := self._saves.newest_before(sound_before)) is not None:
+            states.append(State(checkpoint.step, checkpoint=checkpoint))
+        return states
+
+    def is_valid(self, state: State) -> bool:
+        """Return whether a snapshot is neither rolled back, nor corrupt, nor damaged."""
+        snapshot = state.snapshot
+        return snapshot is not None and not (
+            self._saves.is_discarded(*snapshot)
+            or self.corrupt.include(*snapshot)
+            or self._is_refused(snapshot)
+        )
+
+    def to_load(self) -> State | NoPlan:
+        """Return the snapshot or checkpoint that restarted ranks load, or why there is none."""
+        rules, plan = self._rules, self._job.plan
+        if (state := newest_state(self.loadable())) is not None:
+            return state
+        newest = max(self.committed, plan.resume_step - 1 if plan else -1)
+        lost = self.rollback[1] if self.rollback else f"no snapshot of step {newest} is left"
+        has_resumed = rules.saved is not None or rules.snapshot_on_disk is not None
+        has_saved = plan is not None and (self._job.tiers.has_saved or bool(self.writes.written))
+        if has_resumed or (has_saved and not rules.first_step):
+            return NoPlan(
+                f"{lost}, and no known checkpoint in {self._location} can be loaded; {NO_NEW_START}"
+            )
+        if newest >= rules.first_step and not self._saves.is_on:
+            return NoPlan(f"{lost}, and there are no checkpoints, because the script has no --save")
+        return State(rules.first_step - 1)
+
+    def is_saved(self, state: State | None) -> bool:
+        """Return whether the --save directory has a state at least as recent as `state`.
+
+        If `state` is None, the last committed step is checked.
+        """
+        step = self.committed if state is None else state.step
+        return any(saved.is_on_disk and saved.step >= step for saved in self.loadable())
+
+    def is_unsaved(self, state: State) -> bool:
+        """Return whether a training state is only in memory although the job has --save."""
+        return bool(state.holders) and self._saves.is_on and not self.is_saved(state)
+
+    def write(self, state: State, now: float) -> list[Effect]:
+        """Have the agents write a snapshot to disk, unless it is there or on its way."""
+        is_due = self.is_unsaved(state) and not self.writes.is_under_way
+        return self.writes.begin(state, now) if is_due else []
+
+    def _is_refused(self, snapshot: SnapshotId) -> bool:
+        return self._job.tiers[Tier.LOCAL].is_excluded(CheckpointId(*reversed(snapshot)))

@@ -1,0 +1,130 @@
+"""Saves a job on Megatron's loop when its nodes are told to stop. This module is pure.
+
+A node drains when its agent gets SIGTERM, and nobody says how much time is left: a spot instance
+may have 30 seconds. If the job needs the GPUs of the draining nodes, or they hold every copy of
+some shard, the ranks stop at once and the agents write the snapshot to disk.
+
+An agent that is about to exit relies on the leader only while `LeaderAlive` keeps arriving, and
+otherwise saves on its own (`elastic.agent.snapshot_keeper`).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Collection
+
+from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.megatron.states import MegatronStates
+from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.megatron.planner import Restart, State, newest_state, plan_restart
+from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.messages import LeaderAlive
+from everstep.elastic.protocol.plan import NoPlan, Plan
+
+ALIVE_SECONDS = 1.0
+"""The time between two `LeaderAlive` messages."""
+USABLE_FRACTION = 0.9
+"""The part of health.drain_timeout_seconds within which a job must have ended."""
+
+
+class Terminations:
+    """The draining nodes of `job`, and what their exit would cost."""
+
+    def __init__(self, job: Job, states: MegatronStates) -> None:
+        self._job, self._states = job, states
+        self._judged: object = None
+        self._is_critical = False
+        self._stopped_plan = 0
+        self._alive_at = -math.inf
+
+    @property
+    def nodes(self) -> frozenset[int]:
+        """The draining nodes. A job without --save has none, as it trains on them while it can."""
+        job = self._job
+        return frozenset(agent.node for agent in job.members.draining if job.saves.is_on)
+
+    @property
+    def reason(self) -> str:
+        """A phrase that says which needed nodes are leaving."""
+        names = ", ".join(few(f"node{node}" for node in sorted(self.nodes)))
+        are = "is" if len(self.nodes) == 1 else "are"
+        return f"the job cannot continue without {names}, which {are} leaving"
+
+    def deadline(self, now: float) -> float:
+        """Return the time by which a job that ends because of these nodes must have ended."""
+        job = self._job
+        since = min(agent.drains_since or now for agent in job.members.draining)
+        leaves_at = since + USABLE_FRACTION * job.limits.drain_timeout_seconds
+        return min(leaves_at, now + job.checkpoint_settings.grace_seconds)
+
+    def hold_all_copies(self, holders: Collection[Collection[int]]) -> bool:
+        """Return whether some shard, given by its `holders`, is only on draining nodes."""
+        return any(map(self.nodes.issuperset, holders))
+
+    def without_them(self, situation: Situation) -> Situation:
+        """Return the planner's input without the workers of the draining nodes."""
+        if not (nodes := self.nodes):
+            return situation
+        workers = {gpu: m for gpu, m in situation.workers.items() if gpu.node not in nodes}
+        idle = situation.idle and {m for m in situation.idle if m.device.node not in nodes}
+        return dataclasses.replace(situation, workers=workers, idle=idle)
+
+    def check(self, now: float) -> list[Effect]:
+        """Stop the ranks if the state must be saved now, and show the agents that a leader acts."""
+        job, plan, states = self._job, self._job.plan, self._states
+        if plan is None or not job.saves.is_on or not (job.members.draining or job.ending):
+            return []
+        if self._judged != (known := (plan.generation, job.members.changes)):
+            self._judged, self._is_critical = known, self._needs_them(plan, now)
+        if self._is_critical and self._stopped_plan != plan.generation and not self._is_ending():
+            self._stopped_plan = plan.generation
+            # Ranks without snapshots save a checkpoint when they pause.
+            if not (job.stops_at_once if states.takes_snapshots else job.is_announced):
+                return job.announce(self.reason, states.takes_snapshots, now)
+        if now < self._alive_at + ALIVE_SECONDS:
+            return []
+        self._alive_at = now
+        if self._loads_only_copy(plan):
+            # The agents save on their own, while the new ranks try to load it in time.
+            return []
+        is_urgent = self._is_critical or (job.ending is not None and job.ending.is_urgent)
+        # Agents must not lose their notice period waiting for one that is slow to report.
+        return [] if is_urgent and self._awaits_reports() else [Send(LeaderAlive())]
+
+    def _loads_only_copy(self, plan: Plan) -> bool:
+        """Return whether the ranks need an unsaved snapshot that leaves with the draining nodes."""
+        if plan.snapshots is None or self._job.is_announced or self._job.ran == plan.generation:
+            return False
+        is_leaving = self.hold_all_copies(plan.snapshots.holders)
+        return is_leaving and not self._states.is_saved(State(plan.resume_step - 1))
+
+    def _is_ending(self) -> bool:
+        """Return whether the job is already ending in a way that needs no faster save."""
+        states = self._states
+        return self._job.ending is not None and (
+            not states.takes_snapshots or states.is_saved(None)
+        )
+
+    def _awaits_reports(self) -> bool:
+        states = self._states
+        if not self._job.is_announced or not states.takes_snapshots or states.writes.is_under_way:
+            return False
+        state = newest_state(states.loadable())
+        return state is None or not (states.is_saved(state) and states.is_saved(None))
+
+    def _needs_them(self, plan: Plan, now: float) -> bool:
+        """Return whether the draining nodes take the snapshot, or needed GPUs, with them."""
+        job, snapshots = self._job, plan.snapshots
+        if snapshots is None or self.nodes.isdisjoint(m.device.node for _, m in plan.placement):
+            return False
+        nodes = {member.device.node for _, member in plan.whole_placement}
+        holders = [(node, snapshots.buddies.get(node, node)) for node in nodes]
+        restoring = snapshots.holders if job.ran != plan.generation else ()
+        if self._states.takes_snapshots and self.hold_all_copies([*holders, *restoring]):
+            return True
+        committed = self._states.committed
+        restart = Restart(State(committed), committed, job.members.agents)
+        situation = self.without_them(job.situation(now))
+        return isinstance(plan_restart(job.shape, situation, restart), NoPlan)

@@ -1,0 +1,300 @@
+"""The choice of how a job on Megatron's loop uses its remaining GPUs after a failure. Pure.
+
+Replicas run in groups, such as expert-parallel groups. Spares and surviving workers first form as
+many groups at the full TP degree as they can (`elastic.planning.megatron.full_replicas`). The
+remaining workers may form *guests*, which are groups that run at a reduced TP degree without an
+optimizer (`elastic.planning.megatron.guest_placement`). A guest runs if it fits into memory and
+adds at least `cluster.least_gain` of one replica's throughput (`elastic.planning.megatron.step`).
+Slightly fewer full-TP groups are tried too, since two large guests may help where one small guest
+does not.
+
+A job with `MegatronRules.keeps_every_guest` uses as many GPUs as it can, regardless of the
+estimated throughput. It prefers more guests and fewer full-TP groups if that uses as many GPUs, but
+it never breaks up a group that has all its GPUs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron import module_choice
+from everstep.elastic.planning.megatron.full_replicas import (
+    Devices,
+    Regrouping,
+    Workers,
+    fewest_replicas,
+    rules_of,
+    shortage,
+)
+from everstep.elastic.planning.megatron.guest_costs import (
+    GuestSize,
+    guest_memory_problem,
+    pace,
+    transfer_time,
+    whole_memory_problem,
+)
+from everstep.elastic.planning.megatron.guest_placement import Allotment, Leftovers, Sharing
+from everstep.elastic.planning.megatron.step import Step, plan_step, running_step
+from everstep.elastic.planning.own_loop.plan_choice import Choice
+from everstep.elastic.planning.placement import Placement, Row
+from everstep.elastic.protocol.plan import Action, Alternative, NoPlan, Plan
+from everstep.elastic.protocol.snapshots import Guest
+
+COUNTS_TRIED = 3
+"""How many different numbers of replica groups at full TP the planner tries, from the largest
+possible number down."""
+NUMBERS_TRIED = 32
+"""The planner tries every number of reduced-TP guest replicas up to this limit, and about as many
+evenly spaced numbers above it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MegatronChoice(Choice):
+    """A worker placement on Megatron's loop, with its reduced-TP replicas and its throughput.
+
+    The throughput is an estimate. `remark` explains why replicas are dropped instead of continuing
+    at a reduced TP degree.
+    """
+
+    guests: tuple[Guest, ...]
+    throughput: float
+
+    @property
+    def gpus(self) -> int:
+        """The number of GPUs that get a rank."""
+        return sum(map(len, self.placement.rows.values()))
+
+
+@dataclass(frozen=True, slots=True)
+class _Option:
+    """A candidate placement: full-TP replicas, and reduced-TP replicas from the other workers."""
+
+    whole: Mapping[int, Row]
+    leftovers: Leftovers
+    guests: Sequence[Allotment]
+    step: Step
+
+
+def choose_replicas(
+    shape: JobShape,
+    before: Mapping[int, Row],
+    workers: Workers,
+    preferred: Devices,
+    refused: str = "",
+) -> MegatronChoice | NoPlan:
+    """Choose which replicas run at full TP and which at reduced TP, with these `workers`.
+
+    `before` is the placement of the latest plan, if there is one. A nonempty `refused` forbids
+    reduced-TP replicas and gives the reason.
+    """
+    if rules_of(shape).modules:
+        return _choose_modules(shape, workers, preferred)
+    choice = _choose_from(shape, before, workers, preferred, refused)
+    # Which guests are found depends on where the search starts. A better choice that shows only
+    # from the new placement would restart all ranks a second time, so it is taken now.
+    while isinstance(choice, MegatronChoice) and rules_of(shape).guests and not refused:
+        rows = choice.placement.rows
+        if choice.gpus in (shape.workers, len(workers)) or rows == before:
+            break
+        again = _choose_from(shape, rows, workers, preferred, refused)
+        present = choice.gpus, choice.throughput, bool(choice.guests)
+        if isinstance(again, NoPlan) or not _gains_enough(shape, again, *present):
+            break
+        before, choice = rows, again
+    return choice
+
+
+def _choose_from(
+    shape: JobShape, before: Mapping[int, Row], workers: Workers, preferred: Devices, refused: str
+) -> MegatronChoice | NoPlan:
+    """Return the best of the choices that keep most ranks where they were `before`."""
+    rules = rules_of(shape)
+    why_no_guests = rules.why_no_guests or refused
+    has_guests = rules.guests is not None and not why_no_guests
+    regrouping = Regrouping(shape, before, workers, preferred, intact_first=has_guests)
+    whole = regrouping.place_most()
+    if whole is None:
+        return _no_plan(shape, fewest_replicas(shape), len(workers))
+    if len(whole) == shape.replicas:
+        return MegatronChoice(_placement(shape, whole), (), guests=(), throughput=1.0)
+    lack = shortage(shape, shape.replicas, len(workers))
+    if problem := whole_memory_problem(shape, len(whole)):
+        return NoPlan(f"{lack}; it cannot run with {len(whole)} replicas: {problem}")
+
+    leftovers = Leftovers(shape, *regrouping.left_by(whole))
+    dropping = _Option(whole, leftovers, (), plan_step(shape, len(whole)))
+    options = list(_options(shape, regrouping, dropping)) if has_guests else []
+    preferred_first = [*options, dropping] if rules.keeps_every_guest else [dropping, *options]
+    best = max(preferred_first, key=lambda option: _worth(shape, option))
+    alternatives, remark = [Alternative(Action.SWAP_SPARE, 1.0, lack)], ""
+    if best.guests:
+        why = "megatron.damaged_replicas is guest" if rules.keeps_every_guest else "it is slower"
+        alternatives.append(Alternative(Action.DROP_REPLICA, dropping.step.throughput, why))
+    elif (has_guests or why_no_guests) and leftovers.can_make(GuestSize(rules.context, 1)):
+        remark = why_no_guests or _why_no_guest(shape, dropping)
+        fastest = max((option.step.throughput for option in options), default=0.0)
+        alternatives.append(Alternative(Action.REDUCE_TP, fastest, remark))
+    counts = zip(best.guests, best.step.microbatches, strict=True)
+    guests = (Guest(guest.replicas, count) for guest, count in counts)
+    return MegatronChoice(
+        _placement(shape, {**best.whole, **best.leftovers.place(best.guests, before)}),
+        tuple(alternatives),
+        remark,
+        guests=tuple(sorted(guests, key=lambda guest: guest.replicas)),
+        throughput=best.step.throughput,
+    )
+
+
+def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -> bool:
+    """Return whether a new assignment of workers (`choice`) gains enough to restart all ranks."""
+    if rules_of(shape).modules:
+        preference = partial(module_choice.preference, shape)
+        return preference(choice.placement.rows) > preference(present.rows)
+    # The speed of guests may have been calibrated since the plan was made.
+    throughput = running_step(shape, present).throughput
+    return _gains_enough(shape, choice, len(present.placement), throughput, bool(present.guests))
+
+
+def _gains_enough(
+    shape: JobShape, choice: MegatronChoice, gpus: int, throughput: float, has_guests: bool
+) -> bool:
+    """Return whether `choice` is clearly better than a placement with these properties."""
+    if rules_of(shape).keeps_every_guest and (choice.guests or has_guests):
+        return choice.gpus > gpus
+    gain = choice.throughput - throughput
+    if choice.guests:
+        return gain > shape.rules.least_gain / shape.replicas
+    # The throughput of a job without guests depends on no estimate.
+    return gain > 0 or (gain == 0 and has_guests)
+
+
+def _choose_modules(
+    shape: JobShape, workers: Workers, preferred: Devices
+) -> MegatronChoice | NoPlan:
+    """Choose the placement of a MIMO job whose modules have their own GPUs, all at full TP."""
+    rows = module_choice.place_modules(shape, workers, preferred)
+    if rows is None:
+        return _no_plan(shape, module_choice.smallest_job(shape), len(workers))
+    lack = shortage(shape, shape.replicas, len(workers))
+    alternatives = (Alternative(Action.SWAP_SPARE, 1.0, lack),) * (len(rows) < shape.replicas)
+    throughput = module_choice.least_throughput(shape, rows)
+    return MegatronChoice(_placement(shape, rows), alternatives, guests=(), throughput=throughput)
+
+
+def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iterator[_Option]:
+    """Yield the candidate placements that have reduced-TP replicas. Earlier ones win ties."""
+    rules = rules_of(shape)
+    together = rules.replicas_together
+    most, fewest = len(dropping.whole) // together, fewest_replicas(shape) // together
+    counts: Sequence[int] = range(most, fewest - 1, -1)[:COUNTS_TRIED]
+    if rules.keeps_every_guest:
+        counts = [n for n in reversed(counts) if n >= min(most, regrouping.intact)]
+    fitting = [size for size in allowed_sizes(shape) if not guest_memory_problem(shape, size)]
+    for count in counts if fitting else ():
+        whole = dropping.whole if count == most else regrouping.place(count)
+        if whole is None:
+            continue
+        leftovers = Leftovers(shape, *regrouping.left_by(whole))
+        groups = [g for g in range(shape.replicas // together) if g * together not in whole]
+        sizes, seen = best_first(shape, len(whole), fitting), set[tuple[GuestSize, ...]]()
+        for sharing in Sharing:
+            guests = leftovers.allot(groups, sizes, sharing)
+            for some in _affordable(shape, len(whole), guests):
+                if (own := tuple(guest.size for guest in some)) not in seen:
+                    seen.add(own)
+                    step = plan_step(shape, len(whole), own)
+                    if all(step.microbatches):
+                        yield _Option(whole, leftovers, some, step)
+
+
+def _affordable(
+    shape: JobShape, whole: int, guests: Sequence[Allotment]
+) -> Iterator[Sequence[Allotment]]:
+    """Yield the sets of reduced-TP replicas to try: the first of `guests`, the first two, etc.
+
+    A set is skipped if the full-TP replicas lack the memory to exchange weights and gradients with
+    it. If the job always keeps its reduced-TP replicas (`keeps_every_guest`), only the largest set
+    that fits is yielded.
+    """
+    numbers = [n for n in range(1, len(guests) + 1) if not whole_memory_problem(shape, whole, n)]
+    if rules_of(shape).keeps_every_guest:
+        numbers = numbers[-1:]
+    # Trying each of hundreds would take seconds, and a few needless guests cost no throughput.
+    stride = -(-len(numbers) // NUMBERS_TRIED) or 1
+    for number in sorted({*numbers[:NUMBERS_TRIED], *numbers[::-stride]}):
+        yield guests[:number]
+
+
+def _worth(shape: JobShape, option: _Option) -> float:
+    if rules_of(shape).keeps_every_guest:
+        return len(option.whole) * shape.tensor + sum(guest.size.ranks for guest in option.guests)
+    price = shape.rules.least_gain / shape.replicas
+    return round(option.step.throughput - price * len(option.guests), 12)
+
+
+def _sizes(shape: JobShape, degrees: Collection[int]) -> list[GuestSize]:
+    """Return the possible (replica count, TP degree) pairs at these degrees, the largest first."""
+    rules = rules_of(shape)
+    replicas = range(rules.context, rules.replicas_together + 1, rules.context)
+    sizes = {GuestSize(count, degree) for count in replicas for degree in degrees}
+    sizes.discard(GuestSize(rules.replicas_together, shape.tensor))
+    return sorted(sizes, key=lambda size: (size.ranks, size.degree), reverse=True)
+
+
+def allowed_sizes(shape: JobShape) -> list[GuestSize]:
+    """Return the (replica count, TP degree) pairs allowed at reduced TP, the largest first."""
+    guests = rules_of(shape).guests
+    return _sizes(shape, guests.degrees if guests else ())
+
+
+def best_first(shape: JobShape, whole: int, sizes: Collection[GuestSize]) -> list[GuestSize]:
+    """Sort the possible sizes of a group of reduced-TP replicas from best to worst.
+
+    `whole` is the number of replicas that run at full TP.
+    """
+    rules, bubble = rules_of(shape), (shape.stages - 1) / shape.chunks
+    if rules.keeps_every_guest:
+        return sorted(sizes, key=lambda s: (s.ranks, s.replicas / pace(shape, s)), reverse=True)
+    total = shape.global_batch_size // shape.micro_batch_size * rules.context
+
+    def microbatches(size: GuestSize) -> float:
+        """Estimate the microbatches per step of a group of reduced-TP replicas of this size."""
+        step = total / (whole + size.replicas / pace(shape, size)) + bubble
+        computing = step - transfer_time(shape, size, whole, 1)
+        return size.replicas * (computing / pace(shape, size) - bubble)
+
+    return sorted(sizes, key=microbatches, reverse=True)
+
+
+def _why_no_guest(shape: JobShape, dropping: _Option) -> str:
+    """Explain why the unused workers form no reduced-TP replica, although the job allows that."""
+    guests, whole = rules_of(shape).guests, len(dropping.whole)
+    assert guests is not None
+    sizes = list(filter(dropping.leftovers.can_make, _sizes(shape, range(1, shape.tensor + 1))))
+    allowed = [size for size in sizes if size.degree in guests.degrees]
+    reasons = []
+    if sizes[0].degree not in guests.degrees:
+        why = guests.why_no_other_degrees or "megatron.guests.degrees does not list it"
+        reasons.append(f"TP{sizes[0].degree} is not possible, because {why}")
+    if allowed:
+        problem = guest_memory_problem(shape, allowed[0]) or whole_memory_problem(shape, whole, 1)
+        reasons.append(problem or "reduced TP would gain too little speed (cluster.least_gain)")
+    return ", and ".join(reasons)
+
+
+def _placement(shape: JobShape, rows: Mapping[int, Row]) -> Placement:
+    # All stages have the same slots, and a row starts with the first stage.
+    active = {
+        replica: tuple(place.slot for place, _ in row[: len(row) // shape.stages])
+        for replica, row in rows.items()
+    }
+    return Placement(dict(sorted(rows.items())), active, (), ())
+
+
+def _no_plan(shape: JobShape, fewest: int, workers: int) -> NoPlan:
+    why = rules_of(shape).why_not_fewer
+    lack = shortage(shape, fewest, workers)
+    return NoPlan(lack + (f"; it cannot run with fewer replicas: {why}" if why else ""))

@@ -1,0 +1,72 @@
+"""A forecast of what a healthy job on Megatron's loop does after losing some GPUs. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from everstep.elastic.planning.job_shape import JobShape, preferred_devices
+from everstep.elastic.planning.megatron.choice import choose_replicas
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.guest_costs import GuestSize
+from everstep.elastic.planning.megatron.module_choice import describe_modules
+from everstep.elastic.protocol.plan import Action, NoPlan
+from everstep.elastic.protocol.topology import Member
+from everstep.health.events import DeviceId
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The configuration in which a job on Megatron's loop continues after losing GPUs."""
+
+    whole: int
+    """The number of replicas at full TP."""
+    guests: tuple[GuestSize, ...]
+    throughput: float
+    dropping: float
+    """The throughput that the job would have if it dropped every replica that lost a GPU."""
+    why_no_guest: str
+    """The reason why healthy GPUs stay idle instead of forming a reduced-TP guest replica, if any
+    do."""
+    modules: str = ""
+    """A description of the modules of a MIMO model, if each has its own GPUs."""
+
+
+def single_losses(shape: JobShape, devices: Sequence[DeviceId]) -> dict[str, DeviceId]:
+    """Return example GPUs whose loss is worth a forecast, keyed by a description.
+
+    A MIMO job has one example for each module, and any other job has a single one.
+    """
+    modules = rules_of(shape).modules
+    of_modules = {f"a GPU of the {module.name} module": devices[module.first] for module in modules}
+    return of_modules or {"a GPU": devices[0]}
+
+
+def outcome_of_loss(
+    shape: JobShape, devices: Sequence[DeviceId], lost: Collection[DeviceId]
+) -> Outcome | NoPlan:
+    """Return the planner's decision after the cluster of `devices` loses the `lost` GPUs."""
+    preferred, workers = (
+        preferred_devices(shape, devices),
+        {device: Member(device, 1) for device in devices},
+    )
+    first = choose_replicas(shape, {}, workers, preferred)
+    if isinstance(first, NoPlan):
+        return first
+    left = {device: workers[device] for device in workers.keys() - lost}
+    after = choose_replicas(shape, first.placement.rows, left, preferred)
+    if isinstance(after, NoPlan):
+        return after
+    active = after.placement.active
+    sizes = [
+        GuestSize(len(guest.replicas), len(active[guest.replicas[0]])) for guest in after.guests
+    ]
+    dropping = (e.throughput for e in after.alternatives if e.action is Action.DROP_REPLICA)
+    return Outcome(
+        whole=len(active) - sum(size.replicas for size in sizes),
+        guests=tuple(sorted(sizes, reverse=True)),
+        throughput=after.throughput,
+        dropping=next(dropping, after.throughput),
+        why_no_guest=after.remark,
+        modules=describe_modules(shape, active),
+    )

@@ -1,0 +1,201 @@
+"""The replicas that each module of a MIMO job keeps when GPUs are missing. Pure.
+
+Plans describe such a job as TP1 x PP1, so each of its ranks is one "replica" of the plan.
+`elastic.planning.module_grids` says which of these ranks belong together.
+
+A module keeps the replicas that its own GPUs can form, so a lost GPU shrinks only its own module.
+Spares, and the survivors of replicas that lost a GPU, go to the language model first. Another
+module shrinks too only if Megatron's bridge requires it, or if a module would have no replica left.
+The choice depends only on which GPUs are available, so the job grows back to its original
+placement.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import chain, product
+from math import gcd
+from typing import Final
+
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.full_replicas import (
+    Devices,
+    Workers,
+    fewest_replicas,
+    rules_of,
+)
+from everstep.elastic.planning.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
+from everstep.elastic.planning.placement import Row
+from everstep.elastic.protocol.topology import Assignment
+from everstep.health.events import DeviceId
+from everstep.ntp.layout.groups import Coordinate
+
+MOST_PASSES: Final = 2
+"""The most batches that an encoder replica may run for each microbatch of the language model. The
+limit exists because the encoder keeps their activations."""
+MOST_READS: Final = 4
+"""The most batches that a rank may read for each batch that it uses.
+
+A rank reads all batches of every data loader from which it needs any. Shrinking from 8 replicas to
+7 would make it read 7 batches for each one."""
+
+Counts = Mapping[ModuleGrid, int]
+"""The number of replicas of each module of a MIMO model."""
+
+
+def place_modules(
+    shape: JobShape, workers: Workers, preferred: Devices
+) -> Mapping[int, Row] | None:
+    """Choose which ranks of a multimodal (MIMO) job keep running, and assign a worker to each.
+
+    Each rank keeps the number that it has when no GPU is missing. Returns None if there are too few
+    workers.
+    """
+    modules = rules_of(shape).modules
+    at_home = {place.replica: device for place, device in preferred.items() if device in workers}
+    own = {module: sum(rank in at_home for rank in module.ranks) for module in modules}
+    # These GPUs form full replicas of their own module, so no other module gets them.
+    reserved = {
+        module: count - count % module.size(module.together) for module, count in own.items()
+    }
+    for kept in reserved, dict.fromkeys(modules, 0):
+        for counts in _best_first(shape):
+            if sum(max(module.size(counts[module]), kept[module]) for module in modules) > len(
+                workers
+            ):
+                continue
+            if devices := _devices(shape, counts, at_home, workers):
+                places = ((Coordinate(rank, 0, 0), devices[rank]) for rank in sorted(devices))
+                return {at.replica: (Assignment(at, workers[device]),) for at, device in places}
+    return None
+
+
+def smallest_job(shape: JobShape) -> int:
+    """Return the fewest GPUs that the job can run on."""
+    return min(map(_size, _best_first(shape)))
+
+
+def preference(shape: JobShape, ranks: Collection[int]) -> list[int]:
+    """Return a score for running a multimodal job on only `ranks`, where greater is better.
+
+    The score lists each module's number of replicas, starting with the language model.
+    """
+    counts = _counts(shape, ranks)
+    return [counts[module] for module in _language_first(shape)]
+
+
+def least_throughput(shape: JobShape, ranks: Collection[int]) -> float:
+    """Return a lower bound on the relative throughput of a multimodal job that runs only `ranks`.
+
+    The bound assumes that, without failures, the encoders are as busy as the language model.
+    """
+    counts, (language, *encoders) = _counts(shape, ranks), _language_first(shape)
+    bridges = (
+        _bridge(encoder, language, counts[encoder], counts[language]) for encoder in encoders
+    )
+    passes = max((bridge.most_passes for bridge in bridges), default=1)
+    return _rounds(shape, language.replicas) / (_rounds(shape, counts[language]) * passes)
+
+
+def describe_modules(shape: JobShape, ranks: Collection[int]) -> str:
+    """Describe how many replicas each module of a multimodal model has if only `ranks` run."""
+    return ", ".join(
+        f"{count} of {module.replicas} {module.name} replicas (TP{module.tensor})"
+        for module, count in _counts(shape, ranks).items()
+    )
+
+
+def _counts(shape: JobShape, ranks: Collection[int]) -> Counts:
+    modules = rules_of(shape).modules
+    return dict(zip(modules, replicas_in(modules, ranks), strict=True))
+
+
+def _size(counts: Counts) -> int:
+    return sum(module.size(count) for module, count in counts.items())
+
+
+def _rounds(shape: JobShape, languages: int) -> int:
+    return -(-shape.global_batch_size // (shape.micro_batch_size * languages))
+
+
+def _language_first(shape: JobShape) -> list[ModuleGrid]:
+    return sorted(rules_of(shape).modules, key=lambda module: module.name != LANGUAGE)
+
+
+def _bridge(encoder: ModuleGrid, language: ModuleGrid, encoders: int, languages: int) -> Bridge:
+    return Bridge(encoder.replicas, language.replicas, encoders, languages)
+
+
+def _best_first(shape: JobShape) -> Iterator[Counts]:
+    """Yield the numbers of replicas per module that a MIMO job can run with, the best first."""
+    language, *encoders = modules = _language_first(shape)
+    yield {module: module.replicas for module in modules}
+
+    def sizes(module: ModuleGrid) -> range:
+        return range(module.replicas, 0, -module.together)
+
+    def fitting(encoder: ModuleGrid, languages: int) -> Iterator[int]:
+        bridges = (_bridge(encoder, language, count, languages) for count in sizes(encoder))
+        return (b.encoders for b in bridges if b.is_accepted and b.most_passes <= MOST_PASSES)
+
+    for languages in sizes(language):
+        if languages > MOST_READS * gcd(languages, language.replicas):
+            continue
+        for others in product(*(fitting(encoder, languages) for encoder in encoders)):
+            counts = dict(zip(modules, (languages, *others), strict=True))
+            if fewest_replicas(shape) <= _size(counts) < shape.replicas:
+                yield counts
+
+
+def _devices(
+    shape: JobShape, counts: Counts, at_home: Mapping[int, DeviceId], usable: Collection[DeviceId]
+) -> dict[int, DeviceId] | None:
+    """Assign a GPU to each rank that is kept, using its preferred GPU if that is available.
+
+    Returns None if a TP group would span several nodes and the job forbids that.
+    """
+    groups = [
+        group for module in counts for group in _tensor_groups(module, counts[module], at_home)
+    ]
+    devices = {rank: at_home[rank] for group in groups for rank in group if rank in at_home}
+    free: defaultdict[int, list[DeviceId]] = defaultdict(list)
+    for device in sorted(set(usable).difference(devices.values())):
+        free[device.node].append(device)
+    damaged = [group for group in groups if not all(rank in devices for rank in group)]
+    for group in sorted(damaged, key=len, reverse=True):
+        staying = [devices.pop(rank) for rank in group if rank in devices]
+        for device in reversed(staying):
+            free[device.node].insert(0, device)
+        nodes = [*(device.node for device in staying[:1]), *sorted(free)]
+        if roomy := [node for node in nodes if len(free[node]) >= len(group)]:
+            taken = free[roomy[0]][: len(group)]
+        elif shape.rules.tensor_across_nodes:
+            taken = [*dict.fromkeys(chain(staying, *map(free.__getitem__, nodes)))][: len(group)]
+        else:
+            return None
+        devices |= {rank: at_home[rank] for rank in group if at_home.get(rank) in taken}
+        vacant = [rank for rank in group if rank not in devices]
+        devices.update(
+            zip(vacant, (device for device in taken if device not in staying), strict=True)
+        )
+        for device in taken:
+            free[device.node].remove(device)
+    return devices
+
+
+def _tensor_groups(
+    module: ModuleGrid, count: int, present: Collection[int]
+) -> Iterator[Sequence[int]]:
+    """Pick a module's `count` replicas that lost the fewest GPUs, and yield their TP groups."""
+    units = [
+        [
+            rank
+            for replica in range(first, first + module.together)
+            for rank in module.ranks_of(replica)
+        ]
+        for first in range(0, module.replicas, module.together)
+    ]
+    units.sort(key=lambda ranks: sum(rank not in present for rank in ranks))
+    for ranks in units[: count // module.together]:
+        yield from (ranks[at : at + module.tensor] for at in range(0, len(ranks), module.tensor))

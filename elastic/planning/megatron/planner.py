@@ -1,0 +1,296 @@
+"""The planner for jobs that run Megatron's loop. Pure.
+
+Every plan starts all ranks as new processes, so no state moves between workers. A plan decides:
+
+1. The state that the ranks load (`newest_state`). It is a snapshot in the agents' memory, a
+   snapshot that the agents wrote to disk, a Megatron checkpoint, or whatever the script's flags
+   specify.
+2. Which replicas run at full TP, run at reduced TP or are dropped, and which worker runs which rank
+   (`elastic.planning.megatron.choice`).
+3. Which node gets the second copy of each node's snapshots (`buddy_ring`).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain, zip_longest
+
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.planning.explain import explain_change, explain_first_plan, few
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.choice import MegatronChoice, choose_replicas
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.module_choice import describe_modules
+from everstep.elastic.planning.megatron.step import split_samples, whole_microbatches
+from everstep.elastic.planning.own_loop.planner import layout_of, plan_with_best
+from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.messages import AgentRecord
+from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
+from everstep.elastic.protocol.snapshots import Guest, HeldSnapshot, SnapshotId, SnapshotPlan
+from everstep.ntp.reshard.plan import ReshardPlan
+
+Holders = tuple[tuple[int, ...], ...]
+"""The nodes that hold each rank's shard of a snapshot."""
+
+
+@dataclass(frozen=True, slots=True)
+class State:
+    """A training state after `step` that new ranks can load.
+
+    The state is a `snapshot`, either in the memory of the nodes in `holders` or in the directory
+    `folder`, or it is a `checkpoint`. With neither, the ranks start as the script's flags say.
+    """
+
+    step: int
+    snapshot: SnapshotId | None = None
+    holders: Holders = ()
+    folder: str = ""
+    checkpoint: CheckpointId | None = None
+
+    @property
+    def is_on_disk(self) -> bool:
+        """Whether this training state is in the job's --save directory."""
+        return bool(self.folder) or self.checkpoint is not None
+
+    @property
+    def source(self) -> StateSource:
+        """The origin of this training state, as a plan's `state_source` records it."""
+        if self.checkpoint is not None:
+            return StateSource.CHECKPOINT
+        return StateSource.INITIALIZE if self.snapshot is None else StateSource.PEERS
+
+    def __str__(self) -> str:
+        if self.checkpoint is not None:
+            return f"Megatron's checkpoint of iteration {self.step + 1}"
+        if self.snapshot is None:
+            if self.step >= 0:
+                return f"the checkpoint of iteration {self.step + 1} that the script loads"
+            return "the initial state that the script's flags specify"
+        return f"the snapshot of step {self.step} in {self.folder or 'host memory'}"
+
+
+def states_in_memory(memory: Mapping[int, Iterable[HeldSnapshot]]) -> list[State]:
+    """Return the in-memory snapshots for which every rank's shard is on at least one node."""
+    shares: dict[SnapshotId, list[list[int]]] = {}
+    for node, snapshots in sorted(memory.items()):
+        for held in snapshots:
+            if held.snapshot not in shares:
+                shares[held.snapshot] = [[] for _ in range(held.world_size)]
+            for rank in held.ranks:
+                shares[held.snapshot][rank].append(node)
+    return [
+        State(snapshot.step, snapshot, tuple(map(tuple, holders)))
+        for snapshot, holders in shares.items()
+        if all(holders)
+    ]
+
+
+def newest_state(states: Iterable[State]) -> State | None:
+    """Return the snapshot or checkpoint that has the most training steps.
+
+    Ties go first to a snapshot in memory, which loads fastest, and then to a checkpoint.
+    """
+    return max(
+        states,
+        key=lambda s: (s.step, bool(s.holders), s.checkpoint is not None, s.snapshot or ()),
+        default=None,
+    )
+
+
+def fallback_for(state: State, states: Iterable[State], committed: int) -> SnapshotId | None:
+    """Choose an older in-memory snapshot to keep as a fallback while the ranks restart, or None.
+
+    The snapshot that the ranks load may not have been copied to the backup (buddy) nodes yet.
+    Without a fallback, losing one node during the restart would then lose steps that were already
+    safe on two nodes. `committed` is the last such step. The fallback is kept until the new ranks
+    commit a snapshot.
+    """
+    if not state.holders or _copied_fraction(state) == 1.0:
+        return None
+    older = [s for s in states if s.holders and s != state and s.step >= committed]
+
+    def safety(candidate: State) -> tuple[bool, int, float, int]:
+        # If a later generation had committed a snapshot, those of earlier ones would be gone.
+        assert candidate.snapshot is not None
+        share = _copied_fraction(candidate)
+        return share == 1.0, -candidate.snapshot.generation, share, candidate.step
+
+    return max(older, key=safety).snapshot if older else None
+
+
+def _copied_fraction(state: State) -> float:
+    """Return the fraction of a snapshot's ranks whose shards are on two nodes."""
+    return sum(len(nodes) > 1 for nodes in state.holders) / len(state.holders)
+
+
+def buddy_ring(racks: Mapping[int, str]) -> dict[int, int]:
+    """Choose for each node the buddy node that keeps a backup of its snapshots.
+
+    The choice depends on each node's rack, which is empty if unknown.
+
+    Every node is the buddy of exactly one other node. The two are in different racks, unless one
+    rack has more than half of the nodes.
+    """
+    by_rack: defaultdict[str, list[int]] = defaultdict(list)
+    for node, rack in sorted(racks.items()):
+        by_rack[rack].append(node)
+    largest_first = sorted(by_rack.values(), key=len, reverse=True)
+    ring = list(chain.from_iterable(largest_first))
+    if len(by_rack) > 1:
+        half = (len(ring) + 1) // 2
+        pairs = zip_longest(ring[:half], ring[half:])
+        ring = [node for pair in pairs for node in pair if node is not None]
+    return dict(zip(ring, ring[1:] + ring[:1], strict=True)) if len(ring) > 1 else {}
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    """The extra inputs that the planner needs to restart all ranks on Megatron's loop."""
+
+    state: State
+    """The training state that the new ranks load."""
+    committed: int
+    """The last step that was reported as committed."""
+    agents: Mapping[int, AgentRecord]
+    """The live agents, by node."""
+    redone: bool = False
+    """Whether a failure interrupted a step."""
+    saves_first: bool = False
+    """Whether the job is ending, so that the ranks only save a checkpoint."""
+    fallback: SnapshotId | None = None
+    """The older snapshot that the agents keep as a fallback (`fallback_for`)."""
+
+
+def plan_restart(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:
+    """Plan the restart of all ranks, without GPUs that are quarantined or leaving if possible."""
+    return plan_with_best(shape, situation, partial(_plan, restart=restart))
+
+
+def is_better(plan: Plan, other: Plan) -> bool:
+    """Return whether `plan` beats `other` in speed, in replicas at full TP, or in GPUs used."""
+    return (
+        plan.throughput > other.throughput
+        or len(plan.full_tp_replicas) > len(other.full_tp_replicas)
+        or len(plan.placement) > len(other.placement)
+    )
+
+
+def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:
+    workers, previous, state = situation.admitted, situation.previous, restart.state
+    before = previous.rows if previous else {}
+    refused = rules_of(shape).why_no_guests or situation.guests_refused
+    paused = "the ranks only save a checkpoint" if restart.saves_first else situation.guests_paused
+    # After a resize, all ranks are placed again, so that the ranks of a group are adjacent.
+    staying = before if previous and previous.full_replicas == shape.full_replicas else {}
+    choice = choose_replicas(shape, staying, workers, situation.preferred, refused or paused)
+    if isinstance(choice, NoPlan):
+        return choice
+    rows, layout = choice.placement.rows, layout_of(shape, None, choice.placement)
+    placement = tuple(chain.from_iterable(rows.values()))
+    if previous is None:
+        action, words = Action.CONTINUE, explain_first_plan(layout, len(workers), shape.workers)
+    else:
+        idle = len(workers) - len(placement)
+        action, words = explain_change(before, rows, (), situation.preferred, shape.stages, idle)
+    if state.is_on_disk or state.step < restart.committed:
+        action = Action.RESTORE
+    changes = [] if situation.is_resized and len(placement) == shape.workers else [words]
+    resumption = _resumption(restart, situation.rollback)
+    nodes = {member.device.node for _, member in placement}
+    return Plan(
+        generation=situation.generation,
+        action=action,
+        placement=placement,
+        donors=(),
+        movers=(),
+        newcomers=(),
+        stages=shape.stages,
+        layout=layout,
+        source_layout=None,
+        source_generation=0,
+        kept_replicas=(),
+        moves=(ReshardPlan(()),),
+        moves_of_stages=(0,) * shape.stages,
+        batch_split=split_samples(shape, rows, choice.guests),
+        resume_step=state.step + 1,
+        apply_vote=None,
+        redone=restart.redone and not restart.saves_first,
+        state_source=state.source,
+        rendezvous=situation.rendezvous,
+        throughput=choice.throughput,
+        alternatives=choice.alternatives,
+        reason="; ".join((*changes, *_guests(shape, choice), resumption, _batch(shape, choice))),
+        checkpoint=state.checkpoint,
+        snapshots=_snapshot_plan(shape, restart, nodes, choice.guests, refused),
+    )
+
+
+def _snapshot_plan(
+    shape: JobShape,
+    restart: Restart,
+    nodes: Collection[int],
+    guests: tuple[Guest, ...],
+    refused: str,
+) -> SnapshotPlan:
+    state, agents = restart.state, restart.agents
+    return SnapshotPlan(
+        servers={node: agents[node].snapshots for node in sorted(set(nodes).union(*state.holders))},
+        buddies=buddy_ring({node: agents[node].rack for node in nodes}),
+        restore=state.snapshot,
+        holders=state.holders,
+        folder=state.folder,
+        saves_first=restart.saves_first,
+        adjacent_replicas=rules_of(shape).adjacent_replicas,
+        fallback=restart.fallback,
+        guests=guests,
+        why_no_guests=refused,
+    )
+
+
+def _resumption(restart: Restart, rollback: str | None) -> str:
+    state = restart.state
+    if restart.saves_first:
+        return f"the ranks save {state} as a checkpoint, and the job ends"
+    text = f"training runs from {state}"
+    if rollback is not None:
+        return f"{rollback}, so {text}"
+    if state.step < restart.committed:
+        return f"no complete snapshot of step {restart.committed} is left, so {text}"
+    return text
+
+
+def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
+    """Describe the reduced-TP replicas, or why there are none, for the explanation of a plan."""
+
+    def words(guest: Guest) -> str:
+        first, count = guest.replicas[0], len(guest.replicas)
+        together = rules_of(shape).replicas_together
+        who = f"replica {first} runs"
+        if count > 1:
+            start = first - first % together
+            who = f"{count} of the replicas {start} to {start + together - 1} run"
+        degree = len(choice.placement.active[first])
+        each = " each" * (count > 1)
+        return f"{who} as a guest at TP{degree} with {_microbatches(guest.microbatches)}{each}"
+
+    if choice.guests:
+        yield ", ".join(few(map(words, choice.guests)))
+    elif choice.remark:
+        yield f"reduced TP is not used: {choice.remark}"
+
+
+def _batch(shape: JobShape, choice: MegatronChoice) -> str:
+    if rules_of(shape).modules:
+        return f"the job has {describe_modules(shape, choice.placement.rows)}"
+    whole = len(choice.placement.rows) - sum(len(guest.replicas) for guest in choice.guests)
+    real, count = whole_microbatches(shape, whole, choice.guests)
+    text = f"{_microbatches(count)} per {'full ' * bool(choice.guests)}replica"
+    slots = count * whole // rules_of(shape).context
+    return f"{text} ({slots - real} of {slots} are dummy microbatches)" if slots > real else text
+
+
+def _microbatches(count: int) -> str:
+    return f"{count} microbatch{'es' * (count != 1)}"

@@ -1,0 +1,170 @@
+"""Reads the ConfigContainer of a script that calls Megatron Bridge's `pretrain` or `finetune`.
+
+Most of its fields are named like Megatron-LM's flags. The rest of everstep receives them as such
+flags, in a Namespace with `bridge` set.
+"""
+
+from __future__ import annotations
+
+import sys
+from argparse import ArgumentParser, Namespace
+from collections.abc import Callable, Iterator
+from dataclasses import fields
+from importlib.util import find_spec
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final, NoReturn
+
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.run import MOST_STEPS
+from everstep.trainer.megatron_loop.adapter import names
+from everstep.trainer.megatron_loop.adapter.steps import arguments
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.bridge.training.pretrain:runtime_config_update",
+    "megatron.bridge.training.pretrain_megatron_mimo:megatron_mimo_runtime_config_update",
+)
+
+PRETRAIN: Final = "megatron.bridge.training.pretrain"
+_SECTIONS: Final = ("rng", "dist", "optimizer", "ddp", "train", "validation", "checkpoint")
+"""The sections of Bridge's ConfigContainer whose fields are read as Megatron flags. If several have
+the same field, the last one wins."""
+_RENAMED: Final = {
+    "num_experts": "num_moe_experts",
+    "swiglu": "gated_linear_unit",
+    "accumulate_allreduce_grads_in_fp32": "grad_reduce_in_fp32",
+}
+_RESTARTS: Final = {
+    "ft": "enable_ft_package",
+    "inprocess_restart": "enabled",
+    "nvrx_straggler": "enabled",
+}
+"""The sections for Bridge's own fault tolerance, each with the field that enables it."""
+
+
+class Configured(BaseException):
+    """Raised to end a script that is being inspected, with the script's `flags`."""
+
+    def __init__(self, flags: Namespace) -> None:
+        self.flags = flags
+
+
+def intercept(set_world_size: Callable[[Namespace], None], notes: list[str]) -> None:
+    """Make Bridge's `pretrain` validate its configuration and then raise `Configured`.
+
+    Importing Bridge is slow, so the wrappers are installed only when the script imports it.
+    """
+
+    def read(call: Call) -> NoReturn:
+        names.check_bridge()
+        config = call.arguments["cfg"]
+        notes.extend(switch_off(config))
+        before = flags_of(config)
+        set_world_size(before)
+        call()
+        flags = flags_of(config)
+        flags.world_size = before.world_size
+        if config.train.num_epochs is not None:
+            notes.append("train.num_epochs: The number of steps is not known in advance.")
+            flags.train_iters = MOST_STEPS
+        raise Configured(flags)
+
+    def refuse(_: Call) -> NoReturn:
+        raise ModelRefused(
+            "The script calls Bridge's pretrain_megatron_mimo, whose loop everstep does not "
+            "support. Train the MIMO model with Megatron-LM's pretrain."
+        )
+
+    _wrap_once_imported(PRETRAIN, "runtime_config_update", read)
+    _wrap_once_imported(f"{PRETRAIN}_megatron_mimo", "megatron_mimo_runtime_config_update", refuse)
+
+
+def switch_off(config: Any) -> list[str]:
+    """Change the settings that interfere with everstep's recovery, and return a note for each."""
+    notes = []
+    for name, switch in _RESTARTS.items():
+        if getattr(getattr(config, name), switch, False):
+            setattr(config, name, None)
+            reason = "everstep detects failures and slow GPUs, and restarts the ranks"
+            notes.append(f"config.{name}: Switched off, because {reason}.")
+    checkpoint = config.checkpoint
+    if off := [name for name in ("save_optim", "save_rng") if not getattr(checkpoint, name)]:
+        vars(checkpoint).update(dict.fromkeys(off, True))
+        spelled = ", ".join(f"checkpoint.{name}" for name in off)
+        reason = "a recovery from a checkpoint needs the full state"
+        notes.append(f"{spelled}: Switched on, because {reason}.")
+    for section in "train", "checkpoint":
+        notes += arguments.switch_off(getattr(config, section), f"{section}.{{}}".format)
+    return notes
+
+
+def flags_of(config: Any) -> Namespace:
+    """Return Megatron-LM's flags for the same job. Flags that Bridge lacks keep their defaults."""
+    from megatron.training.arguments import add_megatron_arguments
+
+    flags = vars(add_megatron_arguments(ArgumentParser()).parse_args([]))
+    model = getattr(config.model, "transformer", config.model)
+    for part in (*(getattr(config, name) for name in _SECTIONS), model, config.model):
+        flags |= {field.name: getattr(part, field.name, None) for field in fields(part)}
+    flags |= {flag: flags[name] for flag, name in _RENAMED.items() if name in flags}
+    flags |= {
+        "bridge": True,
+        "peft": config.peft is not None,
+        "group_query_attention": True,
+        "no_persist_layer_norm": not flags.get("persist_layer_norm"),
+        "dataloader_type": getattr(config.dataset, "dataloader_type", None),
+        # Bridge has this field, and ignores it.
+        "step_batch_size_schedule": None,
+        "why_not_fewer": next(_obstacles(config), ""),
+        **_start(config),
+    }
+    return Namespace(**flags)
+
+
+def _start(config: Any) -> dict[str, Any]:
+    """Translate Bridge's checkpoint loading settings into --finetune, --load and --ckpt-step.
+
+    With these flags, Megatron-LM would start at the same iteration as Bridge.
+    """
+    checkpoint = config.checkpoint
+    # PEFT always resumes from `load`, because its initial weights are the pretrained checkpoint.
+    flags = {"finetune": checkpoint.finetune and config.peft is None}
+    load = Path(checkpoint.load or "")
+    if load.name.startswith("iter_") and load.name.removeprefix("iter_").isdecimal():
+        flags |= {"load": str(load.parent), "ckpt_step": int(load.name.removeprefix("iter_"))}
+    return flags
+
+
+def _obstacles(config: Any) -> Iterator[str]:
+    """Yield the reasons, beyond its flags, for which the job cannot run on fewer replicas."""
+    if config.dist.use_decentralized_pg:
+        yield "with dist.use_decentralized_pg, a snapshot fits only the same number of ranks"
+    if config.dist.eval_context_parallel_size is not None:
+        yield "dist.eval_context_parallel_size gives evaluations their own data-parallel layout"
+    if config.dpo is not None:
+        yield "everstep does not know which samples the DPO data loader gives to each replica"
+    is_by_microbatch = getattr(config.dataset, "dataloader_type", None) != "batch"
+    if is_by_microbatch and not getattr(config.dataset, "drop_last", True):
+        yield "without dataset.drop_last, the last batch depends on the number of replicas"
+
+
+def _wrap_once_imported(name: str, function: str, wrapper: Callable[[Call], Any]) -> None:
+    if name in sys.modules:
+        around(sys.modules[name], function, wrapper)
+        return
+
+    def execute(call: Call) -> None:
+        call()
+        around(call.arguments["module"], function, wrapper)
+
+    def find(wanted: str, *_: Any) -> Any:
+        if wanted != name:
+            return None
+        sys.meta_path.remove(finder)
+        if spec := find_spec(name):
+            around(spec.loader, "exec_module", execute)
+        return spec
+
+    finder: Any = SimpleNamespace(find_spec=find)
+    sys.meta_path.insert(0, finder)

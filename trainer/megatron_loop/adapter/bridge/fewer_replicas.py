@@ -1,0 +1,188 @@
+"""Runs Megatron Bridge's loop on fewer replicas, with the same global batch and samples.
+
+This works like `fewer_replicas`. All code that counts samples sees the job's original data-parallel
+size. The data loaders and the schedule spread those samples over the remaining replicas.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from copy import copy
+from dataclasses import replace
+from itertools import chain, islice, repeat
+from types import SimpleNamespace
+from typing import Any
+
+from everstep.trainer.megatron_loop.adapter.bridge.library import bridge
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.bridge.data.batch_utils:prepare_finetuning_batch",
+    "megatron.bridge.data.loaders:build_pretraining_data_loader",
+    "megatron.bridge.data.samplers:"
+    "MegatronPretrainingBatchSampler._global_batch_size_on_this_data_parallel_rank",
+    "megatron.bridge.training.eval:get_data_distribution_group",
+    "megatron.bridge.training.eval:get_forward_backward_func",
+    "megatron.bridge.training.eval:prepare_finetuning_batch",
+    "megatron.bridge.training.train:_num_batches_read_on_skip",
+    "megatron.bridge.training.train:get_data_distribution_group",
+    "megatron.bridge.training.train:get_forward_backward_func",
+    "megatron.bridge.training.utils.flop_utils:resolve_global_flops_runtime_stats",
+)
+
+Batches = Iterator[list[int]]
+
+
+def install(full_world_size: int) -> Callable[[], Replicas]:
+    """Make the script train on its actual WORLD_SIZE as it would on `full_world_size` ranks.
+
+    Returns a function that tells which microbatches this rank runs. Call that function only after
+    Bridge has created its process groups.
+    """
+    from megatron.bridge.data import batch_utils, loaders
+    from megatron.bridge.training import config, pretrain, train
+    from megatron.bridge.training import eval as evaluation
+    from megatron.bridge.training.utils import flop_utils
+
+    def full_size(call: Call) -> Any:
+        call.arguments["world_size"] = full_world_size
+        return call()
+
+    around(config.ConfigContainer, "get_data_parallel_size", full_size)
+    around(pretrain, "runtime_config_update", _pin_bucket_size)
+    around(train, "get_data_distribution_group", _counted_group)
+    around(evaluation, "get_data_distribution_group", _counted_group)
+    around(flop_utils, "resolve_global_flops_runtime_stats", _count_flops)
+    around(loaders, "build_pretraining_data_loader", _build_loader)
+    around(batch_utils, "prepare_finetuning_batch", _split_batch)
+    around(evaluation, "prepare_finetuning_batch", _split_batch)
+    around(train, "_num_batches_read_on_skip", _batches_to_skip)
+    Padding(_replicas).install(train, evaluation)
+    return _replicas
+
+
+def _replicas() -> Replicas:
+    from megatron.core import parallel_state as grid
+
+    config = bridge().state.cfg
+    stages, interleaved = grid.get_pipeline_model_parallel_world_size(), 0
+    if stages > 1 and config.model.virtual_pipeline_model_parallel_size:
+        interleaved = config.model.microbatch_group_size_per_vp_stage or stages
+    remaining, own = grid.get_data_parallel_world_size(), grid.get_data_parallel_rank()
+    return Replicas(config.data_parallel_size, remaining, own, stages, interleaved)
+
+
+def _pin_bucket_size(call: Call) -> None:
+    """Fix the gradient bucket size at its default for the job's original data-parallel size.
+
+    Megatron's default grows with the number of replicas, and the distributed optimizer can only
+    load a checkpoint that has the same buckets.
+    """
+    call()
+    config = call.arguments["cfg"]
+    ddp, ranks = config.ddp, config.data_parallel_size * config.model.context_parallel_size
+    if ddp.overlap_grad_reduce and not (ddp.bucket_size or getattr(ddp, "num_buckets", None)):
+        ddp.bucket_size = max(40_000_000, 1_000_000 * ranks)
+
+
+def _counted_group(call: Call) -> Any:
+    """Make Bridge count samples with the job's original data-parallel size.
+
+    Bridge reads that size from the data-parallel group without context parallelism, so this wrapper
+    returns a stand-in for that group. The group with context parallelism is returned unchanged,
+    because Bridge sums losses in it.
+    """
+    if call.arguments.get("with_context_parallel"):
+        return call()
+    return SimpleNamespace(size=lambda: _replicas().full, real=call())
+
+
+def _count_flops(call: Call) -> Any:
+    """Count FLOPs from the tokens that the ranks have computed, excluding dummy microbatches."""
+    from megatron.core.num_microbatches_calculator import get_num_microbatches
+
+    group = call.arguments["dp_group"].real
+    call.arguments.update(dp_group=group, data_parallel_size=group.size())
+    stats, replicas, count = call(), _replicas(), get_num_microbatches()
+    real = count * replicas.full / (replicas.padded_count(count) * replicas.remaining)
+    return replace(stats, **{name: round(n * real) for name, n in vars(stats).items() if n})
+
+
+def _split_batch(call: Call) -> Any:
+    given = call.arguments
+    given["num_microbatches"] = _replicas().padded_count(given["num_microbatches"])
+    return call()
+
+
+def _batches_to_skip(call: Call) -> Any:
+    count = call()
+    is_whole = call.arguments["cfg"].dataset.dataloader_type == "batch"
+    return count if is_whole or not count else _replicas().padded_count(count)
+
+
+def _build_loader(call: Call) -> Any:
+    given, replicas = call.arguments, _replicas()
+    given["data_parallel_size"] = replicas.full
+    if (loader := call()) is not None:
+        count = given["global_batch_size"] // (given["micro_batch_size"] * replicas.full)
+        dealt = DealtSampler(loader.batch_sampler, given["dataloader_type"], replicas, count)
+        # A DataLoader forbids this assignment to protect running iterators. This one has none yet.
+        vars(loader)["batch_sampler"] = dealt
+    return loader
+
+
+class DealtSampler:
+    """A batch sampler that spreads the original replicas' microbatches over the remaining ones.
+
+    `sampler` is Bridge's sampler, and `kind` is its dataloader_type. Each original replica has
+    `count` microbatches per step.
+    """
+
+    def __init__(self, sampler: Any, kind: str, replicas: Replicas, count: int) -> None:
+        self._sampler, self._kind, self._replicas, self._count = sampler, kind, replicas, count
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __iter__(self) -> Batches:
+        # `deal` asks the loaders in turn, so one iterator can stand for all of them.
+        loaders = [self._microbatches()] * self._replicas.full
+        dealt = self._replicas.deal(loaders, repeat(self._count))
+        if self._kind != "batch":
+            return dealt
+        # This kind of loader collates a replica's whole local batch, and splits it afterwards.
+        padded = self._replicas.padded_count(self._count)
+        return (list(chain.from_iterable(islice(dealt, padded))) for _ in repeat(None))
+
+    def _microbatches(self) -> Batches:
+        """Yield the first microbatch of each original replica, then the second, etc."""
+        full, size = self._replicas.full, self._sampler.micro_batch_size
+        if self._kind == "cyclic" and self._sampler.data_sharding:
+            shards = (self._batches(data_parallel_rank=replica) for replica in range(full))
+            yield from chain.from_iterable(zip(*shards, strict=True))
+            return
+        # One sampler per replica would each hold a copy of the whole shuffled data set.
+        for batch in self._batches(
+            data_parallel_rank=0,
+            data_parallel_size=1,
+            micro_batch_size=size * full,
+            _global_batch_size_on_this_data_parallel_rank=size * full * self._count,
+        ):
+            if self._kind == "single":
+                yield from (batch[first : first + size] for first in range(0, len(batch), size))
+                continue
+            local_batches = [batch[replica::full] for replica in range(full)]
+            for first in range(0, len(local_batches[0]), size):
+                yield from (local[first : first + size] for local in local_batches)
+
+    def _batches(self, **changed: int) -> Batches:
+        """Copy Bridge's sampler with the attributes in `changed`, and iterate over its batches.
+
+        Unless the dataloader_type is "single", the iterator continues across epochs, because a step
+        may span two of them.
+        """
+        sampler = copy(self._sampler)
+        vars(sampler).update(changed)
+        return iter(sampler) if self._kind == "single" else chain.from_iterable(repeat(sampler))

@@ -1,0 +1,125 @@
+"""Makes Megatron's data loaders divide an unchanged global batch among fewer replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from functools import lru_cache, partial
+from itertools import repeat
+from typing import Any
+
+import torch
+
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas, SampleOrder
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.core.num_microbatches_calculator:_GLOBAL_NUM_MICROBATCHES_CALCULATOR",
+    "megatron.training.datasets.data_samplers:MegatronPretrainingRandomSampler",
+    "megatron.training.datasets.data_samplers:MegatronPretrainingSampler",
+    "megatron.training.training:build_train_valid_test_data_loaders",
+    "megatron.training.training:dummy_train_step",
+    "megatron.training.training:get_num_microbatches",
+)
+
+
+def install(replicas: Callable[[], Replicas], evaluation_count: Callable[[], int]) -> None:
+    """Replace the samplers of the data loaders that Megatron builds.
+
+    `evaluation_count` returns the microbatches per replica in an evaluation step, at the job's
+    original size.
+    """
+    from megatron.training import training
+
+    def build_loaders(call: Call) -> Any:
+        train, validation, test = loaders = call()
+        if train is not None:
+            _replace_sampler(train, replicas(), _training_counts)
+        for loader in [*(validation or ()), test]:
+            if loader is not None:
+                _replace_sampler(
+                    loader, replicas().evaluating, lambda _: repeat(evaluation_count())
+                )
+        return loaders
+
+    def skip_iteration(call: Call) -> Any:
+        """Make --iterations-to-skip discard as many microbatches as this replica runs in a step."""
+        full_count = training.get_num_microbatches
+        training.get_num_microbatches = lambda: replicas().padded_count(full_count())
+        try:
+            return call()
+        finally:
+            training.get_num_microbatches = full_count
+
+    around(training, "build_train_valid_test_data_loaders", build_loaders)
+    around(training, "dummy_train_step", skip_iteration)
+
+
+StepCounts = Callable[[SampleOrder], Iterator[int]]
+"""A function that yields, for each step of a data loader, the number of microbatches per replica at
+the job's original data-parallel size."""
+
+
+class DealtSampler:
+    """A batch sampler for fewer replicas, which starts where Megatron's `sampler` would."""
+
+    def __init__(self, sampler: Any, replicas: Replicas, step_counts: StepCounts) -> None:
+        from megatron.training.datasets import data_samplers
+
+        if type(sampler) is data_samplers.MegatronPretrainingRandomSampler:
+            self._samples = partial(self._cyclic, sampler.data_sharding)
+        elif type(sampler) is data_samplers.MegatronPretrainingSampler:
+            self._samples = partial(self._single)
+        else:
+            raise TypeError(
+                f"The job cannot run on {replicas.remaining} of its {replicas.full} data-parallel "
+                f"replicas: everstep does not know which samples {type(sampler).__name__} gives "
+                "to each. Use Megatron's single or cyclic data loader, or give the job spare GPUs."
+            )
+        self._replicas, self._step_counts = replicas, step_counts
+        self._order = SampleOrder(
+            sampler.total_samples, sampler.consumed_samples, sampler.micro_batch_size, replicas.full
+        )
+
+    def __len__(self) -> int:
+        return self._order.total
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return self._samples()
+
+    def _single(self) -> Iterator[list[int]]:
+        loaders = [self._order.single(replica) for replica in range(self._replicas.full)]
+        return map(list, self._replicas.deal(loaders, self._step_counts(self._order)))
+
+    def _cyclic(self, data_sharding: bool) -> Iterator[list[int]]:
+        """Yield shuffled microbatches without end, because a step may span two epochs."""
+        cyclic = partial(self._order.cyclic, data_sharding=data_sharding)
+        loaders = [cyclic(replica) for replica in range(self._replicas.full)]
+        permutation = lru_cache(maxsize=2)(_permutation)
+        for taken in self._replicas.deal(loaders, self._step_counts(self._order)):
+            samples = permutation(taken.size, taken.epoch)[list(taken.positions)]
+            yield (samples + taken.first).tolist()
+
+
+def _permutation(size: int, epoch: int) -> torch.Tensor:
+    return torch.randperm(size, generator=torch.Generator().manual_seed(epoch))
+
+
+def _replace_sampler(loader: Any, replicas: Replicas, step_counts: StepCounts) -> None:
+    # A DataLoader forbids this assignment to protect running iterators. This one has none yet.
+    vars(loader)["batch_sampler"] = DealtSampler(loader.batch_sampler, replicas, step_counts)
+
+
+def _training_counts(order: SampleOrder) -> Iterator[int]:
+    """Yield each training step's number of microbatches per replica, at the job's original size.
+
+    A loader reads ahead of training, so it follows its own copy of the batch size schedule.
+    """
+    from megatron.core import num_microbatches_calculator
+
+    calculator = deepcopy(num_microbatches_calculator._GLOBAL_NUM_MICROBATCHES_CALCULATOR)
+    consumed = order.consumed
+    while True:
+        calculator.update(consumed, consistency_check=False)
+        yield calculator.get()
+        consumed += calculator.get() * order.micro_batch_size * order.replicas

@@ -1,0 +1,255 @@
+"""Runs an unchanged global batch on fewer replicas, padded with zero-weight dummy microbatches.
+
+A real microbatch is weighted exactly as at the job's original size, so its backward pass has the
+same values, rounding and overflows. Megatron then averages over the remaining replicas instead of
+the original number of replicas. The gradient and the logged losses are corrected by the ratio of
+these two numbers.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import torch
+
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.core.pipeline_parallel.schedules:backward_step",
+    "megatron.core.pipeline_parallel.schedules:backward_step_multimodule",
+    "megatron.core.pipeline_parallel.schedules:forward_step_calc_loss",
+    "megatron.core.transformer.moe.moe_logging:MoEMetricsTracker.record",
+    "megatron.core.transformer.moe.moe_utils:MoEAuxLossAutoScaler.backward",
+    "megatron.core.transformer.moe.moe_utils:MoEAuxLossAutoScaler.forward",
+    "megatron.core.transformer.moe.router:TopKRouter._apply_expert_bias",
+    "megatron.core.transformer.multi_token_prediction:MTPLossAutoScaler.backward",
+    "megatron.core.transformer.multi_token_prediction:MTPLossAutoScaler.forward",
+    "megatron.core.transformer.multi_token_prediction:MTPLossLoggingHelper.save_metrics_to_tracker",
+    "megatron.training.global_vars:_GLOBAL_ARGS",
+    "megatron.training.training:get_forward_backward_func",
+    "megatron.training.training:update_seqlen_stats_from_cu_seqlens",
+    "megatron.training.utils:average_losses_across_data_parallel_group",
+)
+
+_MARK = "everstep_is_padding"
+"""The attribute that marks the outputs of a dummy microbatch for its backward pass."""
+
+
+@dataclass
+class _Step:
+    """One call of Megatron's schedule, for training or evaluation."""
+
+    replicas: Replicas
+    full_count: int
+    is_padding: bool = False
+    """Whether the current forward or backward pass belongs to a dummy microbatch. Backward passes
+    matter because, with recomputation, the router adds its losses and counts its tokens only there.
+    """
+    started: Counter[int] = field(default_factory=Counter)
+    """The number of forward passes that each model chunk has started."""
+
+    @property
+    def ratio(self) -> float:
+        return self.replicas.remaining / self.replicas.full
+
+    @property
+    def logged_ratio(self) -> float:
+        """The factor that corrects a logged loss for the changed number of data-parallel replicas.
+
+        The corrected loss is a mean over the real microbatches, without those that ran on
+        reduced-TP replicas.
+        """
+        share = max(1, len(self.replicas.microbatch_range(self.full_count)))
+        return self.replicas.remaining * self.full_count / share
+
+    @property
+    def padded_ratio(self) -> float:
+        """The factor that removes dummy microbatches from a mean that counted them with loss 0."""
+        return self.logged_ratio * self.replicas.padded_count(self.full_count) / self.full_count
+
+
+class Padding:
+    """The wrappers that add dummy microbatches to a step. They do nothing outside steps."""
+
+    def __init__(self, replicas: Callable[[], Replicas]) -> None:
+        self._replicas = replicas
+        self._step: _Step | None = None
+
+    def install(self, *loops: object) -> None:
+        """Patch Megatron's forward-backward pass and loss logging to support dummy microbatches.
+
+        `loops` are the Python modules that call `get_forward_backward_func`. The default is
+        Megatron-LM's `training`.
+        """
+        from megatron.core.pipeline_parallel import schedules
+        from megatron.core.transformer import multi_token_prediction as mtp
+        from megatron.core.transformer.moe import moe_logging, moe_utils, router
+        from megatron.training import training, utils
+
+        for loop in loops or (training,):
+            around(loop, "get_forward_backward_func", lambda get: partial(self._run_step, get()))
+        self._within_steps(schedules, "forward_step_calc_loss", _end_forward)
+        for name in "backward_step", "backward_step_multimodule":
+            self._within_steps(schedules, name, _backward)
+        for scaler in moe_utils.MoEAuxLossAutoScaler, mtp.MTPLossAutoScaler:
+            self._within_steps(scaler, "forward", _attach_loss)
+            self._within_steps(scaler, "backward", _auxiliary_gradient)
+        self._within_steps(router.TopKRouter, "_apply_expert_bias", _skip_padding)
+        self._within_steps(moe_logging.MoEMetricsTracker, "record", _log_router_loss)
+        self._within_steps(mtp.MTPLossLoggingHelper, "save_metrics_to_tracker", _log_mtp_loss)
+        if hasattr(mtp.MTPLossLoggingHelper, "save_kd_loss_to_tracker"):  # From 0.21 on.
+            self._within_steps(mtp.MTPLossLoggingHelper, "save_kd_loss_to_tracker", _skip_padding)
+        self._within_steps(training, "update_seqlen_stats_from_cu_seqlens", _skip_padding)
+        self._within_steps(utils, "average_losses_across_data_parallel_group", _average_losses)
+
+    def _within_steps(
+        self, owner: object, name: str, wrapper: Callable[[_Step, Call], Any]
+    ) -> None:
+        around(owner, name, lambda call: wrapper(self._step, call) if self._step else call())
+
+    def _run_step(
+        self,
+        schedule: Callable[..., list[Any]],
+        *,
+        forward_step_func: Callable[..., Any],
+        num_microbatches: int,
+        **named: Any,
+    ) -> list[Any]:
+        replicas = self._replicas().evaluating if named.get("forward_only") else self._replicas()
+        self._step = step = _Step(replicas, num_microbatches)
+        try:
+            results = schedule(
+                forward_step_func=partial(_forward, step, forward_step_func),
+                num_microbatches=replicas.padded_count(num_microbatches),
+                **named,
+            )
+        finally:
+            self._step = None
+        if named.get("collect_non_loss_data"):
+            return results[: replicas.own_count(num_microbatches)]
+        if not named.get("forward_only"):
+            _correct_gradient(step, named["model"])
+        elif _evaluates_means_of_microbatches():
+            return [_weighted(report, step.padded_ratio) for report in results]
+        return results
+
+
+def _forward(
+    step: _Step, script: Callable[..., Any], iterator: Any, model: Any, *given: Any, **named: Any
+) -> tuple[Any, Any]:
+    """Run the script's forward step, with a zero loss for a dummy microbatch.
+
+    Every schedule gives each model chunk its microbatches in order, and dummy microbatches come
+    last.
+    """
+    step.is_padding = step.started[id(model)] >= step.replicas.own_count(step.full_count)
+    step.started[id(model)] += 1
+    output, loss_function = script(iterator, model, *given, **named)
+    return output, partial(_padding_loss, loss_function) if step.is_padding else loss_function
+
+
+def _padding_loss(loss_function: Callable[..., Any], output: Any, **named: Any) -> Any:
+    """Return a zero loss. The backward pass must still run, because collectives wait for it."""
+    if named.get("non_loss_data"):
+        return loss_function(output, **named)
+    *loss_and_tokens, report = loss_function(output, **named)
+    # Megatron sums pairs of a loss and its tokens. For single values, see `_average_losses`.
+    sums = [name for name, value in report.items() if name == "_samples_seen" or value.numel() == 2]
+    return *(term * 0 for term in loss_and_tokens), report | {key: report[key] * 0 for key in sums}
+
+
+def _evaluates_means_of_microbatches() -> bool:
+    """Return whether evaluation averages per-microbatch means, as older versions do with --sft.
+
+    Newer versions divide sums, to which dummy microbatches add nothing.
+    """
+    from megatron.training import global_vars
+
+    args = global_vars._GLOBAL_ARGS
+    return getattr(args, "sft", False) and not hasattr(args, "sft_loss_log_mode")
+
+
+def _weighted(report: dict[str, Any], weight: float) -> dict[str, Any]:
+    """Return a loss dict with the loss of each (loss, tokens) pair scaled by `weight`."""
+    pairs = {name: value.view(-1) for name, value in report.items() if value.numel() == 2}
+    return report | {name: torch.stack([it[0] * weight, it[1]]) for name, it in pairs.items()}
+
+
+def _end_forward(step: _Step, call: Call) -> Any:
+    call.arguments["num_microbatches"] = step.full_count  # Megatron divides each loss by it.
+    output, tokens = call()
+    if step.is_padding:
+        setattr(_first_tensor(output), _MARK, True)
+    return output, tokens
+
+
+def _backward(step: _Step, call: Call) -> Any:
+    step.is_padding = hasattr(_first_tensor(call.arguments["output_tensor"]), _MARK)
+    return call()
+
+
+def _first_tensor(output: Any) -> Any:
+    if isinstance(output, dict):  # A MIMO model gives one for each module.
+        output = list(output.values())
+    return _first_tensor(output[0]) if isinstance(output, list | tuple) else output
+
+
+def _correct_gradient(step: _Step, chunks: list[Any]) -> None:
+    from megatron.core.utils import get_model_config
+
+    # With per-token loss, Megatron sums the replicas and divides by the tokens that they report.
+    if not get_model_config(chunks[0]).calculate_per_token_loss:
+        ratio = torch.full((), step.ratio, device=torch.cuda.current_device())
+        for chunk in chunks:
+            chunk.scale_gradients(ratio)
+
+
+def _attach_loss(step: _Step, call: Call) -> Any:
+    if step.is_padding:
+        setattr(call.arguments["ctx"], _MARK, True)
+    return call()
+
+
+def _auxiliary_gradient(_: _Step, call: Call) -> Any:
+    """Zero the gradient of an auxiliary loss if it belongs to a dummy microbatch.
+
+    Zeroing the main loss does not affect that gradient. The microbatch is recognized by a mark on
+    the autograd context and not by `_Step`, because one of Megatron's schedules interleaves the
+    layers of a forward and a backward pass.
+    """
+    passed_on, gradient = call()
+    return passed_on, gradient * 0 if hasattr(call.arguments["ctx"], _MARK) else gradient
+
+
+def _skip_padding(step: _Step, call: Call) -> Any:
+    return None if step.is_padding else call()
+
+
+def _log_router_loss(step: _Step, call: Call) -> Any:
+    weight = 0 if step.is_padding else step.logged_ratio
+    call.arguments["value"] = call.arguments["value"].detach().float() * weight
+    return call()
+
+
+def _log_mtp_loss(step: _Step, call: Call) -> Any:
+    # With the number of tokens, the logged loss is a quotient of sums and needs no correction.
+    if call.arguments.get("num_tokens") is None:
+        for name in "loss", "ce_loss":
+            if (value := call.arguments.get(name)) is not None:
+                call.arguments[name] = value.detach().float() * step.logged_ratio
+    return _skip_padding(step, call)
+
+
+def _average_losses(step: _Step, call: Call) -> Any:
+    """Weight the losses that scripts such as BERT's average over the replicas for each microbatch.
+
+    Megatron logs the mean of those averages, which would include each replica's dummy microbatches.
+    """
+    weight = 0 if step.is_padding else step.padded_ratio
+    call.arguments["losses"] = [loss.detach().float() * weight for loss in call.arguments["losses"]]
+    return call()

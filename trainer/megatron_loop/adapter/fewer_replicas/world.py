@@ -1,0 +1,165 @@
+"""Runs Megatron's loop on fewer data-parallel replicas, with the same global batch and samples.
+
+A job that has grown beyond its initial size runs on more replicas in the same way.
+
+Process groups, optimizer shards and checkpoints follow the actual world size. All code that counts
+samples sees the data-parallel size of the *full job*, which the script's flags describe. Batch
+sizes, the learning rate schedule and all counters are therefore those of the full job. The data
+loaders (fewer_replicas_data.py) and the schedule (fewer_replicas_padding.py) make up the
+difference.
+"""
+
+from __future__ import annotations
+
+import os
+from argparse import Namespace
+from collections.abc import Callable
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import Any
+
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Guests, Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.training.arguments:validate_args",
+    "megatron.training.config.container:PretrainConfigContainer",
+    "megatron.training.training:load_checkpoint",
+    "megatron.training.training:mpu",
+    "megatron.training.training:save_checkpoint",
+)
+
+_SIZES = ("data_parallel_size", "batch_parallel_size")
+"""The Megatron arguments that hold the data-parallel size by which samples are counted. Version
+0.19 has only the first."""
+
+
+def install(
+    full_world_size: int, guests: Guests | None = None, degree: Fraction = Fraction(1)
+) -> Callable[[], Replicas]:
+    """Make the script train on its actual WORLD_SIZE as it would on `full_world_size` ranks.
+
+    Call this before the script is imported, and only if `why_not` finds no obstacle. In a
+    reduced-TP guest replica, `degree` is its TP degree as a fraction of the original TP degree.
+
+    Returns a function that tells which microbatches this rank runs. Call that function only after
+    Megatron has created its process groups.
+    """
+    from megatron.core import parallel_state
+    from megatron.training import arguments, training
+    from megatron.training.config.container import PretrainConfigContainer
+
+    from everstep.trainer.megatron_loop.adapter.fewer_replicas import data as fewer_replicas_data
+    from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
+
+    world = _World(full_world_size, int(os.environ["WORLD_SIZE"]), guests or Guests(), degree)
+    around(arguments, "validate_args", world.validate)
+    around(training, "save_checkpoint", world.with_real_sizes)
+    around(training, "load_checkpoint", world.with_real_sizes)
+    training.mpu = _FullParallelState(parallel_state, world)
+    if _has_run_config():
+        around(PretrainConfigContainer, "get_batch_parallel_size", lambda get: world.widen(get()))
+    fewer_replicas_data.install(world.replicas, world.evaluation_count)
+    Padding(world.replicas).install()
+    return world.replicas
+
+
+@dataclass(frozen=True)
+class _World:
+    """The job's original world size (`full`) and this process's actual one (`real`).
+
+    `guests` says how many microbatches the reduced-TP replicas run. `degree` is this replica's TP
+    degree as a fraction of the original TP degree.
+    """
+
+    full: int
+    real: int
+    guests: Guests
+    degree: Fraction
+
+    def widen(self, replicas: int) -> int:
+        return replicas * self.full * self.degree // self.real
+
+    def validate(self, call: Call) -> Any:
+        """Validate the flags with the job's original world size, which determines batch sizes."""
+        args = call.arguments["args"]
+        args.world_size = self.full
+        validated = call()
+        args.world_size = self.real
+        if reason := why_not(args):
+            raise ValueError(
+                f"The job cannot run on {self.real} of its {self.full} GPUs: {reason}. "
+                "Give it spare GPUs, or change that flag."
+            )
+        pin_bucket_size(args)
+        return validated
+
+    def with_real_sizes(self, call: Call) -> Any:
+        """Put the actual data-parallel size in `args` while a checkpoint is saved or loaded.
+
+        At other times `args` has the job's original size. Megatron compares the size in a
+        checkpoint with that of the loading job, to decide whether it can use the per-rank state.
+        """
+        from megatron.training import get_args
+
+        args = vars(get_args())
+        full = {name: args[name] for name in _SIZES if name in args}
+        args.update({name: size * self.real // self.full for name, size in full.items()})
+        try:
+            return call()
+        finally:
+            args.update(full)
+
+    def replicas(self) -> Replicas:
+        from megatron.core import parallel_state
+        from megatron.training import get_args, global_vars
+
+        model = global_vars.get_run_config().model.transformer if _has_run_config() else get_args()
+        remaining = parallel_state.get_data_parallel_world_size()
+        stages, interleaved = parallel_state.get_pipeline_model_parallel_world_size(), 0
+        if stages > 1 and parallel_state.get_virtual_pipeline_model_parallel_world_size():
+            interleaved = model.microbatch_group_size_per_vp_stage or stages
+        own = parallel_state.get_data_parallel_rank()
+        return Replicas(self.widen(remaining), remaining, own, stages, interleaved, self.guests)
+
+    def evaluation_count(self) -> int:
+        from megatron.training import get_args, global_vars
+
+        sizes = global_vars.get_run_config().validation if _has_run_config() else get_args()
+        microbatches: int = sizes.eval_global_batch_size // sizes.eval_micro_batch_size
+        return microbatches // self.replicas().full
+
+
+class _FullParallelState:
+    """A proxy of `parallel_state` that reports the job's original data-parallel size.
+
+    Megatron's training loop uses that size only to count the samples of a step.
+    """
+
+    def __init__(self, parallel_state: Any, world: _World) -> None:
+        self._parallel_state, self._world = parallel_state, world
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._parallel_state, name)
+
+    def get_data_parallel_world_size(self, *given: Any, **named: Any) -> int:
+        return self._world.widen(self._parallel_state.get_data_parallel_world_size(*given, **named))
+
+
+def _has_run_config() -> bool:
+    """Return whether Megatron's loop reads its sizes from the run config, as from 0.21 on."""
+    from megatron.training.config.container import PretrainConfigContainer
+
+    return hasattr(PretrainConfigContainer, "get_batch_parallel_size")
+
+
+def pin_bucket_size(args: Namespace) -> None:
+    """Fix the gradient bucket size at its default for the job's original data-parallel size.
+
+    Megatron's default grows with the number of replicas, and the distributed optimizer can only
+    load a checkpoint that has the same buckets.
+    """
+    if args.overlap_grad_reduce and args.ddp_bucket_size is None and args.ddp_num_buckets is None:
+        ranks = args.data_parallel_size * args.context_parallel_size
+        args.ddp_bucket_size = max(40_000_000, 1_000_000 * ranks)

@@ -1,0 +1,149 @@
+"""Finds from a job's flags whether its replicas can run at reduced TP, and at which degrees.
+
+Such a replica (a guest) has padded sizes and no optimizer, and takes part in no job-wide
+collective. Every flag with which a guest would compute a different result must be listed here,
+because no other check finds it.
+"""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Iterator
+from typing import Any
+
+from everstep.ntp.layout.padding import Sizes, padded
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import given_flags, why_not
+
+PRIVATE: tuple[str, ...] = ()
+
+_QUANTIZED = "keeps weights in a form that cannot be resharded"
+_INTERLEAVED = "interleaves the columns of an MLP, which a guest would shard incorrectly"
+
+# The arguments that forbid guests, with the reasons. Not every version has all of them.
+_FLAGS = {
+    "hybrid_layer_pattern": "builds a model that is not a GPTModel",
+    "decoder_seq_length": "is for T5 and vision-language models, which are not GPTModels",
+    "sft": "pads conversations by the parallel sizes, so a guest might get other samples",
+    "use_megatron_fsdp": "leaves no rank with unsharded weights to send to a guest",
+    "fp8_param_gather": _QUANTIZED,
+    "fp4_param_gather": _QUANTIZED,
+    "qk_clip": "would miss the attention logits of a guest's samples",
+    "save_wgrads_interval": "would save gradients that lack a guest's part",
+    "export_kd_teacher_load": "loads a teacher, which a guest would lack",
+    "export_quant_cfg": "has quantizers whose state a guest would lack",
+    "moe_pad_expert_input_to_capacity": "sizes its buffers by the experts of a full EP group",
+    "moe_virtual_expert_load_balance": "moves experts between the ranks of a full EP group",
+    "moe_megakernel_backend": "runs the experts of a full EP group in one kernel",
+}
+# The arguments that only forbid a lower TP degree.
+_FLAGS_OF_DEGREE = {
+    "moe_expert_capacity_factor": "drops tokens by how many each rank has",
+    "moe_mlp_glu_interleave_size": _INTERLEAVED,
+    "moe_shared_expert_glu_interleave_size": _INTERLEAVED,
+}
+_UNPADDED = "has layers that cannot be padded"
+# The arguments that only forbid a TP degree that does not divide the job's.
+_FLAGS_OF_PADDING = {
+    "experimental_attention_variant": _UNPADDED,
+    "heterogeneous_layers_config_path": _UNPADDED,
+    "heterogeneous_layers_config_encoded_json": _UNPADDED,
+    "mla_down_proj_fusion": _UNPADDED,
+    "distribute_saved_activations": "divides activations evenly among the ranks",
+}
+
+
+def sizes_of(args: Namespace) -> Sizes:
+    """Return the model sizes and parallel sizes in Megatron's validated `args`."""
+    has_groups = args.group_query_attention and not args.multi_latent_attention
+    tensor = args.tensor_model_parallel_size
+    return Sizes(
+        tensor=tensor,
+        heads=args.num_attention_heads,
+        query_groups=args.num_query_groups if has_groups else args.num_attention_heads,
+        ffn=args.ffn_hidden_size,
+        sequence=args.seq_length if args.sequence_parallel else 0,
+        experts=args.num_experts or 0,
+        expert_ffn=(args.moe_ffn_hidden_size or args.ffn_hidden_size) if args.num_experts else 0,
+        shared_ffn=args.moe_shared_expert_intermediate_size or 0,
+        expert_parallel=args.expert_model_parallel_size,
+        expert_tensor=args.expert_tensor_parallel_size or tensor,
+    )
+
+
+def why_no_guests(args: Namespace) -> str:
+    """Return the reason why the job cannot have reduced-TP guest replicas, or "" if it can."""
+    flags = vars(args)
+    if flags.get("bridge"):
+        return "guests need Megatron-LM's loop, and this job runs Megatron Bridge's"
+    found = why_not(args) or next(given_flags(flags, _FLAGS), "")
+    if not found and (tokenizer := flags.get("tokenizer_type") or "").startswith("Bert"):
+        return f"--tokenizer-type {tokenizer} is for BERT and T5, which are not GPTModels"
+    if not found and _is_layer_wise(flags):
+        return "the layer-wise distributed optimizer has no shards for a guest's gradients"
+    if not found and flags.get("fp8") and flags.get("fp8_recipe") == "delayed":
+        # A guest would begin with scales of 1, at which small gradients become zero.
+        return "--fp8-recipe delayed scales by a history of all replicas, which a guest would lack"
+    return found
+
+
+def _is_layer_wise(flags: dict[str, Any]) -> bool:
+    """Return whether the optimizer is layer-wise. Version 0.21 has no argument that says so."""
+    optimizer = flags.get("optimizer", "adam")
+    return bool(
+        flags.get("use_layer_wise_distributed_optimizer")
+        or optimizer == "dist_muon"
+        or (optimizer not in ("adam", "sgd") and flags.get("use_distributed_optimizer"))
+    )
+
+
+def degrees_of(args: Namespace) -> tuple[list[int], str]:
+    """Return the TP degrees at which a replica can run after losing GPUs.
+
+    The second result is the reason why the highest unusable degree is ruled out, or "" if all
+    degrees work.
+    """
+    sizes = sizes_of(args)
+    obstacles = {
+        degree: next(_obstacles(vars(args), sizes, degree), "")
+        for degree in range(1, sizes.tensor + 1)
+    }
+    degrees = [degree for degree, why in obstacles.items() if not why]
+    return degrees, next(filter(None, reversed(obstacles.values())), "")
+
+
+def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]:
+    """Yield the reasons why a replica that lost GPUs cannot run at this reduced TP degree."""
+    if degree == whole.tensor:
+        return
+    yield from given_flags(args, _FLAGS_OF_DEGREE)
+    if whole.experts and "sinkhorn" in args["moe_router_load_balancing_type"]:
+        yield "sinkhorn routing depends on the tokens that each rank has"
+    if whole.tensor % degree == 0:
+        return
+    yield from given_flags(args, _FLAGS_OF_PADDING)
+    if args["context_parallel_size"] > 1:
+        yield "with context parallelism, heads and sequences cannot be padded"
+    if args.get("mtp_num_layers") and args["hidden_size"] % degree:
+        yield "multi-token prediction divides the hidden size among the ranks"
+    if args["multi_latent_attention"] and args["transformer_impl"] == "local":
+        yield "without Transformer Engine, the down projections of MLA are divided evenly"
+    if whole.experts and padded(whole, degree).sequence != whole.sequence:
+        yield from _router_obstacles(args)
+
+
+def _router_obstacles(args: dict[str, Any]) -> Iterator[str]:
+    """Yield the reasons why MoE routers would compute different results on a padded sequence.
+
+    With padding, the last TP rank has fewer real tokens than the other ranks.
+    """
+    from megatron.core import package_info
+
+    version = package_info.MAJOR, package_info.MINOR
+    if version < (0, 20):
+        yield "before megatron-core 0.20, routers count the tokens that pad a sequence"
+    if args.get("dataloader_inter_document_masking"):
+        yield "routers would treat the padding of packed sequences as a sample"
+    coefficients = args["moe_aux_loss_coeff"]
+    has_aux_loss = any(coefficients) if isinstance(coefficients, list) else coefficients
+    if has_aux_loss and args["calculate_per_token_loss"] and version < (0, 21):
+        yield "before megatron-core 0.21, a per-token auxiliary loss needs equal tokens per rank"

@@ -1,0 +1,197 @@
+"""Runs Megatron's `pretrain` in a reduced-TP guest replica, which only computes gradients.
+
+A guest builds the model and the data loaders. It has no optimizer, and never loads, saves,
+evaluates or logs. It receives the weights of each step from the replicas at full TP.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NoReturn, Protocol
+
+import torch
+from torch import Tensor
+
+from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
+from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress, counters
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+PRIVATE = (
+    "megatron.training.arguments:validate_args",
+    "megatron.training.training:dummy_train_step",
+    "megatron.training.training:get_forward_backward_func",
+    "megatron.training.training:get_megatron_optimizer",
+    "megatron.training.training:get_optimizer_param_scheduler",
+    "megatron.training.training:setup_model_and_optimizer",
+    "megatron.training.training:train",
+)
+
+_CHANGED: Final[dict[str, Any]] = {
+    # Only the full replicas write checkpoints and logs.
+    "load": None,
+    "pretrained_checkpoint": None,
+    "save": None,
+    "async_save": False,
+    "moe_use_upcycling": False,
+    "perform_initialization": False,
+    "log_progress": False,
+    "tensorboard_dir": None,
+    "wandb_project": "",
+    "enable_one_logger": False,
+    "config_logger_dir": "",
+    # A rerun needs all ranks of the job.
+    "rerun_mode": "disabled",
+    "error_injection_rate": 0,
+    # These hide communication among replicas, of which a guest has little.
+    "overlap_grad_reduce": False,
+    "overlap_param_gather": False,
+    "overlap_param_gather_with_optimizer_step": False,
+    "align_param_gather": False,
+    "num_distributed_optimizer_instances": 1,
+    "expert_num_distributed_optimizer_instances": None,
+    "nccl_ub": False,
+    "use_sharp": False,
+    # These need the sizes of the full replicas, or bypass the model's forward method.
+    "tp_comm_overlap": False,
+    "defer_embedding_wgrad_compute": False,
+    "overlap_moe_expert_parallel_comm": False,
+    "delay_wgrad_compute": False,
+    "moe_enable_deepep": False,
+}
+"""The Megatron arguments that override the script's in a reduced-TP guest replica. Not every
+Megatron version has all of them. guest_limits.py lists the arguments that such a replica can
+neither support nor override."""
+_SEED_STRIDE: Final = 1_000_003
+"""The distance between seeds, which exceeds all per-rank offsets that Megatron adds to a seed."""
+
+
+class Listener(Protocol):
+    """The callbacks from `pretrain` in a reduced-TP guest replica, in the order of their calls."""
+
+    def model_built(self, model: list[Any]) -> Progress:
+        """Handle the newly built model, and return the step and sample counts to start from."""
+
+    def train(self) -> NoReturn:
+        """Run the steps of a reduced-TP guest replica, in place of Megatron's training loop."""
+
+
+class GuestLoop:
+    """Patches Megatron's `pretrain` for a reduced-TP replica, which only computes gradients.
+
+    Create this object before the script runs. `wrap` is a decorator for Megatron's forward-backward
+    function.
+    """
+
+    def __init__(self, listener: Listener, wrap: Callable[[Any], Any]) -> None:
+        from megatron.training import arguments, training
+
+        self._listener, self._wrap, self._training = listener, wrap, training
+        self._given: dict[str, Any] = {}
+        around(arguments, "validate_args", _change_arguments)
+        around(training, "get_megatron_optimizer", lambda _: None)
+        around(training, "get_optimizer_param_scheduler", self._without_scheduler)
+        around(training, "setup_model_and_optimizer", self._set_up)
+        around(training, "train", self._train)
+
+    def advance_to(self, progress: Progress, guest: int) -> int:
+        """Set the sample counters, data iterator and random seed for the step at `progress`.
+
+        Returns the step's number of microbatches per replica at the job's original size. Dropout
+        gets different masks in each step and in each reduced-TP `guest`.
+        """
+        from megatron.core import num_microbatches_calculator as batches
+        from megatron.core.tensor_parallel import model_parallel_cuda_manual_seed
+        from megatron.training import get_args
+
+        consumed = counters().consumed_train_samples
+        while consumed < progress.counters["consumed_train_samples"]:
+            # The full replicas have skipped a step because of --iterations-to-skip.
+            batches.update_num_microbatches(consumed, consistency_check=False)
+            self._training.dummy_train_step(self._given["train_data_iterator"])
+            consumed += batches.get_current_global_batch_size()
+        set_progress(progress)
+        seed = (get_args().seed * _SEED_STRIDE + progress.step) * _SEED_STRIDE + guest
+        stage = self._training.mpu.get_pipeline_model_parallel_rank()
+        model_parallel_cuda_manual_seed((seed * _SEED_STRIDE + 100 * stage) % 2**62)
+        return int(batches.get_num_microbatches())
+
+    def compute(
+        self, loss_scale: Tensor, added_tokens: int, keep_counts: Callable[[Tensor | None], None]
+    ) -> Reports:
+        """Run the step's microbatches, and finalize the gradients.
+
+        With a per-token loss the gradients stay sums, because only the replicas at full TP learn
+        the step's total token count. This replica's own count is passed to `keep_counts`.
+        """
+        from megatron.core import num_microbatches_calculator as batches
+        from megatron.training import get_args
+
+        args, given = get_args(), self._given
+        config, model = given["config"], given["model"]
+
+        def finalize(chunks: list[Any], tokens: Tensor | None, **named: Any) -> None:
+            keep_counts(tokens)
+            given["finalize"](chunks, None, **named)
+
+        config.finalize_model_grads_func = finalize
+        config.grad_scale_func = lambda loss: loss_scale * loss
+        for chunk in model:
+            if chunk.ddp_config.use_distributed_optimizer:
+                chunk.start_param_sync(force_sync=True)
+            chunk.zero_grad_buffer()
+        reports: Reports = self._wrap(self._training.get_forward_backward_func())(
+            forward_step_func=given["forward_step_func"],
+            data_iterator=given["train_data_iterator"],
+            model=model,
+            num_microbatches=batches.get_num_microbatches(),
+            seq_length=args.seq_length + added_tokens,
+            micro_batch_size=args.micro_batch_size,
+            forward_only=False,
+        )
+        counters().consumed_train_samples += batches.get_current_global_batch_size()
+        return reports
+
+    def _without_scheduler(self, _: Call) -> None:
+        """Build no LR scheduler, but still convert --train-samples to iterations.
+
+        Up to version 0.20, Megatron does that conversion when it builds the scheduler.
+        """
+        if hasattr(self._training, "update_train_iters"):
+            self._training.update_train_iters(self._training.get_args())
+
+    def _set_up(self, call: Call) -> Any:
+        built = call()
+        with torch.no_grad():
+            for parameter in (p for chunk in built[0] for p in chunk.parameters()):
+                parameter.zero_()
+        set_progress(self._listener.model_built(built[0]))
+        return built
+
+    def _train(self, call: Call) -> NoReturn:
+        from megatron.core.distributed import finalize_model_grads
+
+        given = call.arguments
+        finalize = given["config"].finalize_model_grads_func or finalize_model_grads
+        self._given = given | {"finalize": finalize}
+        for chunk in given["model"]:
+            chunk.train()
+        self._listener.train()
+
+
+def set_progress(progress: Progress) -> None:
+    """Set this rank's iteration and sample counters to those of the replicas at full TP."""
+    from megatron.core.num_microbatches_calculator import update_num_microbatches
+    from megatron.training import get_args
+
+    vars(counters()).update(progress.counters)
+    get_args().curr_iteration = progress.curr_iteration
+    update_num_microbatches(counters().consumed_train_samples, consistency_check=False)
+
+
+def _change_arguments(call: Call) -> Any:
+    validated, args = call(), vars(call.arguments["args"])
+    args.update({name: value for name, value in _CHANGED.items() if name in args})
+    if args["moe_token_dispatcher_type"] == "flex":
+        # The flex dispatcher has kernels only for some numbers of ranks.
+        args["moe_token_dispatcher_type"] = "alltoall"
+    return validated

@@ -1,0 +1,238 @@
+"""Makes the script build Megatron's own model with sizes padded to fit a reduced TP degree.
+
+`ntp.layout.padding` computes the sizes. The added heads and columns only need zero weights. Three
+other things need special handling:
+
+- Logits beyond the vocabulary are masked.
+- Routers keep the real number of experts, so no token is routed to a padding expert.
+- With sequence parallelism, a sequence is padded at its end as it enters the model. Attention is
+  causal, so no real token sees the padding, and routers and losses exclude it.
+"""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Callable, Iterator, Sequence
+from copy import copy
+from dataclasses import replace
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from everstep.ntp.layout.padding import Sizes, key_copies, padded, padded_vocabulary
+from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import (
+    degrees_of,
+    sizes_of,
+    why_no_guests,
+)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.errors import GuestUnfit
+
+PRIVATE = (
+    "megatron.core.models.gpt.gpt_model:GPTModel.compute_language_model_loss",
+    "megatron.core.transformer.moe.router:TopKRouter.forward",
+    "megatron.training.arguments:validate_args",
+)
+
+_KNOWN_LAYERS: Final = ("megatron.core.", "transformer_engine.", "torch.nn.")
+"""The packages whose modules compute the same results when they are padded with zeros."""
+_PER_TOKEN: Final = {
+    "input_ids": 0,
+    "position_ids": 0,
+    "labels": 0,
+    "loss_mask": 0,
+    "mtp_input_mask": 0,
+    "padding_mask": True,
+}
+"""The arguments of GPTModel whose last dimension is the sequence, with their padding values."""
+
+
+def why_not_padded(model: Sequence[Any]) -> str:
+    """Return why this model, built at full TP, cannot be padded for reduced TP, or "" if it can."""
+    from megatron.core.utils import unwrap_model
+
+    return next((why for chunk in unwrap_model(list(model)) for why in _obstacles(chunk)), "")
+
+
+def _obstacles(chunk: Any) -> Iterator[str]:
+    from megatron.core.models.gpt import GPTModel
+    from megatron.training import get_args
+
+    if type(chunk) is not GPTModel:
+        yield f"the model is a {type(chunk).__name__}, and everstep can pad only a GPTModel"
+    for name, module in chunk.named_modules():
+        if not type(module).__module__.startswith(_KNOWN_LAYERS):
+            yield f"{name} is a {type(module).__name__}, whose results zero padding might change"
+        mask = getattr(module, "attn_mask_type", None) if name.endswith(".self_attention") else None
+        if mask is not None and "causal" not in mask.name and chunk.config.sequence_parallel:
+            yield f"{name} is not causal, so its tokens would attend to the padding of a sequence"
+    for flag, size in _flags_of(sizes_of(get_args())).items():
+        built = getattr(chunk.config, flag.replace("num_experts", "num_moe_experts"))
+        if built != size and (size or built):
+            yield f"the script builds its model with {flag} {built}, and the flags say {size}"
+
+
+def _flags_of(sizes: Sizes) -> dict[str, int | None]:
+    flags = {
+        "tensor_model_parallel_size": sizes.tensor,
+        "num_attention_heads": sizes.heads,
+        "num_query_groups": sizes.query_groups,
+        "ffn_hidden_size": sizes.ffn,
+        "expert_model_parallel_size": sizes.expert_parallel,
+        "expert_tensor_parallel_size": sizes.expert_tensor,
+        "num_experts": sizes.experts or None,
+    }
+    if sizes.experts:
+        flags["moe_ffn_hidden_size"] = sizes.expert_ffn
+        flags["moe_shared_expert_intermediate_size"] = sizes.shared_ffn or None
+    return flags
+
+
+class PaddedModel:
+    """The wrappers that pad a model's sizes so that it can be sharded at a reduced TP size.
+
+    `degree` is that TP size, and `replicas` is the data-parallel size of the ranks that run at it.
+    `vocabulary` returns the vocabulary size at the original TP size, including Megatron's own
+    padding. Create this object before the script runs.
+    """
+
+    def __init__(self, degree: int, replicas: int, vocabulary: Callable[[], int]) -> None:
+        from megatron.core.models.gpt import GPTModel
+        from megatron.core.transformer.moe.router import TopKRouter
+        from megatron.training import arguments
+
+        self._degree, self._replicas, self._get_vocabulary = degree, replicas, vocabulary
+        self._full: Sizes
+        self._own: Sizes
+        self._args: Namespace
+        self._vocabulary = 0
+        around(arguments, "validate_args", self._resize)
+        around(GPTModel, "__init__", self._build)
+        around(GPTModel, "forward", self._forward)
+        around(GPTModel, "compute_language_model_loss", self._loss)
+        around(TopKRouter, "__init__", self._build_router)
+        around(TopKRouter, "forward", self._route)
+
+    @property
+    def key_copies(self) -> int:
+        """How many copies of each query group's keys and values the reduced-TP replica has."""
+        return key_copies(self._full, self._degree)
+
+    @property
+    def added_tokens(self) -> int:
+        """The number of padding tokens in each sequence."""
+        return self._own.sequence - self._full.sequence
+
+    def _resize(self, call: Call) -> Any:
+        """Switch to the padded model sizes, once Megatron has derived its defaults."""
+        validated, args = call(), call.arguments["args"]
+        # A job file may have been written for other flags, or for another version of Megatron.
+        degrees, why_not_others = degrees_of(args)
+        if why := why_no_guests(args) or ("" if self._degree in degrees else why_not_others):
+            raise GuestUnfit(why)
+        self._args, self._full = args, sizes_of(args)
+        self._own = own = padded(self._full, self._degree, self._replicas)
+        vars(args).update(_flags_of(own))
+        args.group_query_attention = own.query_groups != own.heads
+        args.sequence_parallel &= own.tensor > 1
+        derived = {
+            "tensor_parallel_num_weight_shards": own.tensor,
+            "tensor_parallel_num_sequence_shards": own.tensor if args.sequence_parallel else None,
+            "expert_tensor_parallel_num_weight_shards": own.expert_tensor,
+        }
+        vars(args).update({name: size for name, size in derived.items() if name in args})
+        return validated
+
+    def _build(self, call: Call) -> None:
+        self._vocabulary = self._get_vocabulary()
+        rows = padded_vocabulary(self._vocabulary, self._full.tensor, self._degree)
+        call.arguments["vocab_size"] = rows
+        call()
+
+    def _forward(self, call: Call) -> Any:
+        given, model = call.arguments, call.arguments["self"]
+        added = self._pad_inputs(given) if self.added_tokens else 0
+        output = call()
+        if not model.post_process:
+            return output
+        if added:
+            output = output[:, :-added].contiguous()
+        return output if given.get("labels") is not None else self._masked(model, output)
+
+    def _pad_inputs(self, given: dict[str, Any]) -> int:
+        """Pad the model's inputs, and return the number of added tokens.
+
+        With packed sequences, the whole microbatch is one sequence.
+        """
+        packed = given.get("packed_seq_params")
+        samples = 1 if packed is None else self._args.micro_batch_size
+        length, added = samples * self._full.sequence, samples * self.added_tokens
+        if given.get("labels") is not None and given.get("loss_mask") is None:
+            # Multi-token prediction would count all positions.
+            given["loss_mask"] = torch.ones_like(given["labels"])
+        for name, value in _PER_TOKEN.items():
+            if (tensor := given.get(name)) is None:
+                continue
+            if tensor.shape[-1] != length:
+                raise GuestUnfit(f"the script passes {tensor.shape[-1]} {name} instead of {length}")
+            given[name] = pad(tensor, (0, added), value=value)
+        if (mask := given.get("attention_mask")) is not None:
+            queries = added * (mask.shape[-2] == length)
+            given["attention_mask"] = pad(pad(mask, (0, added), value=True), (0, 0, 0, queries))
+        if packed is not None:
+            given["packed_seq_params"] = _with_last_document(packed, added)
+        return added
+
+    def _loss(self, call: Call) -> Any:
+        call.arguments["logits"] = self._masked(call.arguments["self"], call.arguments["logits"])
+        return call()
+
+    def _masked(self, model: Any, logits: Tensor) -> Tensor:
+        """Mask the logits beyond the vocabulary. `logits` may be sharded or gathered."""
+        columns = logits.shape[-1]
+        first = 0 if columns == model.vocab_size else model.pg_collection.tp.rank() * columns
+        if first + columns <= self._vocabulary:
+            return logits
+        is_padding = torch.arange(first, first + columns, device=logits.device) >= self._vocabulary
+        # Minus infinity would give NaN in a kernel whose block has nothing else.
+        return logits.masked_fill(is_padding, torch.finfo(logits.dtype).min)
+
+    def _build_router(self, call: Call) -> None:
+        config = call.arguments["config"] = copy(call.arguments["config"])
+        config.num_moe_experts = self._full.experts
+        if self.added_tokens and config.moe_z_loss_coeff and not config.calculate_per_token_loss:
+            # The z loss is a mean of the ranks' means, which cover unequal numbers of real tokens.
+            config.moe_z_loss_coeff *= self._real_tokens() * self._degree / self._full.sequence
+        call()
+
+    def _route(self, call: Call) -> tuple[Tensor, Tensor]:
+        hidden, given = call.arguments["input"], call.arguments.get("padding_mask")
+        if self.added_tokens:
+            is_padding = torch.arange(len(hidden), device=hidden.device) >= self._real_tokens()
+            mask = is_padding[:, None].expand(hidden.shape[:2])
+            call.arguments["padding_mask"] = mask if given is None else mask | given
+        gates, is_chosen = call()
+        if added := self._own.experts - self._full.experts:
+            return pad(gates, (0, added)), pad(is_chosen, (0, added))
+        return gates, is_chosen
+
+    def _real_tokens(self) -> int:
+        """Return the number of real tokens in this rank's part of a padded sequence."""
+        from megatron.core import parallel_state
+
+        part = self._own.sequence // self._degree
+        before = parallel_state.get_tensor_model_parallel_rank() * part
+        return max(0, min(part, self._full.sequence - int(before)))
+
+
+def _with_last_document(packed: Any, tokens: int) -> Any:
+    """Return a copy of `PackedSeqParams` with the padding appended as one more document."""
+    changed: dict[str, Any] = {}
+    for name, value in vars(packed).items():
+        if value is not None and name.startswith("cu_seqlens"):
+            changed[name] = torch.cat([value, value[-1:] + tokens])
+        elif value is not None and name.startswith("max_seqlen"):
+            changed[name] = max(value, tokens)
+    return replace(packed, **changed)

@@ -1,0 +1,359 @@
+"""Finds the parameters and optimizer state in Megatron's objects, and restores them.
+
+A snapshot is copied directly from and to the live tensors. Megatron's own state dicts cannot be
+taken in every step, because some of them make copies, wait for the GPU or run collectives. Also,
+what `load_checkpoint` restores depends on a dozen flags and on the size of the gradient buckets.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
+    FsdpShard,
+    fsdp_shards,
+    is_megatron_fsdp,
+)
+from everstep.trainer.megatron_loop.snapshot_layout import WEIGHT, Form, Region, divide
+from everstep.trainer.megatron_loop.state_entries import as_tensors, from_tensors
+
+PRIVATE = (
+    "megatron.core.optimizer.cpu_offloading.hybrid_optimizer:"
+    "HybridDeviceOptimizer._sync_sub_optimizers_state_to_hdo",
+    "megatron.core.optimizer.distrib_optimizer:DistributedOptimizer._get_model_param_range_map",
+    "megatron.core.optimizer.distrib_optimizer:"
+    "DistributedOptimizer._copy_main_params_to_model_params",
+    "megatron.core.optimizer.optimizer:"
+    "Float16OptimizerWithFloat16Params._copy_main_params_to_model_params",
+)
+OFFLOADED = "offloaded weight"
+CLIPPED = "clipped weight"
+SCALE = "scale of "
+IS_RELOADED = "everstep_is_reloaded"
+"""The attribute that marks the frozen parameters that a rank loads from a checkpoint whenever it
+starts."""
+
+
+class Source(Protocol):
+    """A snapshot that is being loaded."""
+
+    def forms(self, parameter: str) -> dict[str, Form]:
+        """Return the dtype and layout of each of a parameter's tensors in the snapshot."""
+
+    def read(self, regions: Sequence[Region]) -> None:
+        """Copy weights and optimizer state from the snapshot into the tensor slices `regions`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Owners:
+    """A data-parallel group, whose `size` ranks have the same parameters.
+
+    `rank` is this process's index in the group. `name`, such as "pp 0 tp 1", identifies the
+    model-parallel shard that the group holds, because different shards use the same parameter
+    names.
+    """
+
+    name: str
+    rank: int = 0
+    size: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class _Shard:
+    """The elements of a parameter that this rank holds in `weight`, with their optimizer state."""
+
+    name: str
+    weight: Tensor
+    optimizer: Any
+    """The torch optimizer that updates `weight`, or None for a frozen parameter."""
+    state: Any
+    start: int
+    """The index of the shard's first element in the flattened parameter."""
+    copy: int
+    """The number of this rank's copy, among the `copies` ranks that hold the same elements."""
+    copies: int
+    clipped: Tensor | None = None
+    """The shard's elements of the model weight, with --qk-clip. That flag scales the model's
+    weights separately from their master weights, so the two are rounded differently."""
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return this shard's weight and optimizer state tensors, by name."""
+        found = {WEIGHT: self.weight}
+        if self.optimizer is None:
+            return found
+        if self.clipped is not None:
+            found[CLIPPED] = self.clipped
+        if (updated := self.updated) is not self.weight:
+            found[OFFLOADED] = updated
+        for key, value in self.state.get(updated, {}).items():
+            if value is not updated:
+                found |= as_tensors(key, value)
+        scales = getattr(self.optimizer, "_scales", {}).get(updated, {})
+        return found | {SCALE + kind: scale for kind, scale in scales.items()}
+
+    def create(self, kind: str, form: Form) -> None:
+        """Allocate an optimizer state tensor that would otherwise appear only in the first step."""
+        shape = _local(self.weight).shape if form.shape is None else form.shape
+        tensor = torch.empty(shape, dtype=form.torch_dtype, device=_device(form))
+        if form.strides:
+            tensor = tensor.as_strided(shape, form.strides)
+        if isinstance(self.weight, DTensor) and form.shape is None:
+            tensor = torch.empty_like(self.weight, dtype=form.torch_dtype)
+        if kind.startswith(SCALE):
+            self.optimizer._scales.setdefault(self.updated, {})[kind.removeprefix(SCALE)] = tensor
+        else:
+            self.state[self.updated][kind] = tensor
+
+    def regions(self, elements: range) -> Iterator[Region]:
+        """Yield the flat slices of weights and optimizer state to save for a range of `elements`.
+
+        Optimizer state that is not stored per element is yielded whole.
+        """
+        shape = _local(self.weight).shape
+        for kind, tensor in self.tensors().items():
+            local = _local(tensor).detach()
+            form = Form(str(local.dtype), local.is_cuda)
+            if local.shape == shape and local.is_contiguous() and not kind.startswith(SCALE):
+                part = local.view(-1)[elements.start : elements.stop]
+                yield Region(self.name, kind, form, self.start + elements.start, part)
+            else:
+                form = Form(form.dtype, form.is_cuda, local.shape, local.stride())
+                by_stride = sorted(range(local.ndim), key=local.stride, reverse=True)
+                yield Region(self.name, kind, form, 0, local.permute(by_stride).view(-1))
+
+    @property
+    def size(self) -> int:
+        """The number of elements in the shard."""
+        return _local(self.weight).numel()
+
+    @property
+    def updated(self) -> Tensor:
+        """The tensor that the optimizer updates, which is a copy with --optimizer-cpu-offload."""
+        copies: dict[Tensor, Tensor] = getattr(self.optimizer, "param_to_inner_param", {})
+        return copies.get(self.weight, self.weight)
+
+
+class OptimizerState:
+    """A rank's weights and optimizer state, which can be copied until the next optimizer step.
+
+    `others` are the dense and expert data-parallel groups of the model chunks after the first, if
+    they differ from those of the first chunk.
+    """
+
+    def __init__(
+        self,
+        chunks: Sequence[Any],
+        optimizer: Any,
+        dense: Owners,
+        experts: Owners,
+        others: Sequence[tuple[Owners, Owners]] = (),
+    ) -> None:
+        self._chunks, self._optimizer = chunks, optimizer
+        owners = [(dense, experts), *others] if others else [(dense, experts)] * len(chunks)
+        self._shards = list(_shards(chunks, optimizer, owners))
+        self._trained = [shard for shard in self._shards if shard.optimizer is not None]
+
+    def addresses(self) -> list[int]:
+        """Return the memory addresses of the weights and optimizer state tensors.
+
+        The result of `regions` can be reused until one of these addresses changes.
+        """
+        return [_local(t).data_ptr() for shard in self._shards for t in shard.tensors().values()]
+
+    def regions(self) -> list[Region]:
+        """Return the flat slices of weights and optimizer state that this rank saves in a snapshot.
+
+        If several ranks hold the same elements, each saves a different part of them.
+        """
+        alike: defaultdict[tuple[int, int], list[_Shard]] = defaultdict(list)
+        for shard in self._shards:
+            alike[shard.copy, shard.copies].append(shard)
+        return [
+            region
+            for place, shards in alike.items()
+            for shard, own in zip(shards, divide([s.size for s in shards], *place), strict=True)
+            if own
+            for region in shard.regions(own)
+        ]
+
+    def weights(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the weights that this rank updates, each with the name of its parameter."""
+        return ((shard.name, _local(shard.weight).detach()) for shard in self._trained)
+
+    def expected_bytes(self) -> int:
+        """Estimate the size of this rank's snapshot, assuming Adam's two moments in float32."""
+        moments = sum(2 * 4 * shard.size // shard.copies for shard in self._trained)
+        clipped = sum(s.clipped.nbytes // s.copies for s in self._shards if s.clipped is not None)
+        return moments + clipped + sum(_local(s.weight).nbytes // s.copies for s in self._shards)
+
+    @torch.no_grad()
+    def load(self, source: Source) -> None:
+        """Restore this rank's state, and then the model's weights. All ranks must call this."""
+        shards = [shard for shard in self._shards if shard.size]
+        for shard in shards:
+            present = shard.tensors()
+            for kind, form in source.forms(shard.name).items():
+                if kind not in present:
+                    shard.create(kind, form)
+        source.read([region for shard in shards for region in shard.regions(range(shard.size))])
+        for shard in self._trained:
+            from_tensors(shard.state.get(shard.updated, {}))
+        if self._optimizer is None:
+            return
+        for leaf in leaves(self._optimizer):
+            if hasattr(leaf.optimizer, "sub_optimizers"):
+                # A checkpoint has the state as the outer optimizer saw it after the last update.
+                leaf.optimizer._sync_sub_optimizers_state_to_hdo()
+        _rebuild_weights(self._chunks, self._optimizer)
+        if _clipped_parameters(self._chunks):
+            regions = (region for shard in shards for region in shard.regions(range(shard.size)))
+            source.read([region for region in regions if region.kind == CLIPPED])
+            _gather_weights(self._chunks, self._optimizer)
+
+
+def leaves(optimizer: Any) -> Iterator[Any]:
+    """Yield the Megatron optimizers within `optimizer` that each wrap one torch optimizer."""
+    if hasattr(optimizer, "chained_optimizers"):
+        for chained in optimizer.chained_optimizers:
+            yield from leaves(chained)
+    elif optimizer is not None and not optimizer.is_stub_optimizer:
+        yield optimizer
+
+
+def _shards(
+    chunks: Sequence[Any], optimizer: Any, of_chunks: Sequence[tuple[Owners, Owners]]
+) -> Iterator[_Shard]:
+    names: dict[Tensor, tuple[str, Owners]] = {}
+    of_fsdp: dict[Tensor, FsdpShard] = {}
+    for number, (chunk, (dense, experts)) in enumerate(zip(chunks, of_chunks, strict=True)):
+        if is_megatron_fsdp(chunk):
+            own = list(fsdp_shards(chunk))
+            of_fsdp |= {shard.weight: shard for shard in own}
+            parameters = [(shard.name, shard.weight, shard.is_expert) for shard in own]
+        else:
+            named = chunk.named_parameters()
+            parameters = [(n, p, not getattr(p, "allreduce", True)) for n, p in named]
+        for name, parameter, is_expert in parameters:
+            owners = experts if is_expert else dense
+            names.setdefault(parameter, (f"{owners.name} chunk {number} {name}", owners))
+    dealt_out = {leaf for layer_wise in _layer_wise(optimizer) for leaf in leaves(layer_wise)}
+    with_clipping = _clipped_parameters(chunks)
+    for number, leaf in enumerate(leaves(optimizer)):
+        offloaded = _offloaded_states(leaf.optimizer)
+        for place, (weight, parameter, start) in enumerate(_weights(leaf)):
+            state = offloaded.get(weight, leaf.optimizer.state)
+            unknown = f"rank {torch.distributed.get_rank()} optimizer {number} weight {place}"
+            name, owners = names.get(parameter, (unknown, Owners("")))
+            copy, copies = (0, 1) if leaf in dealt_out else (owners.rank, owners.size)
+            if parameter in of_fsdp:
+                start, copy, copies = of_fsdp[parameter].place
+            elif _is_distributed(leaf) and copies > 1:
+                # Only --num-distributed-optimizer-instances gives a shard to several ranks.
+                copy = leaf.distributed_optimizer_instance_id
+                copies //= leaf.data_parallel_group.size()
+            clipped = None
+            if parameter in with_clipping and parameter.dtype != weight.dtype:
+                clipped = parameter.detach().view(-1).narrow(0, start, weight.numel())
+                clipped = clipped.view_as(weight)
+            yield _Shard(name, weight, leaf.optimizer, state, start, copy, copies, clipped)
+    for parameter, (name, owners) in names.items():
+        is_reloaded = hasattr(getattr(parameter, "orig_param", parameter), IS_RELOADED)
+        if not (parameter.requires_grad or is_reloaded) and parameter.is_contiguous():
+            held = (
+                of_fsdp[parameter].place if parameter in of_fsdp else (0, owners.rank, owners.size)
+            )
+            yield _Shard(name, parameter, None, {}, *held)
+
+
+def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:
+    """Yield (tensor, model parameter, offset) for each tensor that an optimizer updates.
+
+    The tensor may be a shard of the parameter, and then starts at that offset within it.
+    """
+    groups = [group["params"] for group in leaf.optimizer.param_groups]
+    if _is_distributed(leaf):
+        # Before 0.20, model_param_group_index_map is wrong for a group with both kinds.
+        kinds = zip(groups, leaf.model_fp32_groups, leaf.model_float16_groups, strict=True)
+        for weights, in_float32, in_half in kinds:
+            for weight, parameter in zip(weights, in_float32 + in_half, strict=True):
+                yield weight, parameter, leaf._get_model_param_range_map(parameter)["param"].start
+        return
+    halves = (p for group in getattr(leaf, "float16_groups", ()) for p in group)
+    masters = (p for group in getattr(leaf, "fp32_from_float16_groups", ()) for p in group)
+    parameters = dict(zip(masters, halves, strict=True))
+    for weight in (p for group in groups for p in group):
+        yield weight, parameters.get(weight, weight), 0
+
+
+def _offloaded_states(optimizer: Any) -> dict[Tensor, Any]:
+    """Map each weight to the state of the CPU or GPU sub-optimizer that updates it.
+
+    Only --optimizer-cpu-offload has such sub-optimizers. Without that flag, the result is empty.
+    """
+    return {
+        optimizer.inner_param_to_orig_param[updated]: inner.state
+        for inner in getattr(optimizer, "sub_optimizers", ())
+        for group in inner.param_groups
+        for updated in group["params"]
+    }
+
+
+def _clipped_parameters(chunks: Sequence[Any]) -> set[Tensor]:
+    """Return the parameters of the attention layers that --qk-clip scales."""
+    modules = (module for chunk in chunks for module in chunk.modules())
+    clipping = (layer for layer in modules if hasattr(layer, "clip_qk") and layer.config.qk_clip)
+    return {parameter for layer in clipping for parameter in layer.parameters()}
+
+
+def _rebuild_weights(chunks: Sequence[Any], optimizer: Any) -> None:
+    """Recompute the model's weights from the master weights, as an optimizer step does."""
+    rebuild = getattr(optimizer, "quantize_and_sync_model_params_from_main_params", None)
+    if rebuild is not None and _is_sharded(chunks):
+        rebuild()
+        return
+    for leaf in leaves(optimizer):
+        if getattr(leaf.config, "reuse_grad_buf_for_mxfp8_param_ag", False):
+            leaf._copy_main_params_to_param_buffer()
+        elif hasattr(leaf, "_copy_main_params_to_model_params"):
+            leaf._copy_main_params_to_model_params()
+    _gather_weights(chunks, optimizer)
+
+
+def _gather_weights(chunks: Sequence[Any], optimizer: Any) -> None:
+    """All-gather the model's weights, so that each replica has those that other replicas update."""
+    for layer_wise in _layer_wise(optimizer):
+        if not getattr(layer_wise, "use_buffer_param_sync", False):
+            layer_wise.allgather_params()
+    for chunk in chunks if _is_sharded(chunks) else ():
+        chunk.start_param_sync(force_sync=True)
+
+
+def _is_sharded(chunks: Sequence[Any]) -> bool:
+    return any(getattr(chunk.ddp_config, "use_distributed_optimizer", False) for chunk in chunks)
+
+
+def _layer_wise(optimizer: Any) -> Iterator[Any]:
+    """Yield the optimizers that assign each whole parameter to one replica, as Muon's does."""
+    if hasattr(optimizer, "allgather_params"):
+        yield optimizer
+    for chained in getattr(optimizer, "chained_optimizers", ()):
+        yield from _layer_wise(chained)
+
+
+def _is_distributed(leaf: Any) -> bool:
+    return hasattr(leaf, "model_param_group_index_map")
+
+
+def _local(tensor: Tensor) -> Tensor:
+    return tensor._local_tensor if isinstance(tensor, DTensor) else tensor
+
+
+def _device(form: Form) -> str:
+    return "cuda" if form.is_cuda else "cpu"

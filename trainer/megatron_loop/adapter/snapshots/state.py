@@ -1,0 +1,367 @@
+"""The complete state that a Megatron rank needs to continue as if it had never stopped.
+
+The state has two parts. `optimizer` is large, and changes only in the optimizer step. The `values`
+are small, and change as soon as the next forward pass begins. They include buffers such as the
+expert bias, the FP8 amax history, the loss scale, random states and counters.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+import random
+from collections.abc import Iterator, MutableMapping
+from dataclasses import fields
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from xxhash import xxh3_64_hexdigest
+
+from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_sharded_otherwise
+from everstep.trainer.megatron_loop.adapter.mimo import state as mimo_state
+from everstep.trainer.megatron_loop.adapter.reruns.machine import load_spike_history, spike_history
+from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import ExternalLoaders
+from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import (
+    OptimizerState,
+    Owners,
+    leaves,
+)
+from everstep.trainer.megatron_loop.restore import SnapshotMismatch
+
+PRIVATE = (
+    "megatron.core.optimizer.grad_scaler:DynamicGradScaler._growth_tracker",
+    "megatron.core.optimizer.grad_scaler:DynamicGradScaler._hysteresis_tracker",
+    "megatron.core.tensor_parallel.random:convert_cuda_rng_state",
+    "megatron.core.tensor_parallel.random:is_graph_safe_cuda_rng_tracker",
+)
+COUNTERS = (
+    "consumed_train_samples",
+    "skipped_train_samples",
+    "consumed_valid_samples",
+    "consumed_train_bins",
+)
+"""The sample counters that Megatron keeps in its arguments up to version 0.20. Later versions keep
+them in a TrainState."""
+MAX_LOGITS = "current_max_attn_logits"
+"""The attribute that --qk-clip reads. It is None between steps, unless an evaluation has set it."""
+FP8_TENSORS = ("scale", "amax_history")
+TRACKERS = ("_growth_tracker", "_hysteresis_tracker")
+"""The counters of a loss scaler. Its other attributes are settings, which `everstep update` may
+change."""
+PLAIN = (bool, int, float, str, tuple, type(None))
+
+_Place = tuple[MutableMapping[str, Any], str]
+
+
+def counters() -> Any:
+    """Return the object on which Megatron counts iterations and samples."""
+    return library.current().counters()
+
+
+class Progress(NamedTuple):
+    """The iteration and sample counters at the start of `step`, which user code may read."""
+
+    step: int
+    counters: dict[str, int]
+    curr_iteration: int
+
+
+def progress_at(step: int) -> Progress:
+    """Return the iteration and sample counters of this rank, which is about to run `step`."""
+    from megatron.training import get_args
+
+    held, names = counters(), (*COUNTERS, "iteration", "resume_iteration")
+    counted = {name: int(getattr(held, name)) for name in names if hasattr(held, name)}
+    return Progress(step, counted, getattr(get_args(), "curr_iteration", step))
+
+
+class TrainingState:
+    """The training state of this rank, in the objects that Megatron has built.
+
+    `position` has the rank's model-parallel coordinates. `iteration` and `flops` are counters that
+    older versions keep in local variables, so the loop's hooks set them here.
+    """
+
+    def __init__(self, model: list[Any], optimizer: Any, scheduler: Any) -> None:
+        if mimo_state.has_grids(model):
+            self.position, self.optimizer = mimo_state.state_of(model[0], optimizer)
+        else:
+            self.position, dense, experts = _place_in_the_job(model)
+            self.optimizer = OptimizerState(model, optimizer, dense, experts)
+        self.model, self.iteration, self.flops = model, 0, 0.0
+        self.loaders = mimo_state.loaders_of(model) or ExternalLoaders()
+        self._modules = {
+            f"chunk {number} {name}": module
+            for number, chunk in enumerate(model)
+            for name, module in chunk.named_modules()
+        }
+        self._leaves, self._scheduler = list(leaves(mimo_state.as_chain(optimizer))), scheduler
+        self._outermost, self._shapes = optimizer, _shapes_of(model)
+        self._places: dict[str, _Place] | None = None
+        self._with_extra_state: dict[str, nn.Module] = {}
+        self._fp8_recipes: dict[str, Any] = {}
+        self._random: dict[str, Any] = {}
+
+    @property
+    def is_from_snapshot(self) -> bool:
+        """Whether this training state was restored from an in-memory snapshot with `load`."""
+        return bool(self._random)
+
+    @property
+    def loss_scale(self) -> Tensor:
+        """The factor by which Megatron scales the loss."""
+        scale: Tensor = self._outermost.get_loss_scale()
+        return scale
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the small live tensors of the training state, such as buffers and FP8 scales.
+
+        Copy them before the next forward pass.
+        """
+        if self._places is None:
+            self._places = dict(self._find_tensors())
+            self._find_extra_state()
+        found = ((name, holder[key]) for name, (holder, key) in self._places.items())
+        return {name: tensor for name, tensor in found if tensor is not None}
+
+    def values(self) -> dict[str, Any]:
+        """Return a copy of the host-side state, such as sample counters and random states.
+
+        Call `tensors` first.
+        """
+        from megatron.core.num_microbatches_calculator import get_current_global_batch_size
+
+        held = counters()
+        if hasattr(held, "__dataclass_fields__"):
+            counted = {field.name: getattr(held, field.name) for field in fields(held)}
+        else:
+            counted = {name: getattr(held, name) for name in COUNTERS if hasattr(held, name)}
+        counted |= {"iteration": self.iteration, "num_floating_point_operations_so_far": self.flops}
+        extra = {name: module.get_extra_state() for name, module in self._with_extra_state.items()}
+        return {
+            "shapes": self._shapes,
+            "counters": counted,
+            "batch size": get_current_global_batch_size(),
+            "scheduler": self._scheduler and self._scheduler.state_dict(),
+            "groups": [_plain(group) | {"params": len(group["params"])} for group in self._groups],
+            "offloaded steps": [max(_steps(groups), default=0) for groups in self._inner_groups],
+            "loss scalers": [{key: vars(s)[key] for key in TRACKERS} for s in self._scalers],
+            "extra state": copy.deepcopy(extra) | self._fp8_recipes,
+            "random": _random_states(),
+            "spikes": spike_history(),
+            "loaders": self.loaders.positions(),
+        }
+
+    def load(self, values: dict[str, Any], tensors: dict[str, Tensor]) -> None:
+        """Restore the results of `values` and `tensors` from a snapshot, except random states."""
+        from megatron.core.num_microbatches_calculator import update_num_microbatches
+
+        if values["shapes"] != self._shapes:
+            # Regions are flat, so a smaller model would find all that it looks for.
+            raise SnapshotMismatch(
+                f"The snapshot has {values['shapes']} at this rank, but the script's model has "
+                f"{self._shapes}. The script must build the same model and optimizer as before."
+            )
+        counted = values["counters"]
+        vars(counters()).update(counted)
+        self.iteration = counted["iteration"]
+        self.flops = counted["num_floating_point_operations_so_far"]
+        if hasattr(counters(), "resume_iteration"):
+            counters().resume_iteration = self.iteration
+            counters().resume_num_floating_point_operations = self.flops
+        # Megatron must find the batch size of the last step: if the next is larger, it saves.
+        before_last_step = max(0, counted["consumed_train_samples"] - values["batch size"])
+        update_num_microbatches(consumed_samples=before_last_step)
+        self._load_groups(values["groups"])
+        for groups, steps in zip(self._inner_groups, values["offloaded steps"], strict=True):
+            for group in groups if steps else ():
+                group["step"] = steps
+        if self._scheduler is not None:
+            self._scheduler.load_state_dict(values["scheduler"])
+        for scaler, saved in zip(self._scalers, values["loss scalers"], strict=True):
+            vars(scaler).update(saved)
+        for name, extra in values["extra state"].items():
+            # Transformer Engine asks for trust in its own pickles. These come from a snapshot's
+            # index, which either had the job's signature or was read from --save.
+            with patch.dict(os.environ, NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE="1"):
+                self._modules[name].set_extra_state(extra)
+        self._load_tensors(tensors)
+        self._random = values["random"]
+        load_spike_history(*values["spikes"])
+        self.loaders.load(values["loaders"])
+
+    def load_random_states(self) -> None:
+        """Restore the random states. Call this last, as building data loaders may draw numbers."""
+        from megatron.core.tensor_parallel import random as megatron
+
+        saved, tracker = self._random, megatron.get_cuda_rng_tracker()
+        random.setstate(saved["python"])
+        kind, keys, *rest = saved["numpy"]
+        np.random.set_state((kind, keys.numpy().astype(np.uint32), *rest))
+        torch.set_rng_state(saved["torch"])
+        torch.cuda.set_rng_state(saved["cuda"])
+        as_generator = megatron.is_graph_safe_cuda_rng_tracker(tracker)
+        tracker.set_states(
+            {
+                name: megatron.convert_cuda_rng_state(state, to_graphable=as_generator)
+                for name, state in saved["tracker"].items()
+            }
+        )
+
+    @property
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for leaf in self._leaves for group in leaf.optimizer.param_groups]
+
+    @property
+    def _inner_groups(self) -> list[list[dict[str, Any]]]:
+        """The parameter groups that --optimizer-cpu-offload leaves on the GPU.
+
+        These groups hold the optimizer's step count.
+        """
+        inner = (getattr(leaf.optimizer, "gpu_optimizer", None) for leaf in self._leaves)
+        return [optimizer.param_groups if optimizer else [] for optimizer in inner]
+
+    @property
+    def _scalers(self) -> list[Any]:
+        """The dynamic loss scalers. A constant one has no state."""
+        scalers = (getattr(leaf, "grad_scaler", None) for leaf in self._leaves)
+        return [scaler for scaler in scalers if hasattr(scaler, TRACKERS[0])]
+
+    def _find_tensors(self) -> Iterator[tuple[str, _Place]]:
+        """Yield the name of each small state tensor, such as a buffer or an FP8 scale.
+
+        Each name comes with the dict and the key under which Megatron stores the tensor. The
+        tensors are looked up again in every step, because Megatron replaces some of them.
+        """
+        for name, module in self._modules.items():
+            for key, buffer in module._buffers.items():
+                if buffer is not None and key not in module._non_persistent_buffers_set:
+                    yield f"{name}.{key}", (module._buffers, key)
+            if MAX_LOGITS in vars(module):
+                yield f"{name}.{MAX_LOGITS}", (vars(module), MAX_LOGITS)
+            for direction, scaling in _delayed_scaling(module):
+                for key in FP8_TENSORS:
+                    yield f"{name} {direction} {key}", (vars(scaling), key)
+        for number, scaler in enumerate(self._scalers):
+            yield f"loss scale {number}", (vars(scaler), "_scale")
+        for number, group in enumerate(self._groups):
+            for key in (key for key, value in group.items() if isinstance(value, Tensor)):
+                yield f"group {number} {key}", (group, key)
+
+    def _find_extra_state(self) -> None:
+        for name, module in self._modules.items():
+            if type(module).get_extra_state is nn.Module.get_extra_state:
+                continue
+            if any(_delayed_scaling(module)):
+                # This call waits for the GPU, so it is made once. `tensors` has the changing parts.
+                self._fp8_recipes[name] = module.get_extra_state()
+            elif not hasattr(module, "fp8_meta") and module.get_extra_state() is not None:
+                self._with_extra_state[name] = module
+
+    def _load_groups(self, saved: list[dict[str, Any]]) -> None:
+        kept = ["params"]
+        if getattr(self._scheduler, "override_opt_param_scheduler", False):
+            kept += ["max_lr", "min_lr"]
+        # Groups without parameters count no steps, and the rank that saved may have had no others.
+        most = torch.tensor(max(_steps(saved), default=0), device="cuda")
+        torch.distributed.all_reduce(most, torch.distributed.ReduceOp.MAX)
+        steps = int(most)
+        for group, values in zip(self._groups, saved, strict=True):
+            group.update({key: value for key, value in values.items() if key not in kept})
+            # With other replicas a rank may get parameters of a group in which it had none.
+            if steps and group["params"] and not values["params"]:
+                group["step"] = steps
+
+    @torch.no_grad()
+    def _load_tensors(self, saved: dict[str, Tensor]) -> None:
+        places = dict(self._find_tensors())
+        for name, tensor in saved.items():
+            if name not in places:
+                # An optimizer that is captured in a CUDA graph makes its step counter late.
+                _, number, key = name.split(" ", 2)
+                self._groups[int(number)][key] = tensor.cuda()
+                continue
+            holder, key = places[name]
+            if holder[key] is None:
+                holder[key] = tensor.cuda()
+            elif (holder[key].dtype, holder[key].shape) == (tensor.dtype, tensor.shape):
+                holder[key].copy_(tensor)
+            else:
+                # Megatron makes the expert bias float32 in the first forward pass.
+                holder[key].data = tensor.to(holder[key].device)
+
+
+def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
+    """Return this rank's model-parallel coordinates, and its dense and expert DP groups.
+
+    With generalized tensor parallelism, or an FSDP other than version 1 of Megatron-FSDP, each rank
+    forms a group of its own. It then saves all of its state, and only a job of the same size can
+    load the snapshot.
+    """
+    from megatron.core import parallel_state as grid
+
+    args = library.current().arguments()
+    is_regular = (
+        grid.model_parallel_is_initialized()
+        and not any(map(is_sharded_otherwise, model))
+        and getattr(args, "gtp_weight_remat_size", 1) == 1
+        and getattr(args, "expert_gtp_weight_remat_size", 1) == 1
+    )
+    if not is_regular:
+        alone = Owners(f"rank {torch.distributed.get_rank()}")
+        return alone.name, alone, alone
+    stage = f"pp {grid.get_pipeline_model_parallel_rank()}"
+    dense = f"{stage} tp {grid.get_tensor_model_parallel_rank()}"
+    experts = f"{stage} ep {grid.get_expert_model_parallel_rank()}"
+    experts += f" etp {grid.get_expert_tensor_parallel_rank()}"
+    replicas = grid.get_data_parallel_group(with_context_parallel=True)
+    expert_replicas = grid.get_expert_data_parallel_group()
+    return (
+        f"{dense} cp {grid.get_context_parallel_rank()} {experts}",
+        Owners(dense, replicas.rank(), replicas.size()),
+        Owners(experts, expert_replicas.rank(), expert_replicas.size()),
+    )
+
+
+def _shapes_of(model: list[Any]) -> str:
+    """Return a short summary of the parameters' names and shapes, and of their optimizer."""
+    # Megatron-FSDP's modules have either its DTensors or the parameters that these were cut from.
+    named = (pair for chunk in model for pair in chunk.named_parameters())
+    shapes = [(name, getattr(p, "orig_param", p).shape) for name, p in named]
+    elements, digest = sum(s.numel() for _, s in shapes), xxh3_64_hexdigest(repr(shapes).encode())
+    optimizer = library.current().arguments().optimizer
+    return f"{len(shapes)} tensors with {elements:,} parameters (shapes {digest[:8]}, {optimizer})"
+
+
+def _delayed_scaling(module: nn.Module) -> Iterator[tuple[str, Any]]:
+    """Yield a Transformer Engine module's FP8 scaling states that depend on earlier steps."""
+    for direction in "scaling_fwd", "scaling_bwd":
+        scaling = vars(module).get("fp8_meta", {}).get(direction)
+        if hasattr(scaling, "amax_history"):
+            yield direction, scaling
+
+
+def _random_states() -> dict[str, Any]:
+    from megatron.core.tensor_parallel import random as megatron
+
+    kind, keys, *rest = np.random.get_state()
+    tracked = megatron.get_cuda_rng_tracker().get_states()
+    return {
+        "python": random.getstate(),
+        "numpy": (kind, torch.from_numpy(np.asarray(keys, np.int64)), *rest),
+        "torch": torch.get_rng_state(),
+        "cuda": torch.cuda.default_generators[torch.cuda.current_device()].get_state(),
+        "tracker": {name: megatron.convert_cuda_rng_state(rng) for name, rng in tracked.items()},
+    }
+
+
+def _steps(groups: list[dict[str, Any]]) -> Iterator[int]:
+    return (group.get("step", 0) for group in groups)
+
+
+def _plain(values: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in values.items() if type(value) in PLAIN}
