@@ -51,6 +51,16 @@ $(STAMP):
 	-$(PIP) install -c constraints.txt --no-deps nvidia-resiliency-ext
 	touch $@
 
+# Megatron's loop runs in .venv with this directory on PYTHONPATH. megatron-core asks for Python 3.12,
+# but needs it only for typing.override. A torch with CUDA has its own triton, which must not be hidden.
+MEGATRON := $(VENV)/packages/megatron
+$(MEGATRON): $(STAMP)
+	rm -rf $@ $@.part
+	$(PIP) install --no-deps --no-compile --ignore-requires-python --target $@.part megatron-core==$(CONDA_MEGATRON) \
+		$$($(BIN)/python -I -c 'import triton' 2>/dev/null || grep '^triton==' constraints.txt)
+	find $@.part/megatron -name '*.py' -exec sed -i '/^from typing import .*override/s/typing/typing_extensions/' {} +
+	mv $@.part $@
+
 demo: $(STAMP) ## Train through a GPU failure and its repair, and check the result
 	$(BIN)/everstep demo
 
