@@ -132,6 +132,7 @@ def _checks() -> dict[str, Check]:
     from benchmarks.gpu_check import (
         aborts,
         beside_stock,
+        demo,
         guests,
         hybrids,
         jobs,
@@ -164,6 +165,7 @@ def _checks() -> dict[str, Check]:
         "Megatron's loop, delayed scaling": beside_stock.delayed_fp8,
         "Megatron's loop, CUDA graphs": beside_stock.cuda_graphs,
         "Megatron's loop, guest": guests.compare_with_dropping,
+        "Megatron's loop, demo": demo.on_real_gpus,
         **{
             f"state of {name}": partial(beside_stock.rarer_state, name=name)
             for name in beside_stock.RARER_STATE

@@ -76,13 +76,14 @@ def shell(line, folder):
 
 @pytest.fixture(scope="module")
 def prepared(tmp_path_factory):
-    """A folder after the README's first run, with the files that the pages ask the reader for."""
+    """A folder after the first run of a job file, with the files that the pages ask for."""
     folder = tmp_path_factory.mktemp("quick-start")
     shell("everstep init", folder)
     job = folder / "job.yaml"
     job.write_text(job.read_text().replace("steps: 200", "steps: 2"))
     model_metadata(load(job))
-    shell(next(each for each in commands_of(ROOT / "README.md") if "everstep run" in each), folder)
+    commands = commands_of(ROOT / "docs/job-files.md")
+    shell(next(each for each in commands if "everstep run" in each), folder)
     shutil.copytree(folder / "runs/mine", folder / "runs/other")
     (folder / "faults.yaml").write_text(
         "- {at_step: 1, phase: forward, kind: sigkill, target: {replica: 1, slot: 0}}"

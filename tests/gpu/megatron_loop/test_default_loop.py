@@ -5,6 +5,9 @@ import pytest
 from tests.gpu.megatron_loop.jobs import run_job
 from tests.gpu.stock_megatron.jobs import SMALL
 
+# In CI, `make demo` checks the default.
+pytestmark = pytest.mark.chaos
+
 FLAGS = SMALL, "--train-iters 3 --hidden-dropout 0 --attention-dropout 0"
 
 
@@ -14,7 +17,6 @@ def test_a_script_runs_on_megatrons_loop(tmp_path):
     assert (job.run.summary["outcome"], job.run.summary["loop"]) == ("completed", "megatron")
 
 
-@pytest.mark.chaos
 def test_without_transformer_engine_it_runs_on_eversteps_loop_as_it_always_did(tmp_path):
     job = run_job(tmp_path, *FLAGS, gpus=1, options="")
     assert (
