@@ -61,8 +61,20 @@ $(MEGATRON): $(STAMP)
 	find $@.part/megatron -name '*.py' -exec sed -i '/^from typing import .*override/s/typing/typing_extensions/' {} +
 	mv $@.part $@
 
-demo: $(STAMP) ## Train through a GPU failure and its repair, and check the result
-	$(BIN)/everstep demo
+# The GPU emulator needs a CPU build of torch. If the environment has a CUDA build but too few GPUs, the
+# demo gets one in its own directory. Should that download fail, the demo says what it runs instead.
+CPU_TORCH := $(VENV)/packages/cpu-torch
+$(CPU_TORCH): $(STAMP)
+	rm -rf $@ $@.part
+	$(PIP) install -c constraints.txt --no-deps --no-compile --target $@.part torch \
+		--index-url $(CPU_INDEX) --retries 2 --timeout 15
+	mv $@.part $@
+
+demo: $(MEGATRON) ## Train with Megatron through a kill, a lost GPU and its return, and compare with torchrun
+	@packages=$(abspath $(MEGATRON)); \
+	if $(BIN)/python -m benchmarks.demo --needs-cpu-torch && make $(CPU_TORCH); \
+		then packages=$(abspath $(CPU_TORCH)):$$packages; fi; \
+	PYTHONPATH=$(CURDIR)/src:$$packages exec $(BIN)/python -m benchmarks.demo
 
 # conda-forge's Python is common, and lacks some system calls. This environment also has the newest
 # megatron-core.

@@ -51,9 +51,6 @@ def main() -> int:
 
 if __name__ == "__main__":
     os.chdir(ROOT)
-    for number in signal.SIGTERM, signal.SIGHUP:
-        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
-            signal.signal(number, signal.default_int_handler)
     try:
         sys.exit(main())
     except BenchmarkError as error:

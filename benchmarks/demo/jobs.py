@@ -17,7 +17,15 @@ from pathlib import Path
 
 from benchmarks.demo.comparison import printed_losses
 from benchmarks.demo.machine import GPUS
-from benchmarks.lib.common import ROOT, BenchmarkError, EverstepRun, command, log_tail, read_lines
+from benchmarks.lib.common import (
+    ROOT,
+    BenchmarkError,
+    EverstepRun,
+    command,
+    log_tail,
+    read_lines,
+    scratch_folder,
+)
 from benchmarks.lib.peers.offspring import no_offspring
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry
@@ -71,8 +79,11 @@ def run_both(
     say("It trains a tiny Llama on Python's source code, with two replicas at TP2.")
     say(f"$ARGS are Megatron's flags in {EXAMPLE}/args.txt.")
 
-    start = partial(_started, environment=environment, limit_seconds=limit_seconds)
-    with _emptied(directory), no_offspring():
+    with _emptied(directory), scratch_folder() as scratch, no_offspring():
+        # A process that is killed cannot remove its own temporary files.
+        environment["TMPDIR"] = str(scratch)
+        start = partial(_started, environment=environment, limit_seconds=limit_seconds)
+
         say("\n1. Under torchrun, nothing fails.")
         with start(torchrun, directory / "torchrun.log") as stock:
             stock.follow()
