@@ -1,4 +1,4 @@
-"""A check that `make demo` passes on real GPUs. It is the only one in which a guest grows back."""
+"""A check that `make demo` passes on real GPUs."""
 
 from __future__ import annotations
 
