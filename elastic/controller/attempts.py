@@ -11,9 +11,9 @@ halts. A new leader reads the failed attempts from the journal.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.same_error import (
@@ -21,6 +21,7 @@ from everstep.elastic.controller.same_error import (
     MEMORY_STEPS,
     OF_SOFTWARE,
     ErrorKind,
+    SameError,
     kind_of,
 )
 from everstep.elastic.planning.situation import Situation
@@ -29,10 +30,7 @@ from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.messages import Failed
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
-from everstep.health.events import DeviceId, FaultKind, Severity
-
-if TYPE_CHECKING:
-    from everstep.elastic.controller.generations import Job
+from everstep.health.events import DeviceId, FailureEvent, FaultKind
 
 REMEDIES: dict[str, str] = {
     ErrorKind.MEMORY: "use smaller microbatches, recomputation or more model parallelism",
@@ -52,12 +50,13 @@ class _Error(NamedTuple):
 
 
 class Attempts:
-    """The errors of the latest plan of `job`, and the GPUs that its next plan should avoid."""
+    """The errors of the latest of a job's `plans`, and the GPUs that the next should avoid.
 
-    def __init__(self, job: Job) -> None:
-        self._job, self._history = job, job.same_error
-        # On Megatron's loop, a step is committed during the next one, before or after its error.
-        self._lag = int(job.shape.megatron is not None)
+    A step may be committed up to `commit_lag` steps late, and so before or after a later error.
+    """
+
+    def __init__(self, plans: Mapping[int, Plan], history: SameError, commit_lag: int) -> None:
+        self._plans, self._history, self._lag = plans, history, commit_lag
         self._errors: list[_Error] = []
         self._other_cause: int | None = None
         """The step in which the latest plan last met a kill, a fault or a hardware error."""
@@ -69,13 +68,13 @@ class Attempts:
         """Record that a new plan was published."""
         self._errors, self._other_cause = [], None
 
-    def record_failure(self, failed: Failed) -> None:
+    def record_failure(self, failed: Failed, step: int) -> None:
         """Record the failure of a worker that the latest plan needs."""
         failure = failed.failure
         if (kind := kind_of(failed)) is not None:
             self.record_error(kind, failure.crash, failure.at, failed.member, [failure.device])
         elif not _is_killed_for_hang(failed):
-            self.record_other_cause()
+            self.record_other_cause(step)
 
     def record_error(
         self,
@@ -88,9 +87,9 @@ class Attempts:
         """Record an error that `member` reported, and that points to `devices`."""
         self._errors.append(_Error(kind, text, at, member, devices))
 
-    def record_other_cause(self) -> None:
+    def record_other_cause(self, step: int) -> None:
         """Record an event that explains the latest plan's crashes, hangs and lost connections."""
-        self._other_cause = self._job.step_in_flight()
+        self._other_cause = step
 
     def is_excused(self, failed: Failed, generation: int, step: int) -> bool:
         """Return whether a failure says nothing new about its GPU, and so causes no quarantine."""
@@ -102,41 +101,45 @@ class Attempts:
             for earlier in self._history.failed
         )
 
-    def recall(self, failures: Collection[Failed], journaled: Journaled) -> None:
-        """Restore the failed attempts after a change of leader. `failures` are from the store."""
-        job = self._job
-        if not job.plans:
-            return
+    def recall(
+        self,
+        failures: Collection[Failed],
+        journaled: Journaled,
+        placed: Set[Member],
+        committed: int,
+    ) -> list[FailureEvent]:
+        """Restore the failed attempts for a new leader, and return the excused `failures`.
+
+        `placed` are the workers that train, and `committed` is their last committed step.
+        """
+        if not self._plans:
+            return []
         # The journal also has earlier starts of the job. The store has only the recent plans of
         # this start, but all of its failures.
         stored = {(failed.failure.id, failed.failure.at): failed for failed in failures}
         self._history.failed = [
             entry
             for entry in journaled.of(AttemptFailedEntry)
-            if entry.generation in job.plans or (entry.member, entry.detected_at) in stored
+            if entry.generation in self._plans or (entry.member, entry.detected_at) in stored
         ]
         when = {
             (e.id, e.detected_at): (e.generation, e.at_step) for e in journaled.of(FailureEntry)
         }
-        present = max(job.plans), job.step_in_flight()
-        job.quarantine.excuse(
+        present = max(self._plans), committed + 1
+        if self._history.failed and not self._is_past(self._history.failed[-1], committed):
+            self._compare()
+            is_used = any(member.device in self._suspects for member in placed)
+            if self.latest is None and (is_used or all(a.had_guests for a in self._repeated)):
+                self.acquit()
+        return [
             failed.failure
             for key, failed in stored.items()
             if self.is_excused(failed, *when.get(key, present))
-        )
-        if self._history.failed and not self._is_past(self._history.failed[-1]):
-            self._compare()
-            is_used = any(member.device in self._suspects for member in job.placed)
-            if self.latest is None and (is_used or all(a.had_guests for a in self._repeated)):
-                self.acquit()
+        ]
 
-    def close(self, step: int) -> list[Effect]:
-        """Judge the latest plan, whose workers have stopped before they committed `step`."""
-        job, plan = self._job, self._job.plan
-        if plan is None or not self._errors or self.latest is not None:
-            return []
-        if job.scaling.is_resized or job.updates.is_on_trial(plan.generation):
-            # The job is about to run another size or command anyway.
+    def close(self, plan: Plan, step: int, full_gpus: int) -> list[Effect]:
+        """Judge the latest `plan`, whose workers have stopped before they committed `step`."""
+        if not self._errors or self.latest is not None:
             return []
         first = min(self._errors, key=lambda error: (list(ErrorKind).index(error.kind), error.at))
         # Reports of commits may arrive after that of the cause.
@@ -154,7 +157,7 @@ class Attempts:
             detected_at=first.at,
             devices=[str(device) for device in sorted(devices)],
             gpus=len(plan.placement),
-            missing_gpus=job.shape.workers - len(plan.placement),
+            missing_gpus=full_gpus - len(plan.placement),
             had_guests=bool(plan.guests),
         )
         self._history.failed.append(entry)
@@ -164,7 +167,7 @@ class Attempts:
     def _compare(self) -> None:
         same = self._history.like(self._history.failed[-1], self._lag)
         if len(same) >= ATTEMPTS:
-            plans = self._job.plans.values()
+            plans = self._plans.values()
             devices = {member.device for plan in plans for member in plan.members}
             self._repeated, self._suspects = same, self._history.suspects(same, devices)
 
@@ -172,7 +175,7 @@ class Attempts:
     def latest(self) -> AttemptFailedEntry | None:
         """The error of the latest plan, if it was judged to have one."""
         failed = self._history.failed
-        return failed[-1] if failed and failed[-1].generation == max(self._job.plans) else None
+        return failed[-1] if failed and failed[-1].generation == max(self._plans) else None
 
     @property
     def repeated(self) -> list[AttemptFailedEntry]:
@@ -228,25 +231,20 @@ class Attempts:
             f"{first.error.rstrip('.')}; {REMEDIES[first.kind]}"
         )
 
-    def judge_suspects(self, now: float) -> list[Effect]:
-        """Quarantine the GPUs whose error ended when other GPUs ran the step."""
-        job = self._job
-        if not self._repeated or not self._is_past(last := self._repeated[-1]):
+    def is_overcome(self, committed: int) -> bool:
+        """Return whether the job has got past the step of a repeated error."""
+        return bool(self._repeated) and self._is_past(self._repeated[-1], committed)
+
+    def culprits(self, placed: Set[Member]) -> list[DeviceId]:
+        """Return the GPUs to blame for an error that the `placed` workers have overcome."""
+        if self._repeated[-1].kind in OF_SOFTWARE:
             return []
         had_it = {name for attempt in self._repeated for name in attempt.devices}
-        idle = self._suspects - {member.device for member in job.placed}
-        result: list[Effect] = []
-        for device in sorted(idle):
-            if str(device) in had_it and last.kind not in OF_SOFTWARE:
-                result += job.quarantine.blame(device, Severity.FATAL, now)
-                if job.members.is_ready(device):
-                    job.quarantine.record_return(device, now)
-        self.acquit()
-        job.members.changes += 1
-        return result
+        idle = self._suspects - {member.device for member in placed}
+        return [device for device in sorted(idle) if str(device) in had_it]
 
-    def _is_past(self, attempt: AttemptFailedEntry) -> bool:
-        return self._job.commits.newest >= attempt.step + self._lag
+    def _is_past(self, attempt: AttemptFailedEntry, committed: int) -> bool:
+        return committed >= attempt.step + self._lag
 
 
 def _is_killed_for_hang(failed: Failed) -> bool:

@@ -1,12 +1,13 @@
 """The last committed step of each worker in the current plan. This module is pure.
 
-For every worker report, the controller needs the latest step and whether the job is complete. A job
+For every worker report, the controller needs the latest step and whether all have reached it. A job
 may have a hundred thousand workers, so both values are updated incrementally.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from operator import countOf
 
 from everstep.elastic.protocol.topology import Member
 
@@ -14,29 +15,26 @@ from everstep.elastic.protocol.topology import Member
 class Commits:
     """A record of the last step that each worker has committed.
 
-    `placed` are the workers that train, and `last` is the job's final step. `steps` has each
-    worker's last known committed step, or -1 if it has none. The attribute `newest` is the highest
-    step in `steps`, or the argument `before` if `steps` is empty.
+    `placed` are the workers that train. `steps` has the last known committed step of each, and
+    `newest` is the highest of those, or `before` if there is none.
     """
 
     def __init__(
-        self, placed: frozenset[Member], steps: dict[Member, int], last: int, before: int = -1
+        self, placed: frozenset[Member], steps: dict[Member, int], before: int = -1
     ) -> None:
         self.steps = steps
         self.newest = max(steps.values(), default=before)
         self._placed = placed
-        self._last = last
-        self._done = sum(step >= last for step in steps.values()) if self.newest >= last else 0
+        self._at_newest = countOf(steps.values(), self.newest)
 
     @property
-    def complete(self) -> bool:
-        """Whether all training workers have committed the job's last step."""
-        return 0 < len(self._placed) == self._done
+    def are_level(self) -> bool:
+        """Whether all training workers have committed the `newest` step."""
+        return 0 < len(self._placed) == self._at_newest
 
-    @property
-    def unfinished(self) -> Iterator[Member]:
-        """A lazy iterator over the training workers that have not committed the last step."""
-        return (m for m in self._placed if self.steps.get(m, -1) < self._last)
+    def behind(self, step: int) -> Iterator[Member]:
+        """Iterate lazily over the training workers that have not committed `step`."""
+        return (m for m in self._placed if self.steps.get(m, -1) < step)
 
     def record_commit(self, member: Member, step: int) -> None:
         """Record that a training worker committed `step`, unless a later commit of it is known."""
@@ -44,5 +42,6 @@ class Commits:
         if step <= known or member not in self._placed:
             return
         self.steps[member] = step
-        self.newest = max(self.newest, step)
-        self._done += known < self._last <= step
+        if step > self.newest:
+            self.newest, self._at_newest = step, 0
+        self._at_newest += step == self.newest

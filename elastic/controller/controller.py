@@ -35,15 +35,14 @@ from everstep.elastic.controller.events import (
     SnapshotsFound,
     Tick,
 )
-from everstep.elastic.controller.megatron.job import MegatronJob
-from everstep.elastic.controller.own_loop.job import EverstepJob
-from everstep.elastic.controller.own_loop.stage_updates import NO_STAGING, Staging
-from everstep.elastic.controller.own_loop.tuning import Tuning
+from everstep.elastic.controller.failures import Incident
+from everstep.elastic.controller.job import JobInputs, LoopReport
+from everstep.elastic.controller.loops import create_job
 from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
 from everstep.elastic.controller.profiles import Profiles
 from everstep.elastic.controller.saves import NO_SAVES
-from everstep.elastic.controller.start import await_first_agent, start_without_late_workers
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
+from everstep.elastic.controller.updates import NO_STAGING, Staging
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
@@ -71,7 +70,6 @@ from everstep.elastic.protocol.messages import (
     Finalized,
     ForkServerLost,
     ForkServerReady,
-    GuestsRefused,
     HealRequested,
     Hung,
     NodeAlive,
@@ -82,13 +80,8 @@ from everstep.elastic.protocol.messages import (
     SaveFailed,
     SaveSkipped,
     ScaleRequested,
-    ScriptEnded,
-    ScriptRaised,
     ShardWritten,
     SignsDropped,
-    SnapshotDamaged,
-    SnapshotInterval,
-    SnapshotWritten,
     StepDone,
     StopRequested,
     UserCodeSlow,
@@ -101,6 +94,16 @@ from everstep.health.events import DeviceId, FaultKind, Severity
 from everstep.health.formatting import duration
 
 DEFAULT_RERUNS = RerunConfig()
+
+_Diagnostic = (
+    DeviceNotice
+    | Hung
+    | ProbeChanged
+    | SignsDropped
+    | FaultFired
+    | ForkServerLost
+    | ForkServerReady
+)
 
 
 class Controller:
@@ -118,25 +121,11 @@ class Controller:
         staging: Staging = NO_STAGING,
     ) -> None:
         self._recorded = recorded
-        self._job = (EverstepJob if shape.megatron is None else MegatronJob)(
-            shape,
-            devices,
-            limits,
-            checkpoints,
-            reruns,
-            now,
-            generation=recorded.generation,
-            plans=recorded.plans,
-            committed=recorded.committed,
-            staging=staging,
-        )
+        progress = recorded.generation, recorded.plans, recorded.committed
+        inputs = JobInputs(shape, devices, limits, checkpoints, reruns, *progress)
+        self._job = create_job(inputs, staging, now)
         self._draining = Draining(self._job)
-        self._tuning = Tuning(self._job)
         self._profiles = Profiles(limits.progress_initial_seconds)
-        self._calibrate = self._tuning.calibrate
-        self._updates = self._job.updates
-        if isinstance(self._job, MegatronJob):
-            self._calibrate = self._job.guest_calibration.calibrate
 
     @property
     def phase(self) -> Phase:
@@ -182,7 +171,7 @@ class Controller:
         self._job.phases.begin_event()
         effects = handler(self, event, now)
         if self.phase not in OVER and isinstance(event, Tick):
-            effects += self._job.check_terminations(now)
+            effects += self._job.after_tick(now)
         if self.phase not in OVER:
             effects += self._draining.dismiss()
         return effects
@@ -195,9 +184,7 @@ class Controller:
 
     def _take_over(self, event: TakeOver, now: float) -> list[Effect]:
         """Continue as the new leader from the job's state in the store."""
-        result = self._updates.recall(event.recorded.update_requests, event.journaled)
-        self._job.failures.attempts.recall(event.recorded.failures, event.journaled)
-        result += take_over(self._job, event, now)
+        result = take_over(self._job, event, now)
         return result + self._draining.improve(now) if self.phase is Phase.RUNNING else result
 
     def _agent_record(self, event: AgentRecord, now: float) -> list[Effect]:
@@ -211,7 +198,7 @@ class Controller:
             job.quarantine.record_return(device, now)
         # The previous agent was lost at an unknown time.
         evidence = "its agent was lost, and a new agent has started"
-        result: list[Effect] = [*saved, *job.failures.record_losses(ended, evidence, now)]
+        result: list[Effect] = [*saved, *job.record_losses(ended, evidence, now)]
         if ended & job.involved():
             names = ", ".join(str(member.device) for member in sorted(ended))
             result += job.announce(f"the agent of {names} restarted", True, now)
@@ -246,12 +233,12 @@ class Controller:
         is_new = not job.members.is_gone(member)
         job.members.remove(member)
         job.quiescence.record_lost(member)
-        result: list[Effect] = [job.failures.failure_entry(event)]
+        result: list[Effect] = [job.record_failure(event)]
         generation = max(job.plans, default=0)
         # An update may crash or run out of memory on any GPU, and the old command then returns.
-        is_trial = self._updates.is_on_trial(generation)
+        is_trial = job.updates.is_on_trial(generation)
         is_excused = is_trial and event.failure.severity is Severity.TRANSIENT
-        is_excused |= job.failures.attempts.is_excused(event, generation, job.step_in_flight())
+        is_excused |= job.attempts.is_excused(event, generation, job.step_in_flight())
         if is_new and not is_excused:
             result += job.quarantine.record_failure(event.failure, now)
         if involved and job.plans:
@@ -266,7 +253,7 @@ class Controller:
         job = self._job
         lost = job.members.remove_node(event.node)
         needed = lost & job.involved() if job.plans else set()
-        result = job.failures.record_losses(lost, event.evidence, now)
+        result = job.record_losses(lost, event.evidence, now)
         if needed:
             result += job.announce(f"node{event.node} is lost", True, now)
         return result
@@ -281,7 +268,7 @@ class Controller:
     def _component_fault(self, event: ComponentFault, now: float) -> list[Effect]:
         """Record an injected fault."""
         self._job.failures.record_component_fault(event)
-        self._job.failures.attempts.record_other_cause()
+        self._job.attempts.record_other_cause(self._job.step_in_flight())
         return [journal_entries.component_fault_entry(event)]
 
     def _node_alive(self, event: NodeAlive, now: float) -> list[Effect]:
@@ -304,86 +291,18 @@ class Controller:
         """Record a node's committed steps, saves and stalls, and how a training script ended."""
         job = self._job
         result: list[Effect] = []
-        job.slow.throttle_reasons[event.node], plan = event.throttle_reasons, job.plan
+        job.slow.throttle_reasons[event.node] = event.throttle_reasons
+        plan = job.plan
         for note in event.reports:
-            match note:
-                case StepDone() if note.generation >= job.history_since:
-                    job.commits.record_commit(note.member, note.step)
-                    if is_timed := not self._profiles.distorts(note):
-                        job.speeds.add_measurement(note)
-                        result += job.slow.add(note, plan, now) if plan else ()
-                    if note.is_of_guest(job.plans.get(note.generation)):
-                        continue
-                    if isinstance(job, MegatronJob) and is_timed:
-                        job.guest_calibration.record(note)
-                    job.skipped.record(note)
-                    result += job.anomalies.record_difference(note)
-                    for saves in job.tiers.values():
-                        saves.record_step(note, now)
-                    result += job.slow_user_code.record_commit(note)
-                    if note.printed:
-                        result.append(CallbackOutputEntry(step=note.step, text=note.printed))
-                case UserCodeSlow():
-                    result += job.slow_user_code.record(note)
-                    # This worker cannot stop until its code returns, nor can ranks that await it.
-                    job.quiescence.extend(now, job.quiescence.timeout_seconds)
-                case ProfileProgress():
-                    self._profiles.record(note, now)
-                    result.append(journal_entries.profile_entry(note))
-                case ShardWritten() | Finalized() | SaveFailed() | SaveSkipped():
-                    result += job.tiers.record(note, now)
-                    result += job.clean_after(note)
-                case CheckpointRefused():
-                    result += job.refuse_checkpoint(note, now)
-                case UpdateChecked():
-                    result += self._updates.record_check(note)
-                case Anomaly():
-                    result += job.record_anomaly(note, now)
-                case (
-                    ScriptEnded()
-                    | ScriptRaised()
-                    | GuestsRefused()
-                    | SnapshotInterval()
-                    | SnapshotDamaged()
-                    | SnapshotWritten()
-                ) if isinstance(job, MegatronJob):
-                    result += job.record_script_report(note, now)
-                case PhaseDone() if note.generation == job.generation:
-                    result += job.record_phase(note)
-                case ConnectionLost() if note.generation == job.generation:
-                    result.append(ConnectionLostEntry(member=str(note.member), detail=note.detail))
-                    is_building = job.phases.at_event is Phase.REBUILDING
-                    job.suspect(note.member, now, note.detail if is_building else "")
-                    if isinstance(job, MegatronJob):
-                        job.record_lost_connection(note, now)
-                case FaultFired() | ForkServerLost() | DeviceNotice() if (
-                    not job.failures.record_incident(note)
-                ):
-                    continue
-                case DeviceNotice():
-                    result.append(job.failures.failure_entry(note))
-                case Hung(hang):
-                    result.append(journal_entries.hang_entry(hang, job.step_in_flight()))
-                case ProbeChanged():
-                    result.append(journal_entries.probe_entry(note))
-                case SignsDropped():
-                    result.append(SignsDroppedEntry(node=note.node, count=note.count))
-                case FaultFired():
-                    job.failures.attempts.record_other_cause()
-                    result.append(journal_entries.fault_entry(note))
-                case ForkServerLost():
-                    result.append(journal_entries.fork_server_entry(note))
-                case ForkServerReady():
-                    result.append(ForkServerReadyEntry(node=note.node))
-                case _:
-                    # A late report of an earlier generation.
-                    continue
+            if isinstance(note, StepDone):
+                result += self._record_step(note, plan, now)
+            elif isinstance(note, _Diagnostic):
+                result += self._record_diagnostic(note)
+            else:
+                result += self._record_report(note, now)
         job.stalls.record_stall(event.node, event.stall)
-        result += job.failures.attempts.judge_suspects(now)
-        if isinstance(job, MegatronJob):
-            return result
-        # An update must be in the journal before a checkpoint of that update is finalized.
-        return self._updates.record_commit(job.commits.newest) + result
+        result += job.quarantine_culprits(now)
+        return job.after_reports() + result
 
     def _node_progress_adopting(self, event: NodeProgress, now: float) -> list[Effect]:
         """Record a node's progress during a recovery, and end the job if training is complete.
@@ -425,9 +344,8 @@ class Controller:
 
     def _snapshots_found(self, event: SnapshotsFound, now: float) -> list[Effect]:
         """Record the snapshots on disk, and make the next plan if it was waiting for them."""
-        assert isinstance(self._job, MegatronJob)
-        self._job.search.record_found(event)
-        return self._job.plan_if_quiesced(now) if self.phase is Phase.QUIESCING else []
+        result = self._job.record_report(event, now)
+        return result + self._job.plan_if_quiesced(now) if self.phase is Phase.QUIESCING else result
 
     def _location_failed(self, event: LocationFailed, now: float) -> list[Effect]:
         """Record why checkpoints cannot be listed or removed."""
@@ -440,7 +358,7 @@ class Controller:
         first starting, it starts without the late workers if spares can replace them.
         """
         job, limits = self._job, self._job.limits
-        await_first_agent(job, now)
+        job.await_first_agent(now)
         job.quiescence.postpone(event.lag)
         result = job.end_if_saved(now)
         if self._job.phases.is_interrupted:
@@ -454,17 +372,14 @@ class Controller:
             if self.phase in OVER:
                 break
         result = result or job.break_stall(job.quiescence.awaited, now)
-        if not result and job.plans and not job.quiescence.awaited:
-            # Planning had to wait for workers or for the list of checkpoints.
-            return job.plan_if_quiesced(now)
-        if not result and job.looks_for_snapshots:
-            return job.plan_now(now)
+        if not result and (planned := job.retry_plan(now)) is not None:
+            return planned
         if self._profiles.blocks_any(job.quiescence.awaited, now):
             job.quiescence.extend(now, job.quiescence.timeout_seconds)
         if result or not job.quiescence.is_late(now):
             return result
         if not job.plans:
-            return start_without_late_workers(job, now)
+            return job.start_without_late_workers(now)
         if job.quiescence.has_fenced and not job.quiescence.agents_asked:
             return job.announce(
                 "agents did not kill their hung workers", True, now, ask_agents=True
@@ -484,14 +399,16 @@ class Controller:
     def _tick_running(self, event: Tick, now: float) -> list[Effect]:
         """Replan for a lost connection, a deadlock or a better plan. Request a save that is due."""
         job = self._job
-        result = self._check_waits(job.commits.unfinished, now)
-        by_choice = (
+        result = self._check_waits(job.unfinished(), now)
+        checks = (
+            self._draining.rescale,
             self._draining.improve,
             self._draining.mitigate_stragglers,
-            self._draining.end_before_drain,
+            *job.running_checks(),
+            job.advance_update,
+            job.save_if_due,
         )
-        tuning = self._tuning.consolidate, self._calibrate, self._updates.advance
-        for check in (self._draining.rescale, *by_choice, *tuning, job.save_if_due):
+        for check in checks:
             result = result if self._job.phases.is_interrupted else result + check(now)
         return result
 
@@ -525,11 +442,11 @@ class Controller:
 
     def _update_requested(self, event: UpdateRequested, now: float) -> list[Effect]:
         """Record a request to run new settings, arguments or code."""
-        return self._updates.record_request(event)
+        return self._job.updates.record_request(event)
 
     def _scale_requested(self, event: ScaleRequested, now: float) -> list[Effect]:
         """Record the requested size of the job, or the reason why that size is impossible."""
-        return self._job.scaling.record_request(event)
+        return self._job.record_scale_request(event)
 
     def _heal_requested(self, event: HealRequested, now: float) -> list[Effect]:
         """Record that an injected fault is over."""
@@ -540,6 +457,79 @@ class Controller:
         if event.save:
             return self._job.stop_saved(event.outcome, event.reason, now, is_urgent=event.is_urgent)
         return end(self._job.phases, event.outcome, event.reason)
+
+    # The reports within a node's progress.
+
+    def _record_step(self, done: StepDone, plan: Plan | None, now: float) -> list[Effect]:
+        """Record that a rank has committed a step, unless the job has rolled back since."""
+        job = self._job
+        if done.generation < job.history_since:
+            return []
+        job.commits.record_commit(done.member, done.step)
+        is_timed = not self._profiles.distorts(done)
+        result = job.slow.add(done, plan, now) if plan and is_timed else []
+        if done.is_of_guest(job.plans.get(done.generation)):
+            return result
+        job.record_step(done, is_timed)
+        result += job.anomalies.record_difference(done)
+        for saves in job.tiers.values():
+            saves.record_step(done, now)
+        result += job.slow_user_code.record_commit(done)
+        if done.printed:
+            result.append(CallbackOutputEntry(step=done.step, text=done.printed))
+        return result
+
+    def _record_diagnostic(self, note: _Diagnostic) -> list[Effect]:
+        """Journal a finding about a node's health."""
+        job = self._job
+        if isinstance(note, Incident) and not job.failures.record_incident(note):
+            return []
+        match note:
+            case DeviceNotice():
+                return [job.record_failure(note)]
+            case Hung(hang):
+                return [journal_entries.hang_entry(hang, job.step_in_flight())]
+            case ProbeChanged():
+                return [journal_entries.probe_entry(note)]
+            case SignsDropped():
+                return [SignsDroppedEntry(node=note.node, count=note.count)]
+            case FaultFired():
+                job.attempts.record_other_cause(job.step_in_flight())
+                return [journal_entries.fault_entry(note)]
+            case ForkServerLost():
+                return [journal_entries.fork_server_entry(note)]
+            case ForkServerReady():
+                return [ForkServerReadyEntry(node=note.node)]
+
+    def _record_report(self, note: object, now: float) -> list[Effect]:
+        """Pass a report to the part of the job that it concerns."""
+        job = self._job
+        match note:
+            case UserCodeSlow():
+                # This worker cannot stop until its code returns, nor can ranks that await it.
+                job.quiescence.extend(now, job.quiescence.timeout_seconds)
+                return job.slow_user_code.record(note)
+            case ProfileProgress():
+                self._profiles.record(note, now)
+                return [journal_entries.profile_entry(note)]
+            case ShardWritten() | Finalized() | SaveFailed() | SaveSkipped():
+                return job.tiers.record(note, now) + job.clean_after(note)
+            case CheckpointRefused():
+                return job.refuse_checkpoint(note, now)
+            case UpdateChecked():
+                return job.updates.record_check(note)
+            case Anomaly():
+                return job.record_anomaly(note, now)
+            case PhaseDone() if note.generation == job.generation:
+                return job.record_phase(note)
+            case ConnectionLost() if note.generation == job.generation:
+                job.record_lost_connection(note, now)
+                return [ConnectionLostEntry(member=str(note.member), detail=note.detail)]
+            case _ if isinstance(note, LoopReport):
+                return job.record_report(note, now)
+            case _:
+                # A late report of an earlier generation.
+                return []
 
 
 _Handlers = Mapping[type[Any], Callable[[Controller, Any, float], list[Effect]]]

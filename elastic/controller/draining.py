@@ -2,19 +2,15 @@
 
 Such a change drains a node, adds ready workers, mitigates stragglers, or changes the job's size
 (`elastic.controller.scaling`). A draining node may leave once no plan needs it. If the job cannot
-spare it, the job saves at once. For Megatron's loop, `terminations` does that.
+spare it, the job saves at once (`Job.save_before_drain`).
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection
-
 from everstep.elastic.controller.events import Effect, Send
-from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.journal_entries import drained_entry
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.own_loop.planner import can_replace, newcomers, still_needed
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.straggler_mitigation import best_to_exclude, gain_of_rebalancing
 from everstep.elastic.protocol.journal.requests import DrainWaitsEntry
@@ -30,7 +26,7 @@ GPUs."""
 class Draining:
     """The logic for reconfiguring `job` without a failure, such as to drain a node.
 
-    It remembers which changes it has already considered, and how long a drain may wait.
+    It remembers which changes it has already considered.
     """
 
     def __init__(self, job: Job) -> None:
@@ -38,9 +34,7 @@ class Draining:
         self._considered: tuple[int, _Available] = (0, (0, frozenset()))
         self._drain_considered = self._considered[1]
         self._mitigated: object = None
-        self._drain_waits_until = math.inf
         self._in_use: tuple[object, frozenset[int]] = (None, frozenset())
-        self._save_is_due = False
 
     def improve(self, now: float) -> list[Effect]:
         """Reconfigure the job if that moves it off a draining node or puts idle GPUs to work."""
@@ -61,10 +55,10 @@ class Draining:
             if job.phases.is_interrupted:
                 return waits
         impaired = sorted(m.device for m in job.placed if m.device in situation.degraded)
-        if impaired and can_replace(job.shape, situation, plan):
+        if impaired and job.planner.can_replace(situation, plan):
             names = ", ".join(map(str, impaired))
             return [*waits, *job.announce(f"other GPUs can replace {names}", False, now)]
-        wanted = newcomers(job.shape, situation, plan)
+        wanted = job.planner.newcomers(situation, plan)
         if not wanted:
             return waits
         names = ", ".join(str(member.device) for member in wanted)
@@ -72,12 +66,17 @@ class Draining:
 
     def rescale(self, now: float) -> list[Effect]:
         """Reconfigure the job if it should change its number of replicas or use fewer nodes."""
-        job, effects = self._job, list[Effect]()
-        if job.scaling.may_change:
-            effects = job.scaling.announce_if_due(now)
-            if job.scaling.vacated and not job.phases.is_interrupted:
-                effects += self.improve(now)
-        return effects if job.phases.is_interrupted else effects + job.scaling.settle()
+        job, scaling, size = self._job, self._job.scaling, self._job.shape.replicas
+        effects: list[Effect] = []
+        if job.may_resize:
+            if (target := scaling.target(job.planner, now)) != size:
+                return job.announce(scaling.describe(size, target), False, now)
+            scaling.pack_if_due(job.shape, now)
+            if scaling.vacated:
+                effects = self.improve(now)
+        if not job.phases.is_interrupted and scaling.is_settling(size) and job.has_trained:
+            effects += scaling.settle(size, job.generation, job.nodes_in_use())
+        return effects
 
     def mitigate_stragglers(self, now: float) -> list[Effect]:
         """Reconfigure the job if it is faster without slow GPUs or with a rebalanced batch."""
@@ -99,12 +98,14 @@ class Draining:
             return []
         self._mitigated, least = known, job.shape.rules.least_gain
         placed = [member.device for member in job.placed if member.device in overdue]
-        devices, gain = best_to_exclude(job.shape, job.situation(now), plan, slow.slowness, placed)
+        devices, gain = best_to_exclude(
+            job.planner, job.situation(now), plan, slow.slowness, placed
+        )
         if gain > least:
             slow.leave_out(devices, now)
             names = ", ".join(few(map(str, devices)))
             return job.announce(f"the job is {gain:.0%} faster without {names}", False, now)
-        if (gain := gain_of_rebalancing(job.shape, plan, slow.slowness)) > least:
+        if (gain := gain_of_rebalancing(job.planner, plan, slow.slowness)) > least:
             return job.announce(f"the job is {gain:.0%} faster with a rebalanced batch", False, now)
         return []
 
@@ -115,54 +116,16 @@ class Draining:
         shutting down. It keeps the nodes that merely have a hardware warning or a drain request.
         """
         waits: list[Effect] = []
-        while nodes := self._placed_nodes(situation.leaving):
-            needed = still_needed(self._job.shape, situation, plan)
+        while nodes := self._job.placed_nodes(situation.leaving):
+            needed = self._job.planner.still_needed(situation, plan)
             if needed is None:
                 names = ", ".join(f"node{node} drains" for node in nodes)
                 return [*waits, *self._job.announce(names, False, now)]
             waits.append(DrainWaitsEntry(nodes=nodes, reason=needed))
             if not situation.asked:
-                # Half of the timeout is for replacements to arrive, and half is for a checkpoint.
-                draining = self._job.members.draining
-                since = min((agent.drains_since or now for agent in draining), default=now)
-                waits_until = since + self._job.limits.drain_timeout_seconds / 2
-                self._save_is_due |= self._drain_waits_until == math.inf
-                self._drain_waits_until = min(self._drain_waits_until, waits_until)
-                return waits + self._job.check_terminations(now)
+                return waits + self._job.save_before_drain(now)
             situation = situation.with_asked()
         return waits
-
-    def _placed_nodes(self, devices: Collection[DeviceId]) -> list[int]:
-        """Return the nodes on which the job currently trains with any of the GPUs in `devices`."""
-        return sorted({m.device.node for m in self._job.placed if m.device in devices})
-
-    def end_before_drain(self, now: float) -> list[Effect]:
-        """Save if the job needs a draining node, and end it unless a replacement may arrive."""
-        job, plan = self._job, self._job.plan
-        is_late = now >= self._drain_waits_until
-        if not (is_late or self._save_is_due) or not job.saves.is_on or job.ending:
-            return []
-        if plan is None or plan.snapshots is not None:
-            return []
-        self._save_is_due = False
-        if is_late:
-            self._drain_waits_until = math.inf
-        situation = job.situation(now).with_asked()
-        nodes = self._placed_nodes(situation.leaving)
-        needed = still_needed(job.shape, situation, plan) if nodes else None
-        if needed is None:
-            self._drain_waits_until = math.inf
-            return []
-        if job.shape.return_seconds is not None or (job.members.starting() and not is_late):
-            # The job resumes from this checkpoint when new nodes arrive.
-            reason = f"{needed}, and nodes that the job needs are draining"
-            return (
-                [] if job.saves.is_under_way else [job.saves.ask(job.commits.newest, reason, now)]
-            )
-        names = ", ".join(f"node{node}" for node in nodes)
-        are = "is" if len(nodes) == 1 else "are"
-        reason = f"the job cannot continue without {names}, which {are} leaving: {needed}"
-        return job.stop_saved("interrupted", reason, now)
 
     def dismiss(self) -> list[Effect]:
         """Tell each draining agent that it may exit, if the job does not use its node."""

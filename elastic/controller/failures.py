@@ -1,14 +1,8 @@
-"""The failures that a job has seen, and their journal entries. This module is pure."""
+"""The failures that a job has seen. This module is pure."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import TYPE_CHECKING
-
-from everstep.elastic.controller.attempts import Attempts
-from everstep.elastic.controller.events import Effect
-from everstep.elastic.controller.journal_entries import describe_first, failure_entry
-from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.controller.journal_entries import describe_first
 from everstep.elastic.protocol.messages import (
     ComponentFault,
     DeviceNotice,
@@ -17,22 +11,16 @@ from everstep.elastic.protocol.messages import (
     ForkServerLost,
 )
 from everstep.elastic.protocol.topology import Member
-from everstep.health.classify import NodeGone, classify
 from everstep.health.events import FailureEvent
-
-if TYPE_CHECKING:
-    from everstep.elastic.controller.generations import Job
 
 Incident = Failed | FaultFired | ForkServerLost | DeviceNotice
 """An agent's report of a failure or a related event, which counts once however often it arrives."""
 
 
 class Failures:
-    """The reported failures of `job`, and the injected faults that may have caused them."""
+    """The reported failures of a job, and the injected faults that may have caused them."""
 
-    def __init__(self, job: Job) -> None:
-        self._job = job
-        self.attempts = Attempts(job)
+    def __init__(self) -> None:
         self._incidents: set[Incident] = set()
         # By node and the life number of the agent into which the fault was injected.
         self._agent_faults: dict[tuple[int, int | None], ComponentFault] = {}
@@ -53,44 +41,14 @@ class Failures:
         if fault.node is not None:
             self._agent_faults[fault.node, fault.life] = fault
 
-    def record_losses(self, lost: Collection[Member], evidence: str, now: float) -> list[Effect]:
-        """Record the failure of workers that were lost together with their node's agent.
+    def agent_fault(self, member: Member) -> ComponentFault | None:
+        """Return the fault that was injected into this worker's agent, if any."""
+        return self._agent_faults.get((member.device.node, member.life))
 
-        The agent normally reports a worker's failure, so nobody reports these.
-        """
-        job = self._job
-        effects: list[Effect] = []
-        for member in sorted(lost):
-            job.members.remove(member)
-            job.quiescence.record_lost(member)
-            gone = NodeGone(member.device, member.incarnation, evidence)
-            failure = classify(gone, device_healthy=False, now=now)
-            fault = self._agent_faults.get((member.device.node, member.life))
-            cause = (fault.fault, fault.at, None, fault.step) if fault else (None, None, None, None)
-            effects.append(self.failure_entry(Failed(failure, *cause)))
-            effects += job.quarantine.record_failure(failure, now)
-            if job.members.is_ready(member.device):
-                # The node's next agent already has a new worker on this GPU.
-                job.quarantine.record_return(member.device, now)
-        return effects
-
-    def failure_entry(self, failed: Failed | DeviceNotice) -> JournalEntry:
-        """Record a new failure of a worker or a GPU, and return its journal entry."""
-        job = self._job
-        placed = failed.member in job.involved() or not job.plans
-        if isinstance(failed, DeviceNotice):
-            placed = False
-        elif placed:
-            self.attempts.record_failure(failed)
-        if placed and self._first_failure is None:
-            self._first_failure = failed.failure
-        return failure_entry(
-            failed,
-            phase=job.phases.at_event,
-            step_in_flight=job.step_in_flight(),
-            placed=placed,
-            generation=max(job.plans, default=0),
-        )
+    def record_interruption(self, failure: FailureEvent) -> None:
+        """Record a failure that interrupts training. Only the first of a recovery is kept."""
+        if self._first_failure is None:
+            self._first_failure = failure
 
     def with_first_failure(self, reason: str) -> str:
         """Append to `reason` a description of the first failure that interrupted training."""

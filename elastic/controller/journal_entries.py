@@ -9,14 +9,10 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from msgspec import UNSET
-from msgspec.structs import replace
 
-from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.own_loop.recut_traffic import recut_elements
 from everstep.elastic.planning.situation import Answers
-from everstep.elastic.protocol.expert_moves import moved_atoms
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
     FailureEntry,
@@ -217,18 +213,14 @@ def drained_entry(node: int, life: int) -> JournalEntry:
 
 
 def plan_entries(
-    plan: Plan,
-    before: Plan | None,
-    sizes: Sequence[AtomSizes],
-    answers: Answers,
-    lost_steps: int,
+    entry: PlanEntry, plan: Plan, before: Plan | None, answers: Answers
 ) -> list[JournalEntry]:
-    """Return the journal entries that record a new plan.
+    """Return the journal entries that record a new plan, around its own `entry`.
 
     If workers had to stop for the plan, the first entry says when all of them had stopped. If
     replicas that lost no GPU must rebuild their process groups, the last entry says why.
     """
-    entries: list[JournalEntry] = [plan_entry(plan, before, sizes, lost_steps)]
+    entries: list[JournalEntry] = [entry]
     if answers.last_at:
         entries.insert(
             0,
@@ -249,7 +241,7 @@ def plan_entry(
     """
     kept = plan.kept_gradients.kept_samples if plan.kept_gradients else 0
     moved = list(zip(plan.moves_of_stages, sizes, strict=True))
-    entry = PlanEntry(
+    return PlanEntry(
         generation=plan.generation,
         action=plan.action,
         reason=plan.reason,
@@ -270,9 +262,7 @@ def plan_entry(
         moved_elements=sum(
             count * plan.moves[index].elements(size)
             for (index, size), count in Counter(moved).items()
-        )
-        + recut_elements(plan, sizes)
-        + _moved_experts(plan, sizes),
+        ),
         slots=_changed_slots(plan, before),
         throughput=round(plan.throughput, 4),
         alternatives=[
@@ -287,27 +277,6 @@ def plan_entry(
         full_replicas=plan.full_replicas or UNSET,
         holders=plan.holders or UNSET,
         has_warning=plan.has_warning or UNSET,
-    )
-    return _with_snapshots(_with_ep_groups(entry, plan), plan)
-
-
-def _with_snapshots(entry: PlanEntry, plan: Plan) -> PlanEntry:
-    """Add to a plan's journal entry which snapshot or checkpoint the restarted ranks load.
-
-    This applies only to Megatron's loop. The entry also says how many nodes keep a copy of each
-    snapshot.
-    """
-    if (snapshots := plan.snapshots) is None:
-        return entry
-    return replace(
-        entry,
-        state_source=plan.state_source,
-        snapshot=snapshots.restore.step if snapshots.restore else None,
-        snapshot_folder=snapshots.folder or None,
-        snapshot_copies=2 if snapshots.buddies else 1,
-        saves_first=snapshots.saves_first,
-        guests=guests_of(plan),
-        why_no_guests=snapshots.why_no_guests or None,
     )
 
 
@@ -325,47 +294,11 @@ def guests_of(plan: Plan) -> list[PlannedGuest]:
     ]
 
 
-def _with_ep_groups(entry: PlanEntry, plan: Plan) -> PlanEntry:
-    """Add the sizes of the expert-parallel groups to a plan's journal entry.
-
-    The entry gets each group's current GPU count and the count without failures, per pipeline
-    stage.
-    """
-    if (ep_groups := plan.ep_groups) is None:
-        return entry
-    members = (
-        plan.by_ep_group.get(ep_group, ())
-        for ep_group in range(ep_groups.replicas // ep_groups.size)
-    )
-    active = [sum(replica.degree for replica in ep_group) for ep_group in members]
-    # Below the job's largest size, the EP groups beyond its current size do not count as lost.
-    empty = [ep_group for ep_group, slots in enumerate(active) if not slots]
-    for ep_group in empty[::-1][
-        : len(active) - (plan.full_replicas or ep_groups.replicas) // ep_groups.size
-    ]:
-        del active[ep_group]
-    return replace(entry, ep_groups=active, ep_group_slots=ep_groups.size * plan.layout.tp_base)
-
-
-def _moved_experts(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
-    if plan.experts is None:
-        return 0
-    return sum(
-        atoms * size.of(plan.experts.axis)
-        for stage, size in enumerate(sizes)
-        for _, _, atoms in moved_atoms(plan, stage)
-    )
-
-
-def restored_entry(plan: Plan) -> JournalEntry:
+def restored_entry(plan: Plan) -> RestoredEntry:
     """Return the journal entry saying that all workers resumed from a checkpoint or the start."""
     checkpoint = plan.checkpoint
     name = checkpoint.folder if checkpoint is not None else None
     tier: str = plan.tier if checkpoint is not None else "initial"
-    if (snapshots := plan.snapshots) is not None and snapshots.restore is not None:
-        name, tier = snapshots.restore.folder, Tier.SHARED if snapshots.folder else "memory"
-    elif snapshots is not None and checkpoint is not None:
-        name = f"iter_{plan.resume_step:07}"
     return RestoredEntry(
         generation=plan.generation, step=plan.resume_step, checkpoint=name, tier=tier
     )

@@ -80,7 +80,7 @@ class Phases:
         self.begin_event()
 
     def begin_event(self) -> None:
-        """Remember the job's phase (such as running) before the controller handles an event."""
+        """Remember the phase in which this event arrived."""
         self.at_event = self.current
         self.is_interrupted = False
 

@@ -30,9 +30,7 @@ class Quiescence:
     """The controller's wait for all workers to stop training before a reconfiguration.
 
     The `awaited` workers must report that they stopped within `timeout_seconds` from `now`. The
-    `lost` workers have failed and cannot report. The `unsound` workers have corrupt training state,
-    so the state that they report is ignored. They may be unaware of the corruption, because
-    stopping may abort the collective that would have told them.
+    `lost` workers have failed and cannot report.
     """
 
     def __init__(
@@ -41,13 +39,12 @@ class Quiescence:
         now: float,
         timeout_seconds: float,
         lost: Iterable[Member] = (),
-        unsound: tuple[Member, ...] = (),
     ) -> None:
         # Answers are keyed by the plan's own member objects, not by equal ones from a report. That
         # makes it cheaper to compare tens of thousands of them with the plan, and to free them.
         self._awaited = {member: member for member in awaited}
         self.lost = set(lost)
-        self._unsound = unsound
+        self._unsound: tuple[Member, ...] = ()
         self.answers = Answers()
         self.snapshots: dict[int, tuple[HeldSnapshot, ...]] = {}
         """On Megatron's loop, the snapshots in the memory of each node that has reported."""
@@ -64,6 +61,13 @@ class Quiescence:
         """Require the agents of `nodes` to show that they are alive by `deadline`."""
         self._silent_nodes, self._agent_deadline = set(nodes), deadline
         self.agents_asked = len(self._silent_nodes)
+
+    def distrust(self, unsound: tuple[Member, ...]) -> None:
+        """Ignore the training state that the `unsound` workers report, which is corrupt.
+
+        They may be unaware of that, because stopping may abort the collective that would tell them.
+        """
+        self._unsound = unsound
 
     @property
     def awaited(self) -> Set[Member]:

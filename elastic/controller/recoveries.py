@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from everstep.elastic.controller.generations import Job
+from everstep.elastic.config.health import HealthConfig
 
 NEVER = -2
 """A step number that differs from every last committed step."""
@@ -14,33 +11,34 @@ NEVER = -2
 class Recoveries:
     """A counter of a job's recoveries from failures, which enforces the limits on their number."""
 
-    def __init__(self, job: Job) -> None:
-        self._job = job
-        self.first_generation = min(job.plans, default=job.generation)
+    def __init__(self, limits: HealthConfig, first_generation: int) -> None:
+        self._limits = limits
+        self.first_generation = first_generation
         self.fruitless = 0
         """The number of recoveries in a row without a committed step."""
         self._newest_at_announcement = -1
 
-    def count(self, cause: str, urgent: bool) -> str | None:
-        """Count a new recovery, and return the reason to halt if it exceeds a limit."""
-        job = self._job
-        if job.generation - self.first_generation > job.limits.max_recoveries:
+    def count(self, urgent: bool, committed: int) -> None:
+        """Count a new recovery. `committed` is the job's last committed step."""
+        stuck = urgent and committed == self._newest_at_announcement
+        self.fruitless = self.fruitless + 1 if stuck else 0
+        self._newest_at_announcement = committed
+
+    def are_too_many(self, generation: int) -> bool:
+        """Return whether beginning `generation` exceeds health.max_recoveries."""
+        return generation - self.first_generation > self._limits.max_recoveries
+
+    def exceeded(self, cause: str, generation: int) -> str | None:
+        """Return the reason to halt if the recovery that begins `generation` exceeds a limit."""
+        limits = self._limits
+        if self.are_too_many(generation):
             return (
-                f"{cause}, after {job.limits.max_recoveries} recoveries; "
+                f"{cause}, after {limits.max_recoveries} recoveries; "
                 "raise health.max_recoveries to continue"
             )
-        # An announcement that replaces an unplanned one belongs to the same recovery.
-        if not job.is_announced:
-            newest = job.commits.newest
-            stuck = urgent and newest == self._newest_at_announcement
-            self.fruitless = self.fruitless + 1 if stuck else 0
-            if urgent:
-                for saves in job.tiers.values():
-                    saves.record_failure()
-            self._newest_at_announcement = newest
-        if self.fruitless > job.limits.max_fruitless_recoveries:
+        if self.fruitless > limits.max_fruitless_recoveries:
             return (
-                f"{cause}, after {job.limits.max_fruitless_recoveries} recoveries in a row "
+                f"{cause}, after {limits.max_fruitless_recoveries} recoveries in a row "
                 "without a committed step; see the journal and the workers' logs for the cause"
             )
         return None

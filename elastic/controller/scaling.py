@@ -25,20 +25,19 @@ purpose, because the next request overwrites it even if that request is refused.
 
 from __future__ import annotations
 
-import dataclasses
 from collections import Counter
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence, Set
 
 from msgspec.structs import replace
 
+from everstep.elastic.controller.device_quarantine import DeviceQuarantine
 from everstep.elastic.controller.events import Effect, Send
-from everstep.elastic.planning.job_shape import ReplicaRange, preferred_devices
+from everstep.elastic.controller.membership import Membership
+from everstep.elastic.planning.job_shape import JobShape, ReplicaRange, preferred_devices
+from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.sizes import (
     nodes_to_keep,
-    range_of,
     size_for,
-    size_problem,
     smallest_as_fast,
 )
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -52,9 +51,6 @@ from everstep.elastic.protocol.messages import ScaleRequested, ScaleState
 from everstep.elastic.protocol.plan import Action, Plan
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
-
-if TYPE_CHECKING:
-    from everstep.elastic.controller.generations import Job
 
 ATTEMPTS = 2
 """The number of plans at a new job size that may fail before their first step. A single failure may
@@ -83,125 +79,108 @@ def scale_entry(state: ScaleState) -> JournalEntry:
 
 
 class Scaling:
-    """The logic that changes the number of data-parallel replicas of the running `job`.
+    """The size that a running job should have, and the nodes that it keeps at that size.
 
     `devices` are all GPUs that the cluster may ever have. `vacated` has the GPUs of the nodes that
     the job is moving off.
     """
 
-    def __init__(self, job: Job, devices: Sequence[DeviceId]) -> None:
-        self._job, self._devices = job, devices
-        job.shape = dataclasses.replace(job.shape, scaling=range_of(job.shape, len(devices)))
-        self._state = ScaleState(replicas=self._range.first)
+    def __init__(
+        self,
+        shape: JobShape,
+        devices: Sequence[DeviceId],
+        plans: Mapping[int, Plan],
+        members: Membership,
+        quarantine: DeviceQuarantine,
+    ) -> None:
+        self._devices, self._plans = devices, plans
+        self._members, self._quarantine = members, quarantine
+        self._state = ScaleState(replicas=_range(shape).first)
         self._packed_for: tuple[str, int] | None = None
         self._failed: set[int] = set()
         """The generations at the present size that failed before they committed a step."""
         self.vacated: frozenset[DeviceId] = frozenset()
-        job.shape = dataclasses.replace(job.shape, replicas=self._planned_size)
-        first = devices[: self._needed_devices]
+        first = devices[: _needed_devices(shape)]
         self.nodes_at_start = len({device.node for device in first})
-        job.members.expect(preferred_devices(job.shape, first), self.nodes_at_start)
+        members.expect(preferred_devices(shape, first), self.nodes_at_start)
 
-    def take_over(
-        self, state: ScaleState | None, request: ScaleRequested | None, now: float
-    ) -> list[Effect]:
-        """Restore the scaling state from the store after a change of leader.
+    def take_over(self, state: ScaleState | None, shape: JobShape, now: float) -> list[Effect]:
+        """Restore the stored `state` after a change of leader, once the workers are known."""
+        self._state = state or self._state
+        if self._plans and (state or planned_size(shape, self._plans) != _range(shape).first):
+            self._choose_nodes(shape, now)
+        return [scale_entry(state)] if state else []
 
-        Call this once the job's workers are known.
-        """
-        job, self._state = self._job, state or self._state
-        effects: list[Effect] = [scale_entry(state)] if state else []
-        effects += self.record_request(request) if request else []
-        if job.plans and (state or self._planned_size != self._range.first):
-            self._choose_nodes(now)
-        if job.generation not in job.plans:
-            self.resize(now)
-        return effects
-
-    def record_request(self, request: ScaleRequested) -> list[Effect]:
-        """Accept or refuse a scaling request, unless it was answered before."""
+    def record_request(self, request: ScaleRequested, problem: str) -> list[Effect]:
+        """Accept a new scaling request, or refuse it if there is a `problem`."""
         if request.id == self._state.request:
             return []
-        wanted = request.replicas
-        problem = size_problem(self._job.shape, wanted) if wanted else ""
-        if not self._job.survives_a_pause:
-            problem = "the job takes no snapshots and has no --save, so a restart would lose it"
         if problem:
             return self._store(replace(self._state, request=request.id, refused=problem))
         self.vacated = frozenset()
-        return self._store(ScaleState(request.id, wanted, request.reason, self._state.replicas))
+        return self._store(
+            ScaleState(request.id, request.replicas, request.reason, self._state.replicas)
+        )
 
-    def record_failure(self, cause: str) -> list[Effect]:
-        """Count a failure that occurs after scaling, before any step at the new replica count.
+    def record_failure(self, shape: JobShape) -> int | None:
+        """Count a failure before the latest plan's first step.
 
-        After `ATTEMPTS` such failures, the job returns to its previous number of replicas.
+        After `ATTEMPTS` such failures at a new size, returns the size to go back to.
         """
-        job, state, size = self._job, self._state, self._job.shape.replicas
+        state, size = self._state, shape.replicas
         is_chosen = size > state.replicas or state.wanted == size < state.replicas
-        if not is_chosen or self._planned_size != size or self._has_trained or job.ending:
-            return []
-        self._failed.add(max(job.plans))
-        if len(self._failed) < ATTEMPTS:
-            return []
-        reason = job.failures.with_first_failure(f"it could not train at a size of {size}: {cause}")
+        if not is_chosen or self.is_resized(shape):
+            return None
+        self._failed.add(max(self._plans))
+        return state.replicas if len(self._failed) >= ATTEMPTS else None
+
+    def revert(self, reason: str, generation: int) -> list[Effect]:
+        """Record that the job returns to its previous size in `generation`."""
+        state, self.vacated = self._state, frozenset()
         back = ScaleState(state.request, state.replicas, reason, state.replicas)
-        job.shape = dataclasses.replace(job.shape, replicas=state.replicas)
-        self.vacated = frozenset()
-        return self._store(replace(back, returns_in=job.generation))
+        return self._store(replace(back, returns_in=generation))
 
-    def resize(self, now: float) -> None:
-        """Update the job's number of data-parallel replicas before a reconfiguration."""
-        job, replicas = self._job, self._target(now)
-        if replicas != job.shape.replicas or replicas != self._planned_size:
-            job.shape = dataclasses.replace(job.shape, replicas=replicas)
-            self._failed.clear()
-            self._pack(now)
+    def record_resize(self, shape: JobShape, now: float) -> None:
+        """Choose the nodes for the new size that the job's next plan will have."""
+        self._failed.clear()
+        self._pack(shape, now)
 
-    def announce_if_due(self, now: float) -> list[Effect]:
-        """Start reconfiguring the job if its number of replicas should change.
+    def pack_if_due(self, shape: JobShape, now: float) -> None:
+        """Choose the GPUs to vacate, if the job already has the size that was requested."""
+        if self._is_pending(shape.replicas) and not self.is_settling(shape.replicas):
+            self._pack(shape, now)
 
-        If the job already has the requested number, choose the GPUs to vacate so that it uses fewer
-        nodes.
-        """
-        job = self._job
-        if (replicas := self._target(now)) != job.shape.replicas:
-            return job.announce(self._change(job.shape.replicas, replicas), False, now)
-        if self._is_pending and self._packed_for != (self._state.request, replicas):
-            self._pack(now)
-        return []
+    def is_settling(self, size: int) -> bool:
+        """Return whether a change to this size only awaits a committed step."""
+        return self._is_pending(size) and self._packed_for == (self._state.request, size)
 
-    def settle(self) -> list[Effect]:
-        """Report that scaling is complete, once the job has committed a step on its new GPUs."""
-        job, state = self._job, self._state
-        is_packed = self._packed_for == (state.request, job.shape.replicas)
-        if not (self._is_pending and is_packed and self._has_trained):
-            return []
-        free = tuple(sorted({device.node for device in self.vacated} - job.nodes_in_use()))
+    def settle(self, size: int, generation: int, nodes_in_use: Set[int]) -> list[Effect]:
+        """Report that scaling is complete, and which nodes it has freed."""
+        free = tuple(sorted({device.node for device in self.vacated} - nodes_in_use))
         self.vacated, self._packed_for, self._failed = frozenset(), None, set()
-        reached = {"replicas": job.shape.replicas, "generation": job.generation, "free": free}
-        return self._store(replace(state, refused="", **reached))
+        reached = replace(self._state, refused="", replicas=size, generation=generation, free=free)
+        return self._store(reached)
 
-    def hand_to(self, plan: Plan) -> Plan:
+    def hand_to(self, plan: Plan, shape: JobShape) -> Plan:
         """Return `plan` with the job's target number of replicas filled in.
 
         If that number has changed, the plan's `action` and `reason` fields report the resize.
         """
-        job = self._job
-        before, size = self._planned_size, job.shape.full_replicas
-        if not self.is_resized:
+        before, size = planned_size(shape, self._plans), shape.full_replicas
+        if not self.is_resized(shape):
             return replace(plan, full_replicas=size) if size else plan
-        change = self._change(before, job.shape.replicas)
-        if len(plan.placement) == job.shape.workers:
+        change = self.describe(before, shape.replicas)
+        if len(plan.placement) == shape.workers:
             plan = replace(plan, throughput=1.0)
         action = plan.action if plan.rolls_back else Action.RESIZE
         return replace(plan, full_replicas=size, action=action, reason=f"{change}; {plan.reason}")
 
-    def _target(self, now: float) -> int:
+    def target(self, planner: Planner, now: float) -> int:
         """Return the number of replicas that the job should have now."""
-        job, limits, wanted = self._job, self._range, self._state.wanted
-        size, members = job.shape.replicas, job.members
+        shape, limits, wanted = planner.shape, _range(planner.shape), self._state.wanted
+        size, members = shape.replicas, self._members
         is_fixed = not wanted and size == limits.first == limits.most
-        if is_fixed or wanted == size or not self.may_change:
+        if is_fixed or wanted == size:
             return size
         if 0 < wanted < size:
             return wanted
@@ -210,75 +189,36 @@ class Scaling:
         if not wanted:
             leaving = {device.node for device in members.leaving() | members.asked_to_leave()}
             staying = sum(count for node, count in devices.items() if node not in leaving)
-            if (left := max(limits.first, size_for(job.shape, staying))) < size:
+            if (left := max(limits.first, size_for(planner, staying))) < size:
                 return left
         if members.starting():
             # Nodes often come together, and one pause serves them all.
             return size
         usable = sum(devices[node] for node in self._usable(now))
         if wanted:
-            return max(size, min(wanted, size_for(job.shape, usable)))
-        possible = size_for(job.shape, usable - limits.spares)
-        return max(size, min(possible, limits.first), smallest_as_fast(job.shape, possible))
+            return max(size, min(wanted, size_for(planner, usable)))
+        possible = size_for(planner, usable - limits.spares)
+        return max(size, min(possible, limits.first), smallest_as_fast(planner, possible))
 
-    @property
-    def _range(self) -> ReplicaRange:
-        assert self._job.shape.scaling is not None
-        return self._job.shape.scaling
+    def is_resized(self, shape: JobShape) -> bool:
+        """Return whether the job's size has changed since its latest plan was made."""
+        return planned_size(shape, self._plans) != shape.replicas
 
-    @property
-    def _planned_size(self) -> int:
-        plan = self._job.plan
-        return (plan.full_replicas if plan else 0) or self._range.first
-
-    @property
-    def is_resized(self) -> bool:
-        """Whether the job's target replica count has changed since its latest plan was made."""
-        return self._planned_size != self._job.shape.replicas
-
-    @property
-    def _has_trained(self) -> bool:
-        """Whether a step has been committed under the newest plan."""
-        plan = self._job.plan
-        return plan is not None and self._job.step_in_flight() > plan.resume_step
-
-    @property
-    def may_change(self) -> bool:
-        """Whether the job may change its number of replicas now.
-
-        It may not before it has started, while it reruns a suspicious step, which must be repeated
-        unchanged, or while it tries an `everstep update`, which an interruption would revert.
-        """
-        job, plan = self._job, self._job.plan
-        if plan is None or job.ending or job.pending_reruns.open or not job.survives_a_pause:
-            return False
-        step = job.step_in_flight()
-        if plan.snapshots and plan.snapshots.trial and step <= plan.resume_step:
-            return False
-        return step < job.shape.steps - 1 and (
-            plan.pending_rerun is None or step > plan.pending_rerun.step
-        )
-
-    @property
-    def _is_pending(self) -> bool:
-        """Whether the job has a change of size whose completion is not yet in the journal."""
-        state, size = self._state, self._job.shape.replicas
+    def _is_pending(self, size: int) -> bool:
+        """Return whether the completion of a change of size is not yet in the journal."""
+        state = self._state
         return state.replicas != size or (state.wanted == size and not state.generation)
-
-    @property
-    def _needed_devices(self) -> int:
-        return self._job.shape.workers + self._range.spares
 
     def _usable(self, now: float) -> Counter[int]:
         """Count each node's ready workers, except on draining, degraded or quarantined GPUs."""
-        job, members = self._job, self._job.members
+        members = self._members
         avoided = members.leaving() | members.asked_to_leave() | members.degraded()
-        devices = members.workers().keys() - avoided - job.quarantine.held(now)
+        devices = members.workers().keys() - avoided - self._quarantine.held(now)
         return Counter(device.node for device in devices)
 
-    def _pack(self, now: float) -> None:
-        members, size = self._job.members, self._job.shape.replicas
-        kept = self._choose_nodes(now)
+    def _pack(self, shape: JobShape, now: float) -> None:
+        members, size = self._members, shape.replicas
+        kept = self._choose_nodes(shape, now)
         others = (agent for node, agent in members.agents.items() if node not in kept)
         gives_back = self._state.wanted == size and self._usable(now).total() >= len(
             members.preferred
@@ -287,16 +227,16 @@ class Scaling:
         self._packed_for = self._state.request, size
         members.changes += 1
 
-    def _choose_nodes(self, now: float) -> set[int]:
+    def _choose_nodes(self, shape: JobShape, now: float) -> set[int]:
         """Choose the nodes that the job keeps after scaling, and prefer their GPUs for ranks."""
-        job = self._job
-        kept = set(nodes_to_keep(self._usable(now), self._needed_devices))
+        kept = set(nodes_to_keep(self._usable(now), _needed_devices(shape)))
         devices = sorted(self._devices, key=lambda device: device.node not in kept)
-        nodes = {device.node for device in devices[: self._needed_devices]}
-        job.members.expect(preferred_devices(job.shape, devices), len(nodes))
+        nodes = {device.node for device in devices[: _needed_devices(shape)]}
+        self._members.expect(preferred_devices(shape, devices), len(nodes))
         return kept
 
-    def _change(self, before: int, after: int) -> str:
+    def describe(self, before: int, after: int) -> str:
+        """Describe a change of size and its cause."""
         why = f"nodes have {'joined' if after > before else 'left'}"
         why = self._state.reason if self._state.wanted else why
         return f"the job goes from {before} to {counted(after, 'replica')} ({why})"
@@ -304,3 +244,17 @@ class Scaling:
     def _store(self, state: ScaleState) -> list[Effect]:
         self._state = state
         return [Send(state), scale_entry(state)]
+
+
+def planned_size(shape: JobShape, plans: Mapping[int, Plan]) -> int:
+    """Return the job's size under the latest of its `plans`, or else its initial size."""
+    return (plans[max(plans)].full_replicas if plans else 0) or _range(shape).first
+
+
+def _range(shape: JobShape) -> ReplicaRange:
+    assert shape.scaling is not None
+    return shape.scaling
+
+
+def _needed_devices(shape: JobShape) -> int:
+    return shape.workers + _range(shape).spares

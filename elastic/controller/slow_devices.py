@@ -16,7 +16,8 @@ from heapq import nlargest
 from operator import itemgetter
 
 from everstep.elastic.controller.events import Effect
-from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
+from everstep.elastic.planning.job_shape import SplitBatchBy
+from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.straggler_mitigation import kinds_of_work
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import DeviceSpeedsEntry, StragglerEntry
@@ -42,14 +43,14 @@ class SlowDevices:
     for GPU throttling that each node has reported.
     """
 
-    def __init__(self, shape: JobShape, seconds: float | None) -> None:
+    def __init__(self, planner: Planner, seconds: float | None) -> None:
         self.changes = 0
         self.sets_batch_split = False
         """Whether the batch is split by the GPUs' slowdowns, not by measured replica speeds."""
         self.left_out: dict[DeviceId, float] = {}
         self.throttle_reasons: dict[int, tuple[tuple[DeviceId, str], ...]] = {}
-        self._shape, self._seconds = shape, seconds
-        self._every = 1 + shape.workers // MOST_DEVICES
+        self._planner, self._seconds = planner, seconds
+        self._every = 1 + planner.shape.workers // MOST_DEVICES
         self._found = Stragglers()
         self._since: dict[DeviceId, float] = {}
         self._times: Counter[DeviceId] = Counter()
@@ -73,7 +74,7 @@ class SlowDevices:
         entries: list[Effect] = []
         if self._generation != plan.generation:
             self._generation, self._steps = plan.generation, {}
-            self._works = kinds_of_work(self._shape, plan)
+            self._works = kinds_of_work(self._planner, plan)
             self._found.begin_layout()
             # The GPU may return repaired, and must not be excluded for its old slowdown.
             for device in sorted(self.slowness.keys() - self._works.keys()):
@@ -116,7 +117,7 @@ class SlowDevices:
         any other GPU's.
         """
         over = [device for device, until in self.left_out.items() if until <= now]
-        if self._shape.split_batch_by is SplitBatchBy.SPEED:
+        if self._planner.shape.split_batch_by is SplitBatchBy.SPEED:
             alone = (device for device in self.slowness if not self._found.has_peers(device))
             over += [device for device in alone if self._since[device] + self._rest(device) <= now]
         self._times.update(over)

@@ -17,18 +17,16 @@ start again when the leader changes, except those of drains and of the job's end
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.controller.adoption import Adoption
 from everstep.elastic.controller.events import Effect, ForgetPlan
-from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.journal_entries import (
     drained_entry,
     plan_entries,
-    plan_entry,
 )
 from everstep.elastic.controller.phases import Transition
 from everstep.elastic.planning.situation import Answers
@@ -67,7 +65,6 @@ from everstep.elastic.protocol.plan_history import generation_of, newest_return,
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.health.liveness import Stalled
-from everstep.ntp.layout.atoms import AtomSizes
 
 Message = TypeVar("Message")
 
@@ -215,7 +212,14 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     `job` must have been built from the same contents.
     """
     recorded, members = event.recorded, job.members
-    job.skipped.take_over(event.journaled, job.commits.newest)
+    # A trial is settled first, because an open one would make the requests fail.
+    result = job.recall_updates(event.journaled)
+    for update in recorded.update_requests:
+        result += job.updates.record_request(update)
+    excused = job.attempts.recall(
+        recorded.failures, event.journaled, job.placed, job.commits.newest
+    )
+    job.quarantine.excuse(excused)
     for fault in recorded.component_faults:
         job.failures.record_component_fault(fault)
     for node, life in recorded.dismissed:
@@ -228,8 +232,8 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
         job.failures.record_incident(failed)
         members.remove(failed.member)
     job.quarantine.take_over(recorded.failures, members.is_ready, now)
-    result = _learn_history(job, recorded, event.journaled)
-    result += (job.failures.failure_entry(failed) for failed in recorded.failures)
+    result += _learn_history(job, recorded, event.journaled)
+    result += (job.record_failure(failed) for failed in recorded.failures)
     result += (drained_entry(node, life) for node, life in sorted(recorded.dismissed))
     gone = job.placed - members.alive()
     written_failures = {entry.id for entry in event.journaled.of(FailureEntry)}
@@ -240,9 +244,9 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
         and (member.device.node, member.life) not in recorded.dismissed
     }
     evidence = "its agent was gone when another controller began to lead"
-    result += job.failures.record_losses(unrecorded, evidence, now)
+    result += job.record_losses(unrecorded, evidence, now)
     result += map(ForgetPlan, recorded.outdated)
-    result += _missing_plan_entries(recorded, event.journaled, job.shape.sizes)
+    result += _missing_plan_entries(job, recorded, event.journaled)
     written = [shard for status in recorded.statuses.values() for shard in status.written]
     for tier, saves in job.tiers.items():
         result += saves.take_over(
@@ -259,7 +263,11 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     result += job.recall(recorded.statuses.values(), event.journaled, now)
     if recorded.generation:
         result.append(TookOverEntry(generation=job.generation, step=job.step_in_flight()))
-    result += job.scaling.take_over(recorded.scale, recorded.scale_requested, now)
+    result += job.scaling.take_over(recorded.scale, job.shape, now)
+    if recorded.scale_requested is not None:
+        result += job.record_scale_request(recorded.scale_requested)
+    if job.generation not in job.plans:
+        job.resize(now)
     if recorded.announced is not None:
         result += _await_answers(job, recorded, recorded.announced, gone, now)
     elif job.plans:
@@ -327,10 +335,7 @@ def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effe
     The workers' stored statuses say how far they have come in switching to that plan.
     """
     job.phases.move(Transition.PLAN)
-    if job.shape.megatron is not None:
-        # Megatron builds its groups without a timeout that would help.
-        job.watch_stalls()
-    result: list[Effect] = [*newest_plan_entries(recorded, job.shape.sizes)]
+    result: list[Effect] = [*newest_plan_entries(job, recorded)]
     involved = job.involved()
     current = [
         status
@@ -340,7 +345,7 @@ def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effe
     # A worker that resumed has passed the barrier after which donors are not needed.
     if any(RecoveryPhase.RESUME in status.phases for status in current):
         involved = job.placed
-    job.adoption = Adoption(involved)
+    job.await_adoption(involved)
     for phase in RecoveryPhase:
         for status in current:
             if phase in status.phases:
@@ -365,7 +370,7 @@ def _announce_lost(job: Job, lost: Iterable[Member], now: float) -> list[Effect]
 
 
 def _missing_plan_entries(
-    recorded: JobSnapshot, journaled: Journaled, sizes: Sequence[AtomSizes]
+    job: Job, recorded: JobSnapshot, journaled: Journaled
 ) -> list[JournalEntry]:
     """Return the journal entries for stored plans that are missing from the journal.
 
@@ -376,28 +381,20 @@ def _missing_plan_entries(
     known = plans if recorded.announced is not None else plans[:-1]
     written = {entry.generation for entry in journaled.of(PlanEntry)}
     return [
-        plan_entry(plan, before, sizes, lost_steps=0)
+        job.plan_entry(plan, before, lost_steps=0)
         for before, plan in zip([None, *plans], known, strict=False)
         if plan.generation not in written
     ]
 
 
-def newest_plan_entries(recorded: JobSnapshot, sizes: Sequence[AtomSizes]) -> list[JournalEntry]:
-    """Return the journal entries that describe the latest plan in the store.
-
-    `sizes` is needed to count the elements that resharding moves. For each pipeline stage, it gives
-    the size of the smallest shardable units, such as KV groups.
-    """
+def newest_plan_entries(job: Job, recorded: JobSnapshot) -> list[JournalEntry]:
+    """Return the journal entries that describe the latest plan in the store."""
     *earlier, plan = recorded.plans.values()
     answers = [answer for report in recorded.reports for answer in report.workers]
     progress = (answer.step_progress for answer in answers)
     steps = [stopped.committed for stopped in progress if stopped is not None]
     before_it = (s for s in recorded.statuses.values() if s.committed_in < plan.generation)
     steps += [status.committed for status in before_it]
-    return plan_entries(
-        plan,
-        earlier[-1] if earlier else None,
-        sizes,
-        answers=Answers(answers),
-        lost_steps=max(0, max(steps, default=-1) + 1 - plan.resume_step),
-    )
+    before = earlier[-1] if earlier else None
+    lost_steps = max(0, max(steps, default=-1) + 1 - plan.resume_step)
+    return plan_entries(job.plan_entry(plan, before, lost_steps), plan, before, Answers(answers))

@@ -44,9 +44,14 @@ class Tiers(dict[Tier, Saves]):
     """
 
     def __init__(
-        self, settings: CheckpointConfig, workers: int, members: Membership, now: float
+        self,
+        shared: Saves,
+        settings: CheckpointConfig,
+        workers: int,
+        members: Membership,
+        now: float,
     ) -> None:
-        self[Tier.SHARED] = Saves(settings, workers, now, Tier.SHARED)
+        self[Tier.SHARED] = shared
         self[Tier.LOCAL] = Saves(settings.of_local_tier(), workers, now, Tier.LOCAL)
         self._members = members
         self._ignored = settings.ignore

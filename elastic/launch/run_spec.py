@@ -26,8 +26,8 @@ from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.controller import Controller
-from everstep.elastic.controller.own_loop.stage_updates import NO_STAGING, Staging
 from everstep.elastic.controller.takeover import JobSnapshot
+from everstep.elastic.controller.updates import NO_STAGING, Staging
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart

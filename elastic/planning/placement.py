@@ -33,8 +33,16 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.memory import MemoryFit
+from everstep.elastic.protocol.plan import Alternative
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.health.events import DeviceId
+from everstep.ntp.layout.geometry import (
+    ParallelLayout,
+    ReplicaLayout,
+    ShardMap,
+    full_layout,
+    with_active,
+)
 from everstep.ntp.layout.groups import Coordinate
 
 Row = tuple[Assignment, ...]
@@ -101,6 +109,18 @@ class Placement:
     active: Mapping[int, tuple[int, ...]]
     arrivals: Sequence[Assignment]
     departures: Sequence[Assignment]
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """The planner's assignment of workers to ranks, and the alternatives that it rejected.
+
+    `remark` is extra text for the explanation of the plan.
+    """
+
+    placement: Placement
+    alternatives: tuple[Alternative, ...]
+    remark: str = ""
 
 
 def workers_on_preferred_devices(
@@ -441,3 +461,30 @@ def _effort(free: _Free, place: Coordinate) -> tuple[int, Member]:
         return 1, free.member
     alike = (free.held_at.stage, free.held_at.slot) == (place.stage, place.slot)
     return (0 if alike else 2), free.member
+
+
+def layout_of(
+    shape: JobShape, source: ParallelLayout | None, placement: Placement
+) -> ParallelLayout:
+    """Decide which shards each TP rank of `placement` owns, moving as little as possible.
+
+    `source` is the previous parallel layout, if there is one.
+    """
+    known = {replica.replica: replica for replica in source.replicas} if source else {}
+    template: Mapping[int, ReplicaLayout] = {}
+    if not placement.rows.keys() <= known.keys():
+        full = full_layout(shape.counts, shape.tensor, shape.most_replicas)
+        template = {replica.replica: replica for replica in full.replicas}
+    # Replicas that had the same layout and lose the same slot share their new layout too.
+    shards: dict[tuple[int, tuple[int, ...]], ShardMap] = {}
+    replicas: list[ReplicaLayout] = []
+    for number in sorted(placement.rows):
+        layout = known.get(number) or template[number]
+        active = placement.active.get(number, layout.active)
+        if active != layout.active:
+            key = id(layout.shards), active
+            if key not in shards:
+                shards[key] = with_active(layout, active).shards
+            layout = ReplicaLayout(number, active, shards[key])
+        replicas.append(layout)
+    return ParallelLayout(shape.tensor, tuple(replicas))

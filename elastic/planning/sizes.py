@@ -7,28 +7,27 @@ size. A job that lacks some of its replicas is degraded, but a job that was scal
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 
-from everstep.elastic.planning.job_shape import JobShape, ReplicaRange
-from everstep.elastic.planning.megatron.guest_costs import whole_memory_problem
-from everstep.elastic.planning.memory import whole_problem
+from everstep.elastic.planning.job_shape import ReplicaRange
+from everstep.elastic.planning.planner import Planner
 from everstep.health.formatting import counted
 
 
-def range_of(shape: JobShape, devices: int) -> ReplicaRange:
+def range_of(planner: Planner, devices: int) -> ReplicaRange:
     """Return the numbers of replicas that a job on this number of GPUs can be scaled to.
 
     A job without a configured range can only be scaled down.
     """
-    fewest = shape.megatron.fewest_replicas if shape.megatron else 1
+    shape, fewest = planner.shape, planner.size_rules.fewest
     spares = max(0, devices - shape.workers)
     return shape.scaling or ReplicaRange(shape.replicas, fewest, shape.replicas, spares)
 
 
-def size_problem(shape: JobShape, replicas: int) -> str:
+def size_problem(planner: Planner, replicas: int) -> str:
     """Explain why the job cannot have this number of replicas and what to do, or return ""."""
+    shape = planner.shape
     assert shape.scaling is not None
-    limits, together, restart = shape.scaling, _together(shape), "restart the job with"
+    limits, together, restart = shape.scaling, planner.size_rules.together, "restart the job with"
     if replicas == limits.first:
         return ""
     if limits.why_fixed:
@@ -53,28 +52,27 @@ def size_problem(shape: JobShape, replicas: int) -> str:
             f"the job needs at least {counted(limits.fewest, 'replica')}; ask for {limits.fewest} "
             f"or more, or {restart} a lower parallel.min_replicas"
         )
-    if problem := _memory_problem(replace(shape, replicas=replicas)):
+    if problem := planner.memory_problem(replicas):
         return f"{problem}; ask for more replicas"
     return ""
 
 
-def size_for(shape: JobShape, devices: int) -> int:
+def size_for(planner: Planner, devices: int) -> int:
     """Return the most replicas that fit on this number of GPUs, up to the job's maximum."""
+    shape = planner.shape
     assert shape.scaling is not None
     fitting = min(shape.scaling.most, max(0, devices) // (shape.tensor * shape.stages))
-    return fitting - fitting % _together(shape)
+    return fitting - fitting % planner.size_rules.together
 
 
-def smallest_as_fast(shape: JobShape, replicas: int) -> int:
+def smallest_as_fast(planner: Planner, replicas: int) -> int:
     """Return the smallest replica count that gives the same step time as `replicas` replicas."""
     if not replicas:
         return 0
-    context, pieces = shape.ep_groups.context if shape.ep_groups else 1, shape.global_batch_size
-    if shape.megatron is not None:
-        context, pieces = shape.megatron.context, pieces // shape.micro_batch_size
+    _, together, context, pieces = planner.size_rules
     per_replica = -(-pieces // (replicas // context))
     needed = -(-pieces // per_replica) * context
-    return needed + -needed % _together(shape)
+    return needed + -needed % together
 
 
 def nodes_to_keep(usable: Mapping[int, int], devices: int) -> Sequence[int]:
@@ -89,16 +87,3 @@ def nodes_to_keep(usable: Mapping[int, int], devices: int) -> Sequence[int]:
             kept.append(node)
             devices -= usable[node]
     return sorted(kept)
-
-
-def _together(shape: JobShape) -> int:
-    if shape.megatron is not None:
-        return shape.megatron.replicas_together
-    return shape.ep_groups.size if shape.ep_groups else 1
-
-
-def _memory_problem(shape: JobShape) -> str:
-    """Explain why the larger optimizer shards of fewer replicas do not fit, or return ""."""
-    if shape.megatron is not None:
-        return whole_memory_problem(shape, shape.replicas)
-    return whole_problem(shape, shape.replicas) or ""

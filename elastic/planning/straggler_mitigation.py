@@ -10,12 +10,9 @@ from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import replace
 
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
-from everstep.elastic.planning.megatron.step import slowed_time
-from everstep.elastic.planning.own_loop.batch_split import split_batch, step_of
-from everstep.elastic.planning.own_loop.ep_group_pace import by_group, group_costs
-from everstep.elastic.planning.own_loop.planner import layout_now
-from everstep.elastic.planning.pace import Pipeline, paces, slot_work
+from everstep.elastic.planning.pace import paces, slot_work
 from everstep.elastic.planning.placement import Row
+from everstep.elastic.planning.planner import Planner, Slowness
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.plan import Plan
@@ -23,20 +20,19 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK
 from everstep.ntp.layout.geometry import ParallelLayout
 
-Slowness = Mapping[DeviceId, float]
 ALIKE = 1.03
 """The ratio up to which the work of two ranks counts as equal. Even at full TP, shards differ by a
 row or column."""
 MOST_TRIALS = 8
 
 
-def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
+def kinds_of_work(planner: Planner, plan: Plan) -> dict[DeviceId, Hashable]:
     """Label each GPU by its workload, so that GPUs with equal work in a step get equal labels."""
     kinds: dict[DeviceId, Hashable] = {}
     known: dict[Hashable, list[int]] = {}
-    stages = shape.stage_works
+    shape, stages = planner.shape, planner.shape.stage_works
     has_experts = any(work.of(EXPERT) or work.of(EXPERT_BLOCK) for work in stages)
-    for layout, samples in zip(plan.layout.replicas, _roles(shape, plan), strict=True):
+    for layout, samples in zip(plan.layout.replicas, planner.roles(plan), strict=True):
         if plan.guest_of(layout.replica) is not None:
             # Guests time an attention call, which padding makes equal on all ranks of a TP degree.
             row = plan.rows[layout.replica]
@@ -51,32 +47,6 @@ def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
             experts = (shards, slot) if has_experts else None
             kinds[member.device] = stage, layout.degree, works[slot], experts, samples
     return kinds
-
-
-def _roles(shape: JobShape, plan: Plan) -> Sequence[Hashable]:
-    """Label each replica by its workload, so that replicas with equal work get equal labels.
-
-    The TP layout is ignored, so the label is usually the local batch size. With expert parallelism,
-    the label describes the replica's whole expert-parallel group and says which experts the replica
-    holds.
-    """
-    ep_groups = plan.ep_groups
-    if (rules := shape.megatron) is not None:
-        if rules.modules:
-            return [next(m for m in rules.modules if rank in m.ranks) for rank in plan.rows]
-        # All replicas run the same number of microbatches, but some experts get more tokens.
-        kinds = rules.replicas_together if rules.replicas_together > rules.context else 1
-        return [replica % kinds for replica in plan.rows]
-    if ep_groups is None:
-        return plan.batch_split
-    roles: list[Hashable] = []
-    shares = iter(plan.batch_split)
-    for replicas in plan.by_ep_group.values():
-        ep_group = tuple(
-            (replica.replica % ep_groups.size, replica.active, next(shares)) for replica in replicas
-        )
-        roles += [(ep_group, number if ep_groups.atoms else None) for number, _, _ in ep_group]
-    return roles
 
 
 def speeds_by_devices(
@@ -98,16 +68,20 @@ def speeds_by_devices(
     return speeds
 
 
-def gain_of_rebalancing(shape: JobShape, plan: Plan, slowness: Slowness) -> float:
+def gain_of_rebalancing(planner: Planner, plan: Plan, slowness: Slowness) -> float:
     """Return the fraction by which splitting the batch again would speed up the job."""
-    if shape.split_batch_by is not SplitBatchBy.SPEED:
+    if planner.shape.split_batch_by is not SplitBatchBy.SPEED:
         return 0.0
-    now = _step(shape, plan.layout, plan.rows, slowness, plan.batch_split)
-    return now / _step(shape, plan.layout, plan.rows, slowness) - 1
+    now = planner.sample_time(plan.layout, plan.rows, slowness, plan.batch_split)
+    return now / planner.sample_time(plan.layout, plan.rows, slowness) - 1
 
 
 def best_to_exclude(
-    shape: JobShape, situation: Situation, plan: Plan, slowness: Slowness, may: Collection[DeviceId]
+    planner: Planner,
+    situation: Situation,
+    plan: Plan,
+    slowness: Slowness,
+    may: Collection[DeviceId],
 ) -> tuple[Sequence[DeviceId], float]:
     """Choose which slow GPUs to remove from the job, and return them with the resulting speedup.
 
@@ -116,7 +90,7 @@ def best_to_exclude(
     replicas always keeps at least two.
     """
     slowest = sorted(may, key=lambda device: (-slowness[device], device))
-    stays = _step(shape, plan.layout, plan.rows, slowness)
+    stays = planner.sample_time(plan.layout, plan.rows, slowness)
     best: tuple[Sequence[DeviceId], float] = (), 0.0
     # Excluding one GPU gains nothing while another is just as slow.
     for count in sorted({min(n, len(may)) for n in (*range(1, MOST_TRIALS + 1), len(may))} - {0}):
@@ -126,34 +100,10 @@ def best_to_exclude(
         without = replace(
             situation,
             leaving=(situation.leaving - situation.degraded).union(slowest[:count]),
-            replica_speeds=speeds_by_devices(shape, plan.layout, plan.rows, others),
+            replica_speeds=speeds_by_devices(planner.shape, plan.layout, plan.rows, others),
         )
-        found = layout_now(shape, without, plan)
+        found = planner.layout_now(without, plan)
         if found is not None and len(found[1]) >= min(2, len(plan.rows)):
-            gain = stays / _step(shape, *found, others) - 1
+            gain = stays / planner.sample_time(*found, others) - 1
             best = (slowest[:count], gain) if gain > best[1] else best
     return best
-
-
-def _step(
-    shape: JobShape,
-    layout: ParallelLayout,
-    rows: Mapping[int, Row],
-    slowness: Slowness,
-    shares: Sequence[int] = (),
-) -> float:
-    """Estimate the job's time per sample, given the slowdown factors of its slow GPUs.
-
-    `shares` has the replicas' local batch sizes. If it is empty, the best split is assumed.
-    """
-    if shape.megatron is not None:
-        return slowed_time(shape, rows, slowness)
-    speeds = speeds_by_devices(shape, layout, rows, slowness)
-    costs = [speed.seconds_per_sample for speed in speeds.values()]
-    shares = shares or split_batch(shape, layout, speeds)
-    if shape.ep_groups:
-        usual = paces(shape)
-        own = zip(layout.replicas, costs, strict=True)
-        costs = group_costs(shape, ((r.replica, r.degree, c / usual[r.degree]) for r, c in own))
-        shares = list(by_group(shape, layout, shares))
-    return 1 / step_of(shares, costs, Pipeline.of(shape)).rate

@@ -25,7 +25,7 @@ from everstep.elastic.planning.megatron.step import plan_step
 from everstep.elastic.planning.memory import memory_fit, overfull_ep_groups
 from everstep.elastic.planning.own_loop.batch_split import best_step
 from everstep.elastic.planning.own_loop.throughput import ReplicaKind, throughput_model
-from everstep.elastic.simulation.layouts import Layout, Layouts
+from everstep.elastic.simulation.layouts import Layout, Layouts, own_loop_layout
 from everstep.elastic.simulation.scenario import Scenario
 
 
@@ -133,7 +133,7 @@ class _EverstepChoice:
             for lowest in range(1, shape.tensor + 1)
             if replicas[lowest]
         ]
-        layouts = (Layout.of(shape, option, self._throughput(option)) for option in options)
+        layouts = (own_loop_layout(shape, option, self._throughput(option)) for option in options)
         return max(layouts, key=lambda layout: layout.throughput, default=Layout())
 
     def _throughput(self, replicas: Counter[int]) -> float:

@@ -7,6 +7,7 @@ GPUs takes about 10 ms, so larger jobs use `elastic.simulation.estimates` instea
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Mapping, Set
 from functools import lru_cache
@@ -17,17 +18,17 @@ from everstep.elastic.planning.megatron.choice import choose_replicas
 from everstep.elastic.planning.memory import whole_problem
 from everstep.elastic.planning.own_loop.batch_split import split_batch
 from everstep.elastic.planning.own_loop.consolidation import consolidate
-from everstep.elastic.planning.own_loop.plan_choice import Choice, choose
-from everstep.elastic.planning.own_loop.planner import layout_of
+from everstep.elastic.planning.own_loop.plan_choice import choose
 from everstep.elastic.planning.own_loop.throughput import throughput_model
 from everstep.elastic.planning.placement import (
+    Choice,
     Placement,
+    layout_of,
     survivors_in_place,
     workers_on_preferred_devices,
 )
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.simulation.scenario import Scenario
 from everstep.health.events import DeviceId
 
 Degrees = tuple[tuple[int, int], ...]
@@ -47,13 +48,22 @@ class Layout(NamedTuple):
     @classmethod
     def of(cls, shape: JobShape, replicas: Mapping[int, int], throughput: float) -> Layout:
         """Build a layout from the number of replicas at each TP degree."""
-        whole = replicas.get(shape.tensor, 0)
-        # The planner only warns of optimizer shards that outgrow the memory, but the job would die.
-        if not throughput or (whole and not shape.megatron and whole_problem(shape, whole)):
+        if not throughput:
             return cls()
         degrees = sorted(((d, count) for d, count in replicas.items() if count), reverse=True)
         gpus = shape.stages * sum(degree * count for degree, count in degrees)
         return cls(tuple(degrees), min(1.0, throughput), gpus)
+
+
+def own_loop_layout(shape: JobShape, replicas: Mapping[int, int], throughput: float) -> Layout:
+    """Build a layout of everstep's loop, which cannot train if its optimizer shards do not fit.
+
+    That loop's planner only warns of such shards, but the job would die.
+    """
+    whole = replicas.get(shape.tensor, 0)
+    if whole and whole_problem(shape, whole):
+        return Layout()
+    return Layout.of(shape, replicas, throughput)
 
 
 class Layouts(NamedTuple):
@@ -67,26 +77,20 @@ class Layouts(NamedTuple):
     final: Layout = Layout()
 
 
-@lru_cache(maxsize=4)
-class Planner:
-    """An adapter through which the simulator calls the planner that real jobs use.
+class Cluster(ABC):
+    """A simulated cluster, whose layouts come from the planner that real jobs use.
 
     Each scale-up (NVLink) domain is presented to the planner as one node.
     """
 
     def __init__(self, shape: JobShape, gpus: int, domain: int) -> None:
-        self._shape, self._model = shape, throughput_model(shape, {})
+        self._shape = shape
         self._devices = [DeviceId(*divmod(gpu, domain)) for gpu in range(gpus)]
         self._workers = {device: Member(device, 1) for device in self._devices}
         self.preferred = preferred_devices(shape, self._devices)
         at_home = workers_on_preferred_devices(shape, self._workers, self.preferred)
         self._full, self._spares = Placement(at_home.whole, {}, (), ()), at_home.idle
-        self._ranks = {
-            entry.member.device: entry for row in at_home.whole.values() for entry in row
-        }
-        self._full_layout = layout_of(shape, None, self._full)
-        plan = self._on_megatron if shape.megatron else self._on_everstep
-        self.without = lru_cache(maxsize=4096)(plan)  # the layouts without some GPUs
+        self.without = lru_cache(maxsize=4096)(self._without)
 
     def workers(self, lost: Set[int] = frozenset()) -> dict[DeviceId, Member]:
         """Return a worker for each GPU of the cluster, except for the `lost` ones."""
@@ -95,14 +99,36 @@ class Planner:
             del workers[self._devices[gpu]]
         return workers
 
-    def _on_megatron(self, lost: frozenset[int]) -> Layouts:
+    @abstractmethod
+    def _without(self, lost: frozenset[int]) -> Layouts:
+        """Return the layouts that the planner chooses without the `lost` GPUs."""
+
+
+@lru_cache(maxsize=4)
+class MegatronCluster(Cluster):
+    """A cluster whose job runs Megatron's loop, which needs one plan after a failure."""
+
+    def _without(self, lost: frozenset[int]) -> Layouts:
         found = choose_replicas(self._shape, self._full.rows, self.workers(lost), self.preferred)
         if isinstance(found, NoPlan):
             return Layouts()
         degrees = Counter(map(len, found.placement.active.values()))
         return Layouts(layout := Layout.of(self._shape, degrees, found.throughput), layout)
 
-    def _on_everstep(self, lost: frozenset[int]) -> Layouts:
+
+@lru_cache(maxsize=4)
+class OwnLoopCluster(Cluster):
+    """A cluster whose job runs everstep's loop, which makes up to three plans after a failure."""
+
+    def __init__(self, shape: JobShape, gpus: int, domain: int) -> None:
+        super().__init__(shape, gpus, domain)
+        self._model = throughput_model(shape, {})
+        self._ranks = {
+            entry.member.device: entry for row in self._full.rows.values() for entry in row
+        }
+        self._full_layout = layout_of(shape, None, self._full)
+
+    def _without(self, lost: frozenset[int]) -> Layouts:
         shape, preferred, workers = self._shape, self.preferred, self.workers(lost)
         healthy, gone = set(workers.values()), (self._devices[gpu] for gpu in lost)
         ranks = [self._ranks[device] for device in gone if device in self._ranks]
@@ -128,7 +154,7 @@ class Planner:
     def _layout(self, choice: Choice) -> Layout:
         layout = layout_of(self._shape, self._full_layout, choice.placement)
         throughput = self._model.planned(layout, split_batch(self._shape, layout, {}))
-        return Layout.of(self._shape, Counter(e.degree for e in layout.replicas), throughput)
+        return own_loop_layout(self._shape, Counter(e.degree for e in layout.replicas), throughput)
 
 
 def _placed(choice: Choice) -> set[Member]:
@@ -143,8 +169,8 @@ class PlannedLayouts:
 
     block = 1
 
-    def __init__(self, scenario: Scenario, shape: JobShape) -> None:
-        self._planner, self._lost = Planner(shape, scenario.gpus, scenario.domain), set[int]()
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._lost = cluster, set[int]()
 
     def note(self, block: int, before: int, after: int) -> None:
         """Record that a GPU has failed or returned."""
@@ -152,4 +178,4 @@ class PlannedLayouts:
 
     def layouts(self) -> Layouts:
         """Return the layouts that the planner chooses without the currently failed GPUs."""
-        return self._planner.without(frozenset(self._lost))
+        return self._cluster.without(frozenset(self._lost))

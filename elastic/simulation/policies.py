@@ -24,7 +24,12 @@ from everstep.elastic.simulation.costs import FREE
 from everstep.elastic.simulation.damage import changes
 from everstep.elastic.simulation.estimates import EverstepEstimate, MegatronEstimate, rank_of
 from everstep.elastic.simulation.failures import Failure
-from everstep.elastic.simulation.layouts import Layout, PlannedLayouts
+from everstep.elastic.simulation.layouts import (
+    Layout,
+    MegatronCluster,
+    OwnLoopCluster,
+    PlannedLayouts,
+)
 from everstep.elastic.simulation.scenario import Batch, Policy, Scenario
 
 
@@ -70,11 +75,15 @@ class EverstepLoop(Strategy):
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
         costs, self._shape = scenario.all_costs, shape
-        source = (PlannedLayouts if scenario.asks_planner else EverstepEstimate)(scenario, shape)
+        source = (
+            PlannedLayouts(OwnLoopCluster(shape, scenario.gpus, scenario.domain))
+            if scenario.asks_planner
+            else EverstepEstimate(scenario, shape)
+        )
         self.block, self.note, self._layouts = source.block, source.note, source.layouts
         self.recovery = self.rejoin = costs.nccl + costs.warm_up + costs.reshard
         self.step_ratio, self._gain = costs.everstep_ratio, 0.0
-        # As in `controller.own_loop.tuning`, a second plan must pay off before the next failure.
+        # As in `controller.own_loop.job`, a second plan must pay off before the next failure.
         self._least_gain = (self.rejoin + costs.step) * scenario.failures_per_second
 
     def layout(self, replicas: int) -> Layout:
@@ -113,7 +122,11 @@ class MegatronLoop(Strategy):
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
         costs, self._scenario, self._shape = scenario.all_costs, scenario, shape
-        source = (PlannedLayouts if scenario.asks_planner else MegatronEstimate)(scenario, shape)
+        source = (
+            PlannedLayouts(MegatronCluster(shape, scenario.gpus, scenario.domain))
+            if scenario.asks_planner
+            else MegatronEstimate(scenario, shape)
+        )
         self.block, self.note, self._layouts = source.block, source.note, source.layouts
         # A snapshot is committed a step late, so a failure costs one more step.
         self.recovery, self.rejoin = costs.rank_restart + costs.step, costs.save + costs.restart

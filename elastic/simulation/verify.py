@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 from math import isclose
 from typing import NamedTuple
 
@@ -13,13 +14,19 @@ from numpy.random import Generator, default_rng
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.own_loop.forecast import stopped
 from everstep.elastic.planning.own_loop.planner import (
+    OwnLoopPlanner,
     gain_of_consolidation,
-    newcomers,
     plan_generation,
 )
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.simulation.layouts import Layout, Planner
+from everstep.elastic.simulation.layouts import (
+    Cluster,
+    Layout,
+    MegatronCluster,
+    OwnLoopCluster,
+    own_loop_layout,
+)
 from everstep.elastic.simulation.policies import layout_after, why_not
 from everstep.elastic.simulation.scenario import Policy, Scenario
 
@@ -52,16 +59,15 @@ def verify(scenario: Scenario, seeds: Iterable[int]) -> Iterator[Check]:
 
     Yields a `Check` for each seed and each loop that can run the job.
     """
-    shapes = {Policy.MEGATRON: scenario.on_megatron}
-    if scenario.on_everstep and not why_not(scenario, Policy.EVERSTEP):
-        shapes = {Policy.EVERSTEP: scenario.on_everstep, **shapes}
+    planners: dict[Policy, Callable[[frozenset[int]], Layout]] = {}
+    if (shape := scenario.on_everstep) and not why_not(scenario, Policy.EVERSTEP):
+        cluster = OwnLoopCluster(shape, scenario.gpus, scenario.domain)
+        planners[Policy.EVERSTEP] = partial(_last_plan, replace(shape, ramp=(0, 0)), cluster)
+    megatron = MegatronCluster(scenario.on_megatron, scenario.gpus, scenario.domain)
+    planners[Policy.MEGATRON] = lambda lost: megatron.without(lost).final
     for lost in (_random_state(scenario, default_rng(seed)) for seed in seeds):
-        for loop, shape in shapes.items():
-            planner = Planner(shape, scenario.gpus, scenario.domain)
-            if loop is Policy.MEGATRON:
-                planned = planner.without(lost).final
-            else:
-                planned = _last_plan(replace(shape, ramp=(0, 0)), planner, lost)
+        for loop, plan_without in planners.items():
+            planned = plan_without(lost)
             estimated = layout_after(replace(scenario, planner=False), loop, lost)
             yield Check(loop, lost, planned, layout_after(scenario, loop, lost), estimated)
 
@@ -77,13 +83,13 @@ def _random_state(scenario: Scenario, random: Generator) -> frozenset[int]:
     return frozenset(lost)
 
 
-def _last_plan(shape: JobShape, planner: Planner, lost: frozenset[int]) -> Layout:
+def _last_plan(shape: JobShape, cluster: Cluster, lost: frozenset[int]) -> Layout:
     """Return the layout that a job on everstep's loop settles on after losing the `lost` GPUs.
 
     The controller makes up to three plans. The first handles the failures, the second uses the
     workers that are then idle, and the third concentrates the missing GPUs in fewer replicas.
     """
-    everyone, workers, preferred = planner.workers(), planner.workers(lost), planner.preferred
+    everyone, workers, preferred = cluster.workers(), cluster.workers(lost), cluster.preferred
     full = plan_generation(shape, Situation(1, everyone, Answers(), {}, "", preferred))
     assert isinstance(full, Plan), full.reason
     # The lost GPUs hand their state over, as failures that come one at a time destroy no shard.
@@ -91,9 +97,10 @@ def _last_plan(shape: JobShape, planner: Planner, lost: frozenset[int]) -> Layou
     plan = plan_generation(shape, replace(stopped(full, everyone, preferred), leaving=leaving))
     if isinstance(plan, NoPlan) or any(member.device in leaving for _, member in plan.placement):
         return Layout()
-    for consolidates, is_wanted in ((False, newcomers), (True, gain_of_consolidation)):
+    newcomers, gain = OwnLoopPlanner(shape).newcomers, partial(gain_of_consolidation, shape)
+    for consolidates, is_wanted in ((False, newcomers), (True, gain)):
         situation = replace(stopped(plan, workers, preferred), consolidates=consolidates)
-        if is_wanted(shape, situation, plan):
+        if is_wanted(situation, plan):
             plan = plan_generation(shape, situation)
             assert isinstance(plan, Plan), plan.reason
-    return Layout.of(shape, Counter(e.degree for e in plan.layout.replicas), plan.throughput)
+    return own_loop_layout(shape, Counter(e.degree for e in plan.layout.replicas), plan.throughput)

@@ -31,10 +31,10 @@ from everstep.elastic.controller.events import (
     Send,
     Tick,
 )
-from everstep.elastic.controller.own_loop.stage_updates import NO_STAGING
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, read_snapshot
+from everstep.elastic.controller.updates import NO_STAGING
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER, encode_entry
 from everstep.elastic.protocol.journal.entry import JournalEntry

@@ -12,7 +12,7 @@ from everstep.elastic.agent.processes import WorkerMain
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.store import StoreConfig
-from everstep.elastic.controller.own_loop.stage_updates import Staging
+from everstep.elastic.controller.updates import Staging
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec

@@ -8,70 +8,40 @@ that first commit by `elastic.protocol.updates.TRIAL_STEPS` steps.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Mapping
 
-from everstep.elastic.controller.events import Effect
-from everstep.elastic.controller.generations import Job
+from msgspec.structs import replace
+
 from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.command_shape import command_shape, with_command
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.protocol.journal.journaled import Journaled
-from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.updates import Update, UpdateRequested
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.updates import Update
 
 
 class CommandUpdates(Updates):
-    """The handling of `everstep update` for a `job` on Megatron's loop.
+    """The handling of `everstep update` for a job on Megatron's loop that began with `shape`."""
 
-    `plan_with` tests whether the job could run with another `JobShape`, by making a plan for it.
-    """
+    loop = "megatron"
 
-    def __init__(self, job: Job, plan_with: Callable[[JobShape, float], Plan | NoPlan]) -> None:
-        super().__init__(job, rules_of(job.shape).update)
-        self._plan_with = plan_with
-        self._first_shape = command_shape(job.shape)
+    def __init__(self, plans: Mapping[int, Plan], shape: JobShape) -> None:
+        super().__init__(plans, rules_of(shape).update)
+        self._first_shape = command_shape(shape)
         self._shaped_for: Update | None = None
-        self._use(self._current)
 
-    def _validation_error(self, update: Update, now: float) -> str:
-        job = self._job
-        shape = with_command(job.shape, update.shape)
-        if shape.steps <= job.step_in_flight():
-            return (
-                f"the new command ends after iteration {shape.steps}, but the job has already done "
-                f"{job.step_in_flight()}; give it more iterations, or stop the job"
-            )
-        if isinstance(plan := self._plan_with(shape, now), NoPlan):
-            return f"the job cannot restart with the new command now: {plan.reason}"
-        return ""
+    def _updates_in(self, plan: Plan) -> SnapshotPlan:
+        assert plan.snapshots is not None
+        return plan.snapshots
 
-    def prepare_plan(self) -> None:
-        """Switch the job to the parallel layout and sizes of the command that it will run next.
+    def _with_updates(self, plan: Plan, update: Update | None, trial: Update | None) -> Plan:
+        return replace(plan, snapshots=replace(self._updates_in(plan), update=update, trial=trial))
 
-        `everstep update` may have changed the training command.
-        """
-        self._use(self._next_trial or self._current)
-
-    def hand_to(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
-        """Return `plan` with the training command that its ranks must run.
-
-        If the job was trying a command from `everstep update` and was interrupted before it
-        committed a step, it returns to the old command. `cause` describes the interruption.
-        """
-        return self._with_trial(plan, self._next_trial, cause)
-
-    def recall(self, requests: Iterable[UpdateRequested], journaled: Journaled) -> list[Effect]:
-        """Restore the state of `everstep update` after a change of leader.
-
-        This includes the parallel layout and sizes (`JobShape`) of the current training command.
-        """
-        if (plan := self._job.plan) is not None and plan.snapshots is not None:
-            self._use(plan.snapshots.command)
-        return super().recall(requests, journaled)
-
-    def _use(self, update: Update | None) -> None:
-        if update != self._shaped_for:
-            self._shaped_for = update
-            shape = update.shape if update else self._first_shape
-            self._job.shape = with_command(self._job.shape, shape)
+    def switch_shape(self, shape: JobShape, trial: Update | None = None) -> JobShape:
+        """Return the job's `shape` for the command on `trial`, or else for the applied command."""
+        update = trial or self._current
+        if update == self._shaped_for:
+            return shape
+        self._shaped_for = update
+        return with_command(shape, update.shape if update else self._first_shape)

@@ -20,9 +20,9 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller.ending import FINAL_OUTCOMES, Ending, end
+from everstep.elastic.controller.ending import FINAL_OUTCOMES, end
 from everstep.elastic.controller.events import Effect, Send
-from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.script_errors import ScriptErrors
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.planner import State
@@ -81,19 +81,19 @@ class MegatronEnding:
         job = self._job
         if job.ending is None or job.ending.outcome not in FINAL_OUTCOMES:
             before = job.ending
-            job.ending = Ending(job.phases, outcome, reason, self._states.committed, deadline)
+            ending = job.begin_ending(outcome, reason, self._states.committed, deadline)
             if before is not None:
-                job.ending.deadline, job.ending.is_urgent = before.deadline, before.is_urgent
+                ending.deadline, ending.is_urgent = before.deadline, before.is_urgent
 
     def take_over(self, request: SaveRequested | None) -> None:
         """Continue ending the job, if the previous leader had begun to."""
         job = self._job
         if request is None or not request.last:
             return
-        job.ending = Ending(job.phases, request.outcome, request.reason, request.after, math.inf)
-        job.ending.asked_in, job.ending.asked_at = request.generation, request.at
+        ending = job.begin_ending(request.outcome, request.reason, request.after, math.inf)
+        ending.asked_in, ending.asked_at = request.generation, request.at
         if request.outcome not in FINAL_OUTCOMES:
-            job.ending.deadline = request.at + self._checkpoints.grace_seconds
+            ending.deadline = request.at + self._checkpoints.grace_seconds
 
     def store(self, now: float, generation: int = 0) -> list[Effect]:
         """Ask the ranks to save a checkpoint and exit. `generation` identifies their launch.

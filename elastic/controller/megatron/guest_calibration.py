@@ -11,20 +11,19 @@ restarting the ranks with less work for the guests, and is undone if steps do no
 
 from __future__ import annotations
 
-import dataclasses
 from collections import deque
+from collections.abc import Callable
 from statistics import median
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from everstep.elastic.controller.events import Effect
-from everstep.elastic.controller.generations import Job
-from everstep.elastic.controller.own_loop.tuning import MEASURED_SECONDS, MEASURED_STEPS
+from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.megatron.choice import choose_replicas
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.step import running_step
-from everstep.elastic.planning.pace import NOISE
+from everstep.elastic.planning.pace import MEASURED_SECONDS, MEASURED_STEPS, NOISE
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.recovery import CalibratedEntry
 from everstep.elastic.protocol.messages import StepDone
@@ -56,11 +55,12 @@ class _Uncorrected(NamedTuple):
 class GuestCalibration:
     """The measurement of step times that corrects the estimated speed of reduced-TP replicas.
 
-    The results are stored in each plan, so that they survive a change of leader.
+    The results are stored in each plan, so that they survive a change of leader. `set_slowdown`
+    gives the planner a new ratio of measured to estimated time.
     """
 
-    def __init__(self, job: Job) -> None:
-        self._job = job
+    def __init__(self, job: Job, set_slowdown: Callable[[float], None]) -> None:
+        self._job, self._set_slowdown = job, set_slowdown
         self._seconds: deque[float] = deque(maxlen=KEPT_STEPS)
         self._newest_step = -1
         self._judged = 0
@@ -219,7 +219,3 @@ class GuestCalibration:
     @property
     def _slowdown(self) -> float:
         return rules_of(self._job.shape).guest_slowdown
-
-    def _set_slowdown(self, slowdown: float) -> None:
-        rules = dataclasses.replace(rules_of(self._job.shape), guest_slowdown=slowdown)
-        self._job.shape = dataclasses.replace(self._job.shape, megatron=rules)

@@ -1,8 +1,8 @@
 """The controller's state of a job on Megatron's loop. This module is pure.
 
-Such a job has the same phases as any `Job`, with these differences:
+This loop adds the following to the phases that every `Job` has:
 
-- **Training state** is in the agents' memory (`megatron_states`), so a plan waits for every agent's
+- **Training state** is in the agents' memory (`states`), so a plan waits for every agent's
   report. The wait for an agent that does not answer lasts health.lease_seconds, or longer if
   committed steps would be lost without it (`snapshot_search`).
 - **A new plan restarts all ranks**, so the job first waits for workers that are starting
@@ -19,26 +19,24 @@ Such a job has the same phases as any `Job`, with these differences:
   repeated error. No GPU is blamed, and replicas that lost a GPU are then dropped.
 - **A layout that runs out of memory** is not used again until the job's next start, and neither
   is a smaller one. Other errors that repeat halt the job (`attempts`, `script_errors`).
-- **The command may change** while the job runs (`updates`).
-- **The script ends the job** (`megatron_ending`).
+- **The command may change** while the job runs (`command_updates`).
+- **The script ends the job** (`ending`).
 """
 
 from __future__ import annotations
 
 import dataclasses
-import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 
-from everstep.elastic.checkpoint.manifest import Tier
-from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.anomalies import describe
 from everstep.elastic.controller.draining import let_go
-from everstep.elastic.controller.events import Effect, Send
-from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.events import Effect, Send, SnapshotsFound
+from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
 from everstep.elastic.controller.megatron.command_updates import CommandUpdates
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.guest_calibration import GuestCalibration
 from everstep.elastic.controller.megatron.guest_refusal import GuestRefusal
+from everstep.elastic.controller.megatron.journal_entries import plan_entry, restored_entry
 from everstep.elastic.controller.megatron.replacements import Replacements
 from everstep.elastic.controller.megatron.saves import CorruptSteps, MegatronSaves
 from everstep.elastic.controller.megatron.script_errors import ScriptErrors
@@ -47,13 +45,16 @@ from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.terminations import Terminations
 from everstep.elastic.controller.same_error import ErrorKind
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.command_shape import with_command
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import (
+    MegatronPlanner,
     Restart,
     State,
     fallback_for,
     plan_restart,
 )
+from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.elastic.protocol.journal.checkpoints import (
@@ -61,8 +62,9 @@ from everstep.elastic.protocol.journal.checkpoints import (
     SnapshotDamagedEntry,
     SnapshotWrittenEntry,
 )
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
-from everstep.elastic.protocol.journal.recovery import WaitingForDevicesEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry, WaitingForDevicesEntry
 from everstep.elastic.protocol.journal.training import StepsCorruptEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
@@ -74,15 +76,16 @@ from everstep.elastic.protocol.messages import (
     SaveRequested,
     ScriptEnded,
     ScriptRaised,
-    ScriptReport,
     SnapshotDamaged,
     SnapshotInterval,
     SnapshotWritten,
+    StepDone,
     WorkerStatus,
 )
 from everstep.elastic.protocol.plan import NoPlan, PendingRerun, Plan
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.updates import Update
 from everstep.health.events import FaultKind
 from everstep.health.formatting import counted, duration
 from everstep.health.hangs import Cause
@@ -98,23 +101,25 @@ class MegatronJob(Job):
     saves: MegatronSaves
     updates: CommandUpdates
 
-    def _prepare(self, checkpoints: CheckpointConfig, now: float) -> None:
-        self.updates = CommandUpdates(self, self._plan_with)
+    def __init__(self, inputs: JobInputs, now: float) -> None:
+        # A step's snapshot is committed during the next step.
+        super().__init__(inputs, now, commit_lag=1)
+        self.updates = CommandUpdates(self.plans, self.shape)
+        self.shape = self.updates.switch_shape(self.shape)
         self._rules = rules = rules_of(self.shape)
-        # Ranks are awaited until the script has ended, which may be long after its last step.
-        self._last_step = sys.maxsize
+        checkpoints = inputs.checkpoints
         saves = MegatronSaves(checkpoints, rules, self.shape.workers, now)
-        self.saves = self.tiers[Tier.SHARED] = saves
+        self._track_saves(saves, inputs, now)
         for plan in self.plans.values():
             saves.discard_steps(plan.generation, plan.resume_step)
         self._errors = ScriptErrors()
         self._states = MegatronStates(self, saves, checkpoints)
         self._end = MegatronEnding(self, self._states, self._errors, checkpoints)
-        self.search = SnapshotSearch(self, self._states)
+        self._search = SnapshotSearch(self, self._states)
         self._terminations = Terminations(self, self._states)
         self._replacements = Replacements(self)
         self._refusal = GuestRefusal(rules.why_no_guests)
-        self.guest_calibration = GuestCalibration(self)
+        self._calibration = GuestCalibration(self, self._set_guest_slowdown)
         self._has_loaded = any(plan.resume_step > rules.first_step for plan in self.plans.values())
         self._restart_for: str | None = None
         """The reason why the latest plan's ranks have stopped, if no worker failed."""
@@ -126,27 +131,27 @@ class MegatronJob(Job):
         return self._states.committed
 
     @property
-    def survives_a_pause(self) -> bool:
+    def _survives_a_pause(self) -> bool:
         """Whether new ranks would have a snapshot or a checkpoint to load."""
         return self._states.takes_snapshots or self.saves.is_on
 
     @property
-    def looks_for_snapshots(self) -> bool:
-        """Whether the job's first plan is due, and waits only for a look at the disk."""
-        return not self.plans and self.search.is_waiting
-
-    def check_terminations(self, now: float) -> list[Effect]:
-        """Save at once if the job needs nodes that were told to stop."""
-        return self._terminations.check(now)
-
-    def _reported(self, plan: Plan) -> int:
-        return self.committed
+    def planner(self) -> Planner:
+        """The planner for the job's present shape."""
+        return MegatronPlanner(self.shape)
 
     # Reports.
 
-    def record_script_report(
-        self, note: ScriptReport | SnapshotDamaged | SnapshotWritten, now: float
-    ) -> list[Effect]:
+    def unfinished(self) -> Iterable[Member]:
+        """Return all ranks, because the script may end long after its last step."""
+        return self.placed
+
+    def record_step(self, done: StepDone, is_timed: bool) -> None:
+        """Record the step's time, which shows how fast the guests are."""
+        if is_timed:
+            self._calibration.record(done)
+
+    def record_report(self, note: LoopReport, now: float) -> list[Effect]:
         """Record a report about the user's script or a snapshot. `complete_if_done` acts on it."""
         is_current = getattr(note, "generation", None) == max(self.plans, default=0)
         match note:
@@ -165,7 +170,7 @@ class MegatronJob(Job):
                 if is_current and self._restart_for is None:
                     self._restart_for = f"{note.member.device} raised {note.error}"
                     if not self.is_announced:
-                        self.failures.attempts.record_other_cause()
+                        self.attempts.record_other_cause(self.step_in_flight())
                 return self._errors.record(note)
             case SnapshotInterval():
                 return self._states.record_interval(note)
@@ -174,6 +179,8 @@ class MegatronJob(Job):
                 return [SnapshotDamagedEntry(node=node, step=snapshot.step, rank=rank)]
             case SnapshotWritten():
                 self._states.writes.record(note)
+            case SnapshotsFound():
+                self._search.record_found(note)
         return []
 
     def record_lost_connection(self, lost: ConnectionLost, now: float) -> None:
@@ -181,8 +188,9 @@ class MegatronJob(Job):
 
         Otherwise the network may be down for a while, and the job keeps trying.
         """
+        super().record_lost_connection(lost, now)
         if self.ran == lost.generation:
-            self.failures.attempts.record_error(ErrorKind.CONNECTION, lost.detail, now, lost.member)
+            self.attempts.record_error(ErrorKind.CONNECTION, lost.detail, now, lost.member)
 
     def _fail_trial(self, reason: str, traceback: str = "") -> None:
         """Record that the ranks failed with a new command from `everstep update`, which reverts it.
@@ -277,7 +285,7 @@ class MegatronJob(Job):
             if status.finalized is not None:
                 result += self.saves.record(status.finalized, now)
             if status.script is not None:
-                result += self.record_script_report(status.script, now)
+                result += self.record_report(status.script, now)
             if status.anomaly is not None and status.anomaly.generation == max(self.plans):
                 result += self.record_anomaly(status.anomaly, now)
         pending_rerun = self.plans[max(self.plans)].pending_rerun
@@ -319,10 +327,6 @@ class MegatronJob(Job):
                 result.append(Send(Fence(member, FaultKind.PROCESS_EXIT, evidence)))
         return result
 
-    def halt_if_diverged(self, now: float) -> list[Effect]:
-        """Do nothing, because Megatron itself handles steps that skip their optimizer update."""
-        return []
-
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
         """Start a recovery from a deadlock, and report the ranks that caused it as hung.
 
@@ -337,7 +341,7 @@ class MegatronJob(Job):
         named = [rank.device for rank in hang.named] if hang and hang.cause is Cause.STUCK else []
         if self.ran == generation and self.stalls.is_in_step:
             error = str(hang or "all ranks wait for each other")
-            self.failures.attempts.record_error(ErrorKind.HANG, error, now, devices=named)
+            self.attempts.record_error(ErrorKind.HANG, error, now, devices=named)
         workers = self.members.workers()
         stuck = (workers[device] for device in named if device in workers)
         fences = [
@@ -348,7 +352,8 @@ class MegatronJob(Job):
     # Plans.
 
     def situation(self, now: float) -> Situation:
-        situation, plan = self.failures.attempts.avoiding(super().situation(now)), self.plan
+        """Return the planner's input, with the suspected GPUs and the reasons against guests."""
+        situation, plan = self.attempts.avoiding(super().situation(now)), self.plan
         pending_rerun = plan.pending_rerun if plan and self._pending_rerun_is_open else None
         under_test = (
             {member.device for member in pending_rerun.suspects}
@@ -391,15 +396,13 @@ class MegatronJob(Job):
         on_disk = self._rules.snapshot_on_disk
         super().begin_after(max(generation, on_disk.generation if on_disk else 0))
 
-    def plan_if_quiesced(self, now: float) -> list[Effect]:
-        """Make the next plan once all workers have stopped and all agents have reported."""
-        if not self.plans:
-            return super().plan_if_quiesced(now)
-        if self.quiescence.awaited or self._awaits_agents(now) or self.awaits_storage(now):
-            return []
-        return self.plan_now(now)
+    def retry_plan(self, now: float) -> list[Effect] | None:
+        """Try again to make a plan that had to wait, as the first may for a look at the disk."""
+        if not self.plans and self._search.is_waiting:
+            return self.plan_now(now)
+        return super().retry_plan(now)
 
-    def _awaits_agents(self, now: float) -> bool:
+    def _awaits_nodes(self, now: float) -> bool:
         """Return whether to wait for a node that has not yet listed its in-memory snapshots."""
         if self.members.agents.keys() <= self.quiescence.snapshots.keys():
             return False
@@ -416,8 +419,8 @@ class MegatronJob(Job):
         if self._states.writes.is_under_way:
             # New ranks could reuse the memory that is being written.
             return result
-        if (waits := self.search.wait(now)) is not None:
-            if not self.search.is_blind(now):
+        if (waits := self._search.wait(now)) is not None:
+            if not self._search.is_blind(now):
                 return result + waits
             self._end.begin("halted", self.saves.location_fails)
             return result + self._end.finish(None)
@@ -428,7 +431,7 @@ class MegatronJob(Job):
             return result + self._end.finish(None)
         result += self.updates.record_commit(state.step)
         result += self._judge_errors(state, now) + self._judge_recoveries()
-        self.updates.prepare_plan()
+        self.shape = self.updates.switch_shape(self.shape, self._next_trial)
         result += self._judge_attempt(state)
         self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
         if self.ending is not None and (last := self._end.without_ranks(state, now)) is not None:
@@ -437,7 +440,7 @@ class MegatronJob(Job):
         if is_leaving and (order := self._states.write(state, now)):
             return result + order
         if self.ending is not None and self._save_fails_again:
-            return result + self._end.by_writing(state, self.failures.attempts.describe(), now)
+            return result + self._end.by_writing(state, self.attempts.describe(), now)
         restart, situation = self._restart(state), self.situation(now)
         if self.ending is None:
             situation = self._terminations.without_them(situation)
@@ -446,12 +449,12 @@ class MegatronJob(Job):
             result += self._states.write(state, now)
         if (waits := self._replacements.wait(situation, restart, plan, now)) is not None:
             return result + waits
-        if isinstance(plan, Plan) and not self.ending and self.failures.attempts.is_hopeless(plan):
-            self._end.begin("halted", self.failures.attempts.describe())
-            self.failures.attempts.acquit()
+        if isinstance(plan, Plan) and not self.ending and self.attempts.is_hopeless(plan):
+            self._end.begin("halted", self.attempts.describe())
+            self.attempts.acquit()
             return result + self.plan_now(now)
         if isinstance(plan, Plan):
-            return result + self._end.store(now) + self._publish(plan, now)
+            return result + self._end.store(now) + self._publish_restart(plan, now)
         if self.ending is not None:
             return result + self._end.by_writing(state, plan.reason, now)
         return result + self._await_devices(state, plan.reason, now)
@@ -460,13 +463,7 @@ class MegatronJob(Job):
     def _save_fails_again(self) -> bool:
         """Whether the ranks that were only to save a checkpoint had an error that repeats."""
         snapshots = self.plan.snapshots if self.plan else None
-        return bool(snapshots and snapshots.saves_first and self.failures.attempts.repeated)
-
-    def _plan_with(self, shape: JobShape, now: float) -> Plan | NoPlan:
-        if not self.survives_a_pause:
-            return NoPlan("it has neither snapshots nor --save, so a restart would lose the run")
-        restart = Restart(State(self.committed), self.committed, self.members.agents)
-        return plan_restart(shape, self.situation(now), restart)
+        return bool(snapshots and snapshots.saves_first and self.attempts.repeated)
 
     def _restart(self, state: State) -> Restart:
         has_run = bool(self.plans) and self.ran == max(self.plans)
@@ -475,7 +472,7 @@ class MegatronJob(Job):
         fallback = fallback_for(state, self._states.loadable(), committed)
         return Restart(state, committed, self.members.agents, redone, is_ending, fallback)
 
-    def _publish(self, plan: Plan, now: float) -> list[Effect]:
+    def _publish_restart(self, plan: Plan, now: float) -> list[Effect]:
         before, committed = self.plan, min(self.committed, plan.resume_step - 1)
         pending_rerun = before.pending_rerun if before and self._pending_rerun_is_open else None
         if (
@@ -485,14 +482,28 @@ class MegatronJob(Job):
         ):
             self.pending_reruns.open = pending_rerun
         self._pending_rerun_is_open = self.pending_reruns.open is not None
-        result = super()._publish(self.guest_calibration.hand_to(plan), now)
+        result = self._publish(self._calibration.hand_to(plan), now)
         self.saves.discard_steps(plan.generation, plan.resume_step)
         self._states.committed_before = committed
         self._restart_for = self._states.rollback = None
         self._replacements = Replacements(self)
-        self.failures.attempts.begin()
-        self.watch_stalls()
         return result
+
+    def await_adoption(self, involved: Iterable[Member]) -> None:
+        """Begin waiting for the ranks to start, and watch for deadlocks at once."""
+        super().await_adoption(involved)
+        # Megatron builds its groups without a timeout that would help.
+        self.watch_stalls()
+
+    def _reported(self, plan: Plan) -> int:
+        return self.committed
+
+    def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
+        """Return the journal entry for `plan`."""
+        return plan_entry(plan, before, self.shape.sizes, lost_steps)
+
+    def _restored_entry(self, plan: Plan) -> JournalEntry:
+        return restored_entry(plan)
 
     def _judge_errors(self, state: State, now: float) -> list[Effect]:
         """Halt the job if the training script has raised the same error twice at one step.
@@ -522,8 +533,8 @@ class MegatronJob(Job):
 
     def _judge_attempt(self, state: State) -> list[Effect]:
         """Rule out the latest plan's layout, if it may be the cause of an error that repeats."""
-        attempts = self.failures.attempts
-        result = attempts.close(max(state.step, self.committed) + 1)
+        attempts = self.attempts
+        result = self._close_attempt(max(state.step, self.committed) + 1)
         if attempts.repeated and all(attempt.had_guests for attempt in attempts.repeated):
             result += self._refuse_guests(f"while the job had guests, {attempts.describe()}")
             attempts.acquit()
@@ -543,7 +554,7 @@ class MegatronJob(Job):
         With fewer replicas still, each GPU would hold at least as much.
         """
         shape, rules = self.shape, rules_of(self.shape)
-        for unfit in self.failures.attempts.unfit():
+        for unfit in self.attempts.unfit():
             replicas = unfit.gpus // (shape.tensor * shape.stages)
             if replicas >= rules.fewest_replicas:
                 why = f"it ran out of memory on {counted(unfit.gpus, 'GPU')} ({unfit.error})"
@@ -568,7 +579,7 @@ class MegatronJob(Job):
     def _await_devices(self, state: State, reason: str, now: float) -> list[Effect]:
         """Write the snapshot to disk and wait for more GPUs, because too few are left to train."""
         if not self.plans:
-            may_start = self.shortage.may_get_workers(now, self.limits.corroboration_seconds)
+            may_start = self._may_get_workers(now, self.limits.corroboration_seconds)
             return [] if may_start else self.halt(reason, now)
         leaving = self._terminations
         if leaving.nodes and self.shape.return_seconds is None:
@@ -576,8 +587,8 @@ class MegatronJob(Job):
             return self._end.store(now)
         seconds = self.shape.return_seconds or self.limits.spawn_timeout_seconds
         result: list[Effect] = []
-        if self.shortage.since is None:
-            self.shortage.since = now
+        if self._short_since is None:
+            self._short_since = now
             result.append(WaitingForDevicesEntry(step=state.step, reason=reason, seconds=seconds))
         result += self._states.write(state, now)
         if self._states.is_unsaved(state):
@@ -587,7 +598,7 @@ class MegatronJob(Job):
             # Their successors, such as the pods of a StatefulSet, start only once they are gone.
             for agent in self.members.draining:
                 result += let_go(self, agent)
-        if now < self.shortage.since + seconds:
+        if now < self._short_since + seconds:
             return result
         reason = self.failures.with_first_failure(
             f"{reason}, and no GPUs arrived within {duration(seconds)}"
@@ -596,7 +607,66 @@ class MegatronJob(Job):
         self._end.begin("interrupted" if is_saved else "halted", reason)
         return result + self._end.finish(state, self._states.writes.problem if not is_saved else "")
 
+    # Changes while the job trains.
+
+    def running_checks(self) -> Sequence[Check]:
+        """Return the check of whether the guests are as fast as estimated."""
+        return (self._calibration.calibrate,)
+
+    def _set_guest_slowdown(self, slowdown: float) -> None:
+        rules = dataclasses.replace(rules_of(self.shape), guest_slowdown=slowdown)
+        self.shape = dataclasses.replace(self.shape, megatron=rules)
+
+    @property
+    def may_resize(self) -> bool:
+        """Whether the job may resize now, without losing its state or reverting an update."""
+        is_trying = self._planned_trial is not None and not self.has_trained
+        return super().may_resize and self._survives_a_pause and not is_trying
+
+    def _size_problem(self, replicas: int) -> str:
+        if not self._survives_a_pause:
+            return "the job takes no snapshots and has no --save, so a restart would lose it"
+        return super()._size_problem(replicas)
+
+    @property
+    def _planned_trial(self) -> Update | None:
+        return self.plan.snapshots.trial if self.plan and self.plan.snapshots else None
+
+    def _update_problem(self, update: Update, now: float) -> str:
+        shape = with_command(self.shape, update.shape)
+        if shape.steps <= self.step_in_flight():
+            return (
+                f"the new command ends after iteration {shape.steps}, but the job has already done "
+                f"{self.step_in_flight()}; give it more iterations, or stop the job"
+            )
+        if isinstance(plan := self._plan_with(shape, now), NoPlan):
+            return f"the job cannot restart with the new command now: {plan.reason}"
+        return ""
+
+    def _plan_with(self, shape: JobShape, now: float) -> Plan | NoPlan:
+        if not self._survives_a_pause:
+            return NoPlan("it has neither snapshots nor --save, so a restart would lose the run")
+        restart = Restart(State(self.committed), self.committed, self.members.agents)
+        return plan_restart(shape, self.situation(now), restart)
+
+    def _with_update(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
+        return self.updates.hand_to(plan, self._next_trial, cause)
+
+    def recall_updates(self, journaled: Journaled) -> list[Effect]:
+        """Restore the state of `everstep update`, and the shape of the command that is running."""
+        entries = self.updates.recall(journaled)
+        self.shape = self.updates.switch_shape(self.shape, self._planned_trial)
+        return entries
+
     # The end.
+
+    def save_before_drain(self, now: float) -> list[Effect]:
+        """Stop the ranks at once, so that the agents can write the snapshot."""
+        return self._terminations.check(now)
+
+    def after_tick(self, now: float) -> list[Effect]:
+        """Save if nodes that the job needs were told to stop, even during a recovery."""
+        return self._terminations.check(now)
 
     def halt(self, reason: str, now: float) -> list[Effect]:
         """End a job that cannot continue, after saving its committed steps."""

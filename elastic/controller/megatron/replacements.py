@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from everstep.elastic.controller.events import Effect
-from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron.planner import Restart, is_better, plan_restart
 from everstep.elastic.planning.situation import Situation
@@ -22,7 +22,7 @@ from everstep.ntp.layout.groups import Coordinate
 
 
 class Replacements:
-    """The logic that delays a restart of the ranks while failed workers are being replaced."""
+    """Delays a restart until replacements are ready."""
 
     def __init__(self, job: Job) -> None:
         self._job = job

@@ -15,7 +15,7 @@ import math
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.controller.events import Effect, FindSnapshots, SnapshotsFound
-from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import State, newest_state, states_in_memory

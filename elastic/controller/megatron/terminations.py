@@ -15,7 +15,7 @@ import math
 from collections.abc import Collection
 
 from everstep.elastic.controller.events import Effect, Send
-from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron.planner import Restart, State, newest_state, plan_restart

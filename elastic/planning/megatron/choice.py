@@ -38,8 +38,7 @@ from everstep.elastic.planning.megatron.guest_costs import (
 )
 from everstep.elastic.planning.megatron.guest_placement import Allotment, Leftovers, Sharing
 from everstep.elastic.planning.megatron.step import Step, plan_step, running_step
-from everstep.elastic.planning.own_loop.plan_choice import Choice
-from everstep.elastic.planning.placement import Placement, Row
+from everstep.elastic.planning.placement import Choice, Placement, Row
 from everstep.elastic.protocol.plan import Action, Alternative, NoPlan, Plan
 from everstep.elastic.protocol.snapshots import Guest
 

@@ -13,23 +13,32 @@ Every plan starts all ranks as new processes, so no state moves between workers.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, zip_longest
+from operator import itemgetter
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.planning.explain import explain_change, explain_first_plan, few
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.choice import MegatronChoice, choose_replicas
+from everstep.elastic.planning.megatron.choice import (
+    MegatronChoice,
+    choose_replicas,
+    is_worth_a_restart,
+)
 from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.guest_costs import whole_memory_problem
 from everstep.elastic.planning.megatron.module_choice import describe_modules
-from everstep.elastic.planning.megatron.step import split_samples, whole_microbatches
-from everstep.elastic.planning.own_loop.planner import layout_of, plan_with_best
+from everstep.elastic.planning.megatron.step import slowed_time, split_samples, whole_microbatches
+from everstep.elastic.planning.placement import Choice, Row, layout_of
+from everstep.elastic.planning.planner import Planner, SizeRules, Slowness
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.elastic.protocol.snapshots import Guest, HeldSnapshot, SnapshotId, SnapshotPlan
+from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.reshard.plan import ReshardPlan
 
 Holders = tuple[tuple[int, ...], ...]
@@ -164,9 +173,69 @@ class Restart:
     """The older snapshot that the agents keep as a fallback (`fallback_for`)."""
 
 
+class MegatronPlanner(Planner):
+    """The planner's predictions for a job whose ranks restart for every plan."""
+
+    @property
+    def size_rules(self) -> SizeRules:
+        """The job scales as its flags allow, and splits its batch by microbatches."""
+        rules = rules_of(self.shape)
+        microbatches = self.shape.global_batch_size // self.shape.micro_batch_size
+        return SizeRules(
+            rules.fewest_replicas, rules.replicas_together, rules.context, microbatches
+        )
+
+    def memory_problem(self, replicas: int) -> str:
+        """Explain why the optimizer shards of this number of replicas do not fit, or return ""."""
+        return whole_memory_problem(replace(self.shape, replicas=replicas), replicas)
+
+    def roles(self, plan: Plan) -> Sequence[Hashable]:
+        """Label each replica by its MIMO module, or by its experts."""
+        rules = rules_of(self.shape)
+        if rules.modules:
+            return [next(m for m in rules.modules if rank in m.ranks) for rank in plan.rows]
+        # All replicas run the same number of microbatches, but some experts get more tokens.
+        kinds = rules.replicas_together if rules.replicas_together > rules.context else 1
+        return [replica % kinds for replica in plan.rows]
+
+    def sample_time(
+        self,
+        layout: ParallelLayout,
+        rows: Mapping[int, Row],
+        slowness: Slowness,
+        shares: Sequence[int] = (),
+    ) -> float:
+        """Estimate the time per sample. Slow GPUs do not change the split of the batch."""
+        return slowed_time(self.shape, rows, slowness)
+
+    def _choose_now(
+        self,
+        situation: Situation,
+        present: Plan,
+        idle: Sequence[Member],
+        leaving: Sequence[Assignment],
+    ) -> MegatronChoice | NoPlan:
+        staying = present.members.difference(map(itemgetter(1), leaving))
+        workers = {member.device: member for member in chain(staying, idle)}
+        refused = situation.guests_refused or situation.guests_paused
+        return choose_replicas(self.shape, present.rows, workers, situation.preferred, refused)
+
+    def _choose_growth(
+        self, situation: Situation, present: Plan, idle: Sequence[Member]
+    ) -> Choice | NoPlan:
+        choice = self._choose_now(situation, present, idle, ())
+        if isinstance(choice, NoPlan) or is_worth_a_restart(self.shape, choice, present):
+            return choice
+        return NoPlan("the gain is not worth a restart")
+
+    def _has_one_copy(self, plan: Plan) -> bool:
+        # The in-memory snapshot is a second copy.
+        return False
+
+
 def plan_restart(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:
     """Plan the restart of all ranks, without GPUs that are quarantined or leaving if possible."""
-    return plan_with_best(shape, situation, partial(_plan, restart=restart))
+    return MegatronPlanner(shape).plan_with_best(situation, partial(_plan, restart=restart))
 
 
 def is_better(plan: Plan, other: Plan) -> bool:

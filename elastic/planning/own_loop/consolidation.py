@@ -11,7 +11,7 @@ best arrangement puts the weakest group of each stage into one replica, the seco
 next, and so on. This determines each replica's degree, which is never lower than before. A group
 moves only if it is too weak for its replica's degree, or to make way for a group that is.
 
-`elastic.controller.own_loop.tuning` decides when a consolidation is worth stopping the workers for
+`elastic.controller.own_loop.job` decides when a consolidation is worth stopping the workers for
 a new plan.
 """
 
@@ -23,9 +23,8 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.memory import memory_fit
-from everstep.elastic.planning.own_loop.plan_choice import Choice
 from everstep.elastic.planning.own_loop.throughput import throughput_model
-from everstep.elastic.planning.placement import AvailableWorkers, Placement, Row
+from everstep.elastic.planning.placement import AvailableWorkers, Choice, Placement, Row
 from everstep.elastic.planning.shard_holders import shard_count
 from everstep.elastic.protocol.plan import Action, Alternative
 from everstep.elastic.protocol.topology import Assignment, Member

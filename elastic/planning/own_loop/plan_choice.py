@@ -22,7 +22,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from itertools import chain
 
 from everstep.elastic.planning.job_shape import JobShape
@@ -40,6 +39,7 @@ from everstep.elastic.planning.own_loop.throughput import (
 )
 from everstep.elastic.planning.placement import (
     AvailableWorkers,
+    Choice,
     Placement,
     complete_slots,
     place_workers,
@@ -52,18 +52,6 @@ MOST_TRIALS = 1000
 
 Degrees = Mapping[int, int]
 """The TP degree of each incomplete replica. A dropped replica has degree 0."""
-
-
-@dataclass(frozen=True, slots=True)
-class Choice:
-    """The planner's assignment of workers to ranks, and the alternatives that it rejected.
-
-    `remark` is extra text for the explanation of the plan.
-    """
-
-    placement: Placement
-    alternatives: tuple[Alternative, ...]
-    remark: str = ""
 
 
 class _Search:

@@ -1,4 +1,4 @@
-"""The planner, which makes the job's next plan from the workers and their training state. Pure.
+"""The planner of everstep's loop, which continues from the workers' training state. Pure.
 
 The planner gets the ready workers, the survivors' state, and the run's earlier plans. It returns a
 Plan, or NoPlan if the job cannot continue. Both carry a reason. The planner decides, in order:
@@ -27,7 +27,8 @@ To find out why a replica got its TP degree, read the plan's `reason` and `alter
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import dataclasses
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -36,18 +37,14 @@ from operator import itemgetter
 from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import INITIAL
-from everstep.elastic.planning.explain import explain_change, explain_first_plan, explain_roles, few
+from everstep.elastic.planning.explain import explain_change, explain_first_plan, explain_roles
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.choice import (
-    MegatronChoice,
-    choose_replicas,
-    is_worth_a_restart,
-)
-from everstep.elastic.planning.memory import plan_warning
-from everstep.elastic.planning.own_loop.batch_split import split_batch, split_reason
+from everstep.elastic.planning.memory import plan_warning, whole_problem
+from everstep.elastic.planning.own_loop.batch_split import split_batch, split_reason, step_of
 from everstep.elastic.planning.own_loop.consolidation import consolidate
+from everstep.elastic.planning.own_loop.ep_group_pace import by_group, group_costs
 from everstep.elastic.planning.own_loop.kept_gradients import plan_kept_gradients
-from everstep.elastic.planning.own_loop.plan_choice import Choice, choose
+from everstep.elastic.planning.own_loop.plan_choice import choose
 from everstep.elastic.planning.own_loop.recoverable_state import (
     RecoverableState,
     find_state,
@@ -63,87 +60,111 @@ from everstep.elastic.planning.own_loop.reshard_moves import (
     plan_moves,
 )
 from everstep.elastic.planning.own_loop.throughput import relative_slowness, throughput_model
+from everstep.elastic.planning.pace import Pipeline, paces
 from everstep.elastic.planning.placement import (
+    Choice,
     Placement,
     Row,
+    layout_of,
     survivors_in_place,
     workers_on_preferred_devices,
 )
+from everstep.elastic.planning.planner import Planner, SizeRules, Slowness, idle_workers
 from everstep.elastic.planning.shard_holders import choose_holders
 from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
 from everstep.elastic.protocol.expert_moves import lost_experts
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.geometry import (
     ParallelLayout,
-    ReplicaLayout,
-    ShardMap,
-    full_layout,
-    with_active,
 )
 from everstep.ntp.reshard.plan import ReshardPlan
 from everstep.ntp.reshard.senders import NoHolder
 
 
+class OwnLoopPlanner(Planner):
+    """The planner's predictions for a job whose workers reshard in place."""
+
+    @property
+    def size_rules(self) -> SizeRules:
+        """The job scales by EP groups, and splits its batch by samples."""
+        groups = self.shape.ep_groups
+        together, context = (groups.size, groups.context) if groups else (1, 1)
+        return SizeRules(1, together, context, self.shape.global_batch_size)
+
+    def memory_problem(self, replicas: int) -> str:
+        """Explain why the optimizer shards of this number of replicas do not fit, or return ""."""
+        return whole_problem(dataclasses.replace(self.shape, replicas=replicas), replicas) or ""
+
+    def roles(self, plan: Plan) -> Sequence[Hashable]:
+        """Label each replica by its local batch size, or by its EP group and its experts."""
+        ep_groups = plan.ep_groups
+        if ep_groups is None:
+            return plan.batch_split
+        roles: list[Hashable] = []
+        shares = iter(plan.batch_split)
+        for replicas in plan.by_ep_group.values():
+            ep_group = tuple(
+                (replica.replica % ep_groups.size, replica.active, next(shares))
+                for replica in replicas
+            )
+            roles += [(ep_group, number if ep_groups.atoms else None) for number, _, _ in ep_group]
+        return roles
+
+    def sample_time(
+        self,
+        layout: ParallelLayout,
+        rows: Mapping[int, Row],
+        slowness: Slowness,
+        shares: Sequence[int] = (),
+    ) -> float:
+        """Estimate the time per sample from the speed of each replica or EP group."""
+        shape = self.shape
+        speeds = speeds_by_devices(shape, layout, rows, slowness)
+        costs = [speed.seconds_per_sample for speed in speeds.values()]
+        shares = shares or split_batch(shape, layout, speeds)
+        if shape.ep_groups:
+            usual = paces(shape)
+            own = zip(layout.replicas, costs, strict=True)
+            costs = group_costs(shape, ((r.replica, r.degree, c / usual[r.degree]) for r, c in own))
+            shares = list(by_group(shape, layout, shares))
+        return 1 / step_of(shares, costs, Pipeline.of(shape)).rate
+
+    def _choose_now(
+        self,
+        situation: Situation,
+        present: Plan,
+        idle: Sequence[Member],
+        leaving: Sequence[Assignment],
+    ) -> Choice | NoPlan:
+        available = survivors_in_place(self.shape, present.rows, leaving, idle, situation.preferred)
+        shape = self.shape.from_step(present.resume_step)
+        return choose(shape, available, relative_slowness(shape, situation.replica_speeds))
+
+    def _choose_growth(
+        self, situation: Situation, present: Plan, idle: Sequence[Member]
+    ) -> Choice | NoPlan:
+        return self._choose_now(situation, present, idle, ())
+
+    def _has_one_copy(self, plan: Plan) -> bool:
+        shape = self.shape
+        return shape.copies_in(plan.rows) == 1 < shape.copies_in(range(shape.replicas))
+
+
 def plan_generation(shape: JobShape, situation: Situation) -> Plan | NoPlan:
     """Make the job's next plan, or explain why the job cannot continue."""
+    planner = OwnLoopPlanner(shape)
     if situation.rollback is not None:
         plan: Plan | NoPlan = NoPlan(situation.rollback, lacks_state=True)
     else:
-        plan = plan_with_best(shape, situation, _plan_from_memory)
+        plan = planner.plan_with_best(situation, _plan_from_memory)
     if isinstance(plan, Plan) or not plan.lacks_state:
         return plan
     if situation.checkpoint is None:
         return NoPlan(f"{plan.reason}, and there are no checkpoints")
     state = saved_state(situation.checkpoint, plan.reason)
-    return plan_with_best(shape, situation, partial(_plan, state=state))
-
-
-def plan_with_best(
-    shape: JobShape,
-    situation: Situation,
-    make: Callable[[JobShape, Situation], Plan | NoPlan],
-) -> Plan | NoPlan:
-    """Make a plan with `make`, avoiding GPUs that are quarantined or about to leave the job.
-
-    Such GPUs are used if there is no plan without them. If no plan is possible at all, the result
-    explains why the job cannot continue even with all GPUs.
-    """
-    wanted = make(shape, situation)
-    if isinstance(wanted, Plan) and situation.degraded and len(wanted.placement) < shape.workers:
-        larger = make(shape, situation.with_degraded())
-        if isinstance(larger, Plan) and len(larger.placement) > len(wanted.placement):
-            return _with_avoided(larger, situation, "there would be fewer workers")
-    if isinstance(wanted, Plan):
-        if _has_one_copy(shape, wanted) and situation.quarantined:
-            plan = make(shape, situation.without_quarantine())
-            if isinstance(plan, Plan) and not _has_one_copy(shape, plan):
-                return _with_avoided(plan, situation, "there would be only one copy of the state")
-        return wanted
-    plan = wanted
-    for second_best in situation.avoiding_less():
-        plan = make(shape, second_best)
-        if isinstance(plan, Plan):
-            return _with_avoided(plan, situation, wanted.reason)
-    return plan
-
-
-def _has_one_copy(shape: JobShape, plan: Plan) -> bool:
-    """Return whether `plan` leaves only one copy of the model in a job that normally has several.
-
-    The result is always False on Megatron's loop, where the in-memory snapshot is a second copy.
-    """
-    if shape.megatron is not None:
-        return False
-    return shape.copies_in(plan.rows) == 1 < shape.copies_in(range(shape.replicas))
-
-
-def _with_avoided(plan: Plan, situation: Situation, otherwise: str) -> Plan:
-    """Add to the explanation of `plan` why it uses GPUs that are quarantined or due to leave."""
-    placed = {member.device for _, member in plan.placement}
-    names = ", ".join(few(map(str, sorted(placed & situation.avoided))))
-    why = f"quarantined or leaving GPUs are used ({names}), because otherwise {otherwise}"
-    return replace(plan, reason=f"{plan.reason}; {why}")
+    return planner.plan_with_best(situation, partial(_plan, state=state))
 
 
 def _plan_from_memory(shape: JobShape, situation: Situation) -> Plan | NoPlan:
@@ -163,125 +184,18 @@ def _plan_from_memory(shape: JobShape, situation: Situation) -> Plan | NoPlan:
     return NoPlan(f"no surviving worker holds {missing}", lacks_state=True)
 
 
-def newcomers(shape: JobShape, situation: Situation, present: Plan) -> tuple[Member, ...]:
-    """Return the idle workers that a new plan would use. The result is empty if no plan pays off.
-
-    `present` is the running plan. The function reads only these parts of `situation`: the workers,
-    the preferred GPUs, the replicas' speeds and the GPUs to avoid.
-    """
-    if sum(replica.degree for replica in present.layout.replicas) == shape.tensor * shape.replicas:
-        return ()
-    if _has_one_copy(shape, present) and situation.quarantined:
-        copies, found = _placed_newcomers(shape, situation.without_quarantine(), present)
-        if copies > 1:
-            return found
-    found = _placed_newcomers(shape, situation, present)[1]
-    if found or not situation.degraded:
-        return found
-    return _placed_newcomers(shape, situation.with_degraded(), present)[1]
-
-
-def _placed_newcomers(
-    shape: JobShape, situation: Situation, present: Plan
-) -> tuple[int, tuple[Member, ...]]:
-    """Try adding the idle workers to the running job, without changing the job.
-
-    Returns the resulting number of copies of the model, and the idle workers that would get a rank.
-    """
-    idle = _idle(situation, present)
-    if not idle:
-        return 0, ()
-    choice = _choose_now(shape, situation, present, idle, ())
-    if isinstance(choice, NoPlan):
-        return 0, ()
-    rows = choice.placement.rows
-    if isinstance(choice, MegatronChoice) and not is_worth_a_restart(shape, choice, present):
-        return 0, ()
-    placed = {member for row in rows.values() for _, member in row}
-    return shape.copies_in(rows), tuple(sorted(placed.intersection(idle)))
-
-
-def still_needed(shape: JobShape, situation: Situation, present: Plan) -> str | None:
-    """Explain why the job cannot run without the GPUs that are due to leave it, or return None.
-
-    From `situation`, only the workers, the default GPUs, the replicas' speeds and the GPUs to avoid
-    are used.
-    """
-    leaving = [entry for entry in present.placement if entry.member.device in situation.leaving]
-    choice = _choose_now(shape, situation, present, _idle(situation, present), leaving)
-    return choice.reason if isinstance(choice, NoPlan) else None
-
-
-def can_replace(shape: JobShape, situation: Situation, present: Plan) -> bool:
-    """Return whether idle workers can replace all the GPUs that are due to leave the job.
-
-    From `situation`, only the workers, the default GPUs, the replicas' speeds and the GPUs to avoid
-    are used.
-    """
-    leaving = [entry for entry in present.placement if entry.member.device in situation.leaving]
-    idle = _idle(situation, present)
-    if len(idle) < len(leaving):
-        return False
-    choice = _choose_now(shape, situation, present, idle, leaving)
-    placed = 0 if isinstance(choice, NoPlan) else sum(map(len, choice.placement.rows.values()))
-    return placed >= len(present.placement)
-
-
-def layout_now(
-    shape: JobShape, situation: Situation, present: Plan
-) -> tuple[ParallelLayout, Mapping[int, Row]] | None:
-    """Return the layout and workers that a new plan would have without the departing GPUs.
-
-    Returns None if no such plan is possible.
-    """
-    leaving = [entry for entry in present.placement if entry.member.device in situation.leaving]
-    choice = _choose_now(shape, situation, present, _idle(situation, present), leaving)
-    if isinstance(choice, NoPlan):
-        return None
-    return layout_of(shape, present.layout, choice.placement), choice.placement.rows
-
-
 def gain_of_consolidation(shape: JobShape, situation: Situation, present: Plan) -> float:
     """Return the job's relative speedup from concentrating the lost GPUs in fewer replicas.
 
     Returns 0 if the planner would not make that change. From `situation`, only the workers, the
     default GPUs, the replicas' speeds and the GPUs to avoid are used.
     """
-    if shape.megatron is not None:
-        # On Megatron's loop, every plan already consolidates the failures.
-        return 0.0
     if situation.leaving and any(m.device in situation.leaving for _, m in present.placement):
         return 0.0
-    idle, shape = _idle(situation, present), shape.from_step(present.resume_step)
+    idle, shape = idle_workers(situation, present), shape.from_step(present.resume_step)
     available = survivors_in_place(shape, present.rows, (), idle, situation.preferred)
     found = consolidate(shape, available, relative_slowness(shape, situation.replica_speeds))
     return found.gain if found else 0.0
-
-
-def _idle(situation: Situation, present: Plan) -> list[Member]:
-    placed = set(map(itemgetter(1), present.placement))
-    return [member for member in situation.admitted.values() if member not in placed]
-
-
-def _choose_now(
-    shape: JobShape,
-    situation: Situation,
-    present: Plan,
-    idle: Sequence[Member],
-    leaving: Sequence[Assignment],
-) -> Choice | NoPlan:
-    """Choose each worker's rank as if the `leaving` workers left the running job now.
-
-    `present` is the plan that the job is running. The `idle` workers may fill vacant ranks.
-    """
-    if shape.megatron is not None:
-        staying = present.members.difference(map(itemgetter(1), leaving))
-        workers = {member.device: member for member in chain(staying, idle)}
-        refused = situation.guests_refused or situation.guests_paused
-        return choose_replicas(shape, present.rows, workers, situation.preferred, refused)
-    available = survivors_in_place(shape, present.rows, leaving, idle, situation.preferred)
-    shape = shape.from_step(present.resume_step)
-    return choose(shape, available, relative_slowness(shape, situation.replica_speeds))
 
 
 def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Plan | NoPlan:
@@ -435,33 +349,6 @@ def _first_sample(
     elif state.kind is StateSource.CHECKPOINT:
         first = situation.checkpoint_sample
     return shape.first_sample(step) if first is None and batch < shape.global_batch_size else first
-
-
-def layout_of(
-    shape: JobShape, source: ParallelLayout | None, placement: Placement
-) -> ParallelLayout:
-    """Decide which shards each TP rank of `placement` owns, moving as little as possible.
-
-    `source` is the previous parallel layout, if there is one.
-    """
-    known = {replica.replica: replica for replica in source.replicas} if source else {}
-    template: Mapping[int, ReplicaLayout] = {}
-    if not placement.rows.keys() <= known.keys():
-        full = full_layout(shape.counts, shape.tensor, shape.most_replicas)
-        template = {replica.replica: replica for replica in full.replicas}
-    # Replicas that had the same layout and lose the same slot share their new layout too.
-    shards: dict[tuple[int, tuple[int, ...]], ShardMap] = {}
-    replicas: list[ReplicaLayout] = []
-    for number in sorted(placement.rows):
-        layout = known.get(number) or template[number]
-        active = placement.active.get(number, layout.active)
-        if active != layout.active:
-            key = id(layout.shards), active
-            if key not in shards:
-                shards[key] = with_active(layout, active).shards
-            layout = ReplicaLayout(number, active, shards[key])
-        replicas.append(layout)
-    return ParallelLayout(shape.tensor, tuple(replicas))
 
 
 def _movements(

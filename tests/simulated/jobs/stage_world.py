@@ -18,7 +18,7 @@ from sim_worker import SimWorker
 from store_port import JOB
 from world import World
 
-from everstep.elastic.controller.own_loop.stage_updates import Staging
+from everstep.elastic.controller.updates import Staging
 from everstep.elastic.protocol.keys import key_of
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from everstep.elastic.controller import generations
+from everstep.elastic.controller.own_loop import job
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Situation
@@ -27,7 +27,7 @@ def test_what_is_kept_is_what_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
         silent += bool(situation.silent)
         return plan
 
-    monkeypatch.setattr(generations, "plan_generation", both)
+    monkeypatch.setattr(job, "plan_generation", both)
     for seed in range(SEEDS):
         World(seed).run()
     assert idle > SEEDS // 4 and silent > SEEDS // 4

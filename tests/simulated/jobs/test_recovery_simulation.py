@@ -16,7 +16,6 @@ from guest_world import GuestWorld
 from megatron_world import MegatronWorld
 from world import Ended, World
 
-from everstep.elastic.controller import generations
 from everstep.elastic.leader.term import Term
 
 SEEDS = int(os.environ.get("EVERSTEP_SIM_SEEDS", "200"))
@@ -41,7 +40,7 @@ def seeds(half: int) -> Sequence[int]:
 @pytest.fixture(autouse=True)
 def few_plans(monkeypatch: pytest.MonkeyPatch) -> None:
     """Plans are deleted as early as may be: in a run there are hardly ever 32."""
-    monkeypatch.setattr(generations, "KEPT_PLANS", 2)
+    monkeypatch.setattr("everstep.elastic.controller.job.KEPT_PLANS", 2)
 
 
 @pytest.mark.parametrize("half", HALVES)

@@ -10,12 +10,10 @@ import pytest
 from scaling_world import ScaledGuestWorld, ScaledMegatronWorld, ScaledWorld
 from test_recovery_simulation import SEEDS
 
-from everstep.elastic.controller import generations
-
 
 @pytest.mark.parametrize("kind", [ScaledWorld, ScaledMegatronWorld, ScaledGuestWorld])
 def test_all_invariants_hold_while_a_job_is_scaled(kind, monkeypatch):
-    monkeypatch.setattr(generations, "KEPT_PLANS", 2)
+    monkeypatch.setattr("everstep.elastic.controller.job.KEPT_PLANS", 2)
     if chosen := os.environ.get("EVERSTEP_SIM_SEED"):
         kind(int(chosen)).run()
         return

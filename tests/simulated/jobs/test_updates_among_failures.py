@@ -8,7 +8,6 @@ import pytest
 from stage_world import StageWorld
 from update_world import UpdateWorld
 
-from everstep.elastic.controller import generations
 from everstep.elastic.controller.updates import Updates
 
 SEEDS = range(int(os.environ.get("EVERSTEP_SIM_SEEDS", "200")) // 5)
@@ -16,7 +15,7 @@ SEEDS = range(int(os.environ.get("EVERSTEP_SIM_SEEDS", "200")) // 5)
 
 @pytest.fixture(autouse=True)
 def few_plans(monkeypatch):
-    monkeypatch.setattr(generations, "KEPT_PLANS", 2)
+    monkeypatch.setattr("everstep.elastic.controller.job.KEPT_PLANS", 2)
 
 
 def test_no_update_loses_a_step_or_mixes_commands():

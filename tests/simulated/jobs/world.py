@@ -36,9 +36,9 @@ from sim_worker import SimWorker
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig, LocalCheckpointConfig
 from everstep.elastic.controller.events import Finish
-from everstep.elastic.controller.own_loop.stage_updates import NO_STAGING
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
+from everstep.elastic.controller.updates import NO_STAGING
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
 from everstep.elastic.protocol.keys import job_prefix

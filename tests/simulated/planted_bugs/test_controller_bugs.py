@@ -11,11 +11,9 @@ from sim_agent import HEALTH
 from violations import first_violation, first_violation_with
 
 from everstep.elastic.agent.progress import PendingProgress
-from everstep.elastic.controller.adoption import Adoption
 from everstep.elastic.controller.draining import Draining
 from everstep.elastic.controller.events import Effect, ForgetPlan
-from everstep.elastic.controller.failures import Failures
-from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.phases import Transition
 from everstep.elastic.controller.stalls import Stalls
@@ -33,9 +31,9 @@ def test_a_take_over_that_counts_on_the_living_alone_is_found(
 ) -> None:
     def go_on(job: Job, recorded: JobSnapshot, now: float) -> list[Effect]:
         """Nobody looks who was lost while nobody led."""
-        job.adoption = Adoption(job.involved() & job.members.alive())
+        job.await_adoption(job.involved() & job.members.alive())
         job.phases.move(Transition.PLAN)
-        return [*newest_plan_entries(recorded, job.shape.sizes)]
+        return [*newest_plan_entries(job, recorded)]
 
     monkeypatch.setattr("everstep.elastic.controller.takeover._continue_adoption", go_on)
     assert first_violation()[0] == "stuck"
@@ -43,7 +41,7 @@ def test_a_take_over_that_counts_on_the_living_alone_is_found(
 
 def test_a_take_over_that_leaves_a_plan_untold_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "everstep.elastic.controller.takeover.newest_plan_entries", lambda recorded, sizes: []
+        "everstep.elastic.controller.takeover.newest_plan_entries", lambda job, recorded: []
     )
     found = first_violation()[0]
     assert "the journal lacks" in found and "'plan'" in found
@@ -52,15 +50,13 @@ def test_a_take_over_that_leaves_a_plan_untold_is_found(monkeypatch: pytest.Monk
 def test_a_take_over_that_leaves_the_loss_of_a_node_untold_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    record_losses = Failures.record_losses
+    record_losses = Job.record_losses
 
-    def late(
-        failures: Failures, lost: Collection[Member], evidence: str, now: float
-    ) -> list[Effect]:
+    def late(job: Job, lost: Collection[Member], evidence: str, now: float) -> list[Effect]:
         found = "began to lead" in evidence
-        return [] if found else record_losses(failures, lost, evidence, now)
+        return [] if found else record_losses(job, lost, evidence, now)
 
-    monkeypatch.setattr(Failures, "record_losses", late)
+    monkeypatch.setattr(Job, "record_losses", late)
     # The agent's lease ends before the leader's.
     agent = SimFault("computing", 2, Kind.AGENT_CUT, 1, 0.0, 30.0)
     leader = SimFault("computing", 2, Kind.LEADER_KILL, 1, HEALTH.lease_seconds - 1.5, 30.0)
@@ -107,7 +103,7 @@ def test_a_plan_told_as_a_change_to_an_older_one_is_found(monkeypatch: pytest.Mo
             known.popitem()
         return publication(known, plan)
 
-    monkeypatch.setattr("everstep.elastic.controller.generations.publication", late)
+    monkeypatch.setattr("everstep.elastic.controller.job.publication", late)
     assert "not the newest one" in first_violation()[0]
 
 
@@ -119,7 +115,7 @@ def test_plans_deleted_without_a_whole_one_before_the_rest_are_found(
         return [effect for effect in effects if isinstance(effect, ForgetPlan)]
 
     forget_plans = Job.forget_plans
-    monkeypatch.setattr("everstep.elastic.controller.generations.KEPT_PLANS", 1)
+    monkeypatch.setattr("everstep.elastic.controller.job.KEPT_PLANS", 1)
     monkeypatch.setattr(Job, "forget_plans", forget)
     assert "is gone before" in first_violation()[0]
 

@@ -13,7 +13,7 @@ from violations import first_violation
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
 from everstep.elastic.controller.attempts import Attempts
-from everstep.elastic.controller.generations import Job
+from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.job import MegatronJob
 from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.snapshot_writes import SnapshotWrites

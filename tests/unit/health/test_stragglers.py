@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.planning.job_shape import SplitBatchBy
+from everstep.elastic.planning.own_loop.planner import OwnLoopPlanner
 from everstep.health.events import DeviceId
 from everstep.health.signals import Reading
 from everstep.health.stragglers import Stragglers
@@ -78,7 +79,7 @@ def test_readings_say_why_while_it_lasts():
 
 def test_one_that_heals_unseen_while_it_is_relieved_is_tried_again():
     shape = job_shape(tensor=1, replicas=2, split_batch_by=SplitBatchBy.SPEED)
-    even, found = start(shape).history[1], SlowDevices(shape, 60.0)
+    even, found = start(shape).history[1], SlowDevices(OwnLoopPlanner(shape), 60.0)
     relieved = replace(even, generation=2, batch_split=(sum(even.batch_split) - 1, 1))
     for step in range(1, 60):
         plan = even if step < 20 else relieved
@@ -91,7 +92,10 @@ def test_one_that_heals_unseen_while_it_is_relieved_is_tried_again():
 
 def test_one_that_loses_its_place_for_another_reason_is_slow_no_more():
     cluster = start(job_shape(tensor=1, replicas=3), per_node=1)
-    found, without = SlowDevices(cluster.shape, 60.0), cluster.without_places((1, 0, 0)).next_plan()
+    found, without = (
+        SlowDevices(OwnLoopPlanner(cluster.shape), 60.0),
+        cluster.without_places((1, 0, 0)).next_plan(),
+    )
     for step in range(1, 21):
         assert step < 20 or found.overdue(60.0) == {DeviceId(1, 0)}
         plan = cluster.plan if step < 20 else without

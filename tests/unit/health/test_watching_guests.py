@@ -1,5 +1,6 @@
 """Hangs and slow GPUs are found in a job with guests, and nobody who only waits is blamed."""
 
+import dataclasses
 from dataclasses import replace
 
 import msgspec
@@ -10,6 +11,8 @@ from clusters import start
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.stalls import Stalls
+from everstep.elastic.planning.job_shape import MegatronRules
+from everstep.elastic.planning.megatron.planner import MegatronPlanner
 from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -122,7 +125,9 @@ def slow_slots(seconds):
     cluster = start(job_shape(tensor=4, replicas=2))
     guests = SnapshotPlan(servers={}, buddies={}, guests=(Guest((1,), 2),))
     plan = msgspec.structs.replace(cluster.without_places((1, 0, 0)).next_plan(), snapshots=guests)
-    found = SlowDevices(cluster.shape, 60.0)
+    found = SlowDevices(
+        MegatronPlanner(dataclasses.replace(cluster.shape, megatron=MegatronRules())), 60.0
+    )
     for step in range(plan.resume_step, plan.resume_step + 30):
         for at, member in plan.placement:
             own = seconds(at.replica, at.slot)

@@ -11,7 +11,6 @@ from stage import Stage, running
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller import generations
 from everstep.elastic.controller.events import (
     AgentGone,
     Event,
@@ -141,7 +140,7 @@ def test_a_failure_that_an_agent_writes_again_is_not_a_second_one() -> None:
 
 def test_a_long_job_leaves_no_more_keys_than_a_short_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """And a new leader in the end knows the same plans."""
-    monkeypatch.setattr(generations, "KEPT_PLANS", 2)
+    monkeypatch.setattr("everstep.elastic.controller.job.KEPT_PLANS", 2)
     stage = Stage(job_shape(steps=100), limits(max_recoveries=100))
     stage.start()
     newest = -1

@@ -59,7 +59,10 @@ def functions_that_assign_a_phase(path: Path) -> list[str]:
 
 def test_one_line_assigns_the_phase_after_the_first_one() -> None:
     package = Path(inspect.getfile(Controller)).parent
-    found = {path.name: functions_that_assign_a_phase(path) for path in package.glob("*.py")}
+    found = {
+        str(path.relative_to(package)): functions_that_assign_a_phase(path)
+        for path in package.rglob("*.py")
+    }
     assert {name: functions for name, functions in found.items() if functions} == {
         "phases.py": ["__init__", "move"]
     }

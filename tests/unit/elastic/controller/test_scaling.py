@@ -8,6 +8,8 @@ from journals import entry_of
 from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.planning.job_shape import PlacementRules, ReplicaRange
+from everstep.elastic.planning.megatron.planner import MegatronPlanner
+from everstep.elastic.planning.own_loop.planner import OwnLoopPlanner
 from everstep.elastic.planning.sizes import size_problem
 from everstep.elastic.protocol.messages import ScaleRequested
 from everstep.elastic.protocol.plan import Action
@@ -130,7 +132,8 @@ TIGHT = PlacementRules(device_memory_bytes=150, element_bytes=9, guest_bytes=1, 
     ],
 )
 def test_a_size_that_does_not_fit_is_refused_with_the_remedy(shape, limits, replicas, words):
-    assert words in size_problem(replace(shape, scaling=limits), replicas)
+    planner = MegatronPlanner if shape.megatron else OwnLoopPlanner
+    assert words in size_problem(planner(replace(shape, scaling=limits)), replicas)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from clusters import Cluster, start
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
 from everstep.elastic.planning.own_loop import plan_choice
-from everstep.elastic.planning.own_loop.planner import newcomers
+from everstep.elastic.planning.own_loop.planner import OwnLoopPlanner
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
@@ -80,7 +80,7 @@ def test_who_holds_a_place_keeps_it_when_its_home_is_back() -> None:
     cluster = start(job_shape(), per_node=2, spares=1)
     swapped = cluster.without_places((0, 0, 1)).advance()
     back = swapped.back(DeviceId(0, 1))
-    assert newcomers(back.shape, back.situation(), back.plan) == ()
+    assert OwnLoopPlanner(back.shape).newcomers(back.situation(), back.plan) == ()
     again = plan_of(back)
     assert again.action is Action.CONTINUE and again.placement == swapped.plan.placement
     # It is a spare now, also for another replica.
@@ -92,7 +92,9 @@ def test_a_home_is_preferred_to_a_spare() -> None:
     reduced = cluster.without([DeviceId(0, 1), DeviceId(1, 1), DeviceId(1, 2)]).advance()
     assert reduced.plan.action is Action.REDUCE_TP
     both = reduced.back(DeviceId(1, 1), DeviceId(0, 1))
-    assert [str(m) for m in newcomers(both.shape, both.situation(), both.plan)] == ["node0/1#2"]
+    assert [str(m) for m in OwnLoopPlanner(both.shape).newcomers(both.situation(), both.plan)] == [
+        "node0/1#2"
+    ]
     plan = plan_of(both)
     assert plan.action is Action.GROW_TP and "replica 0 slot 1 returned" in plan.reason
 
@@ -105,7 +107,7 @@ def test_a_replica_that_was_dropped_comes_back_with_as_many_devices_as_there_are
     grown = plan_of(back)
     assert grown.action is Action.GROW_TP and grown.degrees() == ((4,), (2,))
     assert grown.layout.replica(1).active == (1, 3)
-    assert newcomers(back.shape, back.situation(), back.plan) == grown.newcomers
+    assert OwnLoopPlanner(back.shape).newcomers(back.situation(), back.plan) == grown.newcomers
 
 
 # Between replicas.

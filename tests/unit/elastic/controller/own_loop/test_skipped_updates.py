@@ -9,8 +9,8 @@ from journals import journaled
 from stage import Stage, running
 
 from everstep.elastic.controller.events import Finish
+from everstep.elastic.controller.own_loop.skipped_updates import SkippedUpdates
 from everstep.elastic.controller.phases import Phase
-from everstep.elastic.controller.skipped_updates import SkippedUpdates
 from everstep.elastic.protocol.journal.training import NonFiniteEntry
 from everstep.elastic.protocol.messages import NodeProgress
 

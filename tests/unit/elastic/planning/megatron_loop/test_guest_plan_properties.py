@@ -10,8 +10,8 @@ from megatron_stage import shape_of
 
 from everstep.elastic.planning.job_shape import GuestRules
 from everstep.elastic.planning.megatron.guest_costs import GuestSize, pace
+from everstep.elastic.planning.megatron.planner import MegatronPlanner
 from everstep.elastic.planning.megatron.step import plan_step
-from everstep.elastic.planning.own_loop.planner import newcomers
 from everstep.elastic.protocol.plan import Action, NoPlan
 from everstep.elastic.protocol.plan_delta import changed, difference
 
@@ -95,7 +95,7 @@ def test_every_plan_is_sound_and_stays_as_it_is(shape, groups_per_node, spares, 
         if plan.guests and not shape.megatron.keeps_every_guest:
             (dropping,) = (e for e in plan.alternatives if e.action is Action.DROP_REPLICA)
             assert dropping.throughput < plan.throughput <= 1
-        assert newcomers(shape, cluster.situation(*lost), plan) == ()
+        assert MegatronPlanner(shape).newcomers(cluster.situation(*lost), plan) == ()
     assert len(cluster.plan().full_tp_replicas) == shape.replicas
 
 

@@ -12,14 +12,13 @@ from hypothesis import strategies as st
 from journals import fields_of
 from msgspec import structs
 
-from everstep.elastic.controller.journal_entries import plan_entries
+from everstep.elastic.controller.journal_entries import plan_entries, plan_entry
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, preferred_devices
 from everstep.elastic.planning.own_loop import planner
 from everstep.elastic.planning.own_loop.batch_split import split_batch
 from everstep.elastic.planning.own_loop.forecast import stage_moves
-from everstep.elastic.planning.own_loop.plan_choice import Choice
 from everstep.elastic.planning.own_loop.planner import plan_generation
-from everstep.elastic.planning.placement import AvailableWorkers, Placement
+from everstep.elastic.planning.placement import AvailableWorkers, Choice, Placement
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.messages import Quiesced
@@ -133,7 +132,9 @@ def test_a_group_that_a_member_calls_broken_is_not_kept_and_the_journal_says_whe
     }
     plan = plan_generation(SHAPE, situation(there, answers, first))
     assert isinstance(plan, Plan) and plan.kept_replicas == ()
-    entries = plan_entries(plan, first, SHAPE.sizes, Answers(answers.values()), 0)
+    entries = plan_entries(
+        plan_entry(plan, first, SHAPE.sizes, 0), plan, first, Answers(answers.values())
+    )
     fields = [fields_of(entry) for entry in entries if entry.event == "groups_not_kept"]
     assert fields == [{"generation": 2, "workers": [f"{there[broken]} {where}"]}]
 

@@ -8,8 +8,8 @@ from megatron_stage import MegatronStage, shape_of
 from msgspec import structs
 
 from everstep.elastic.controller.megatron.guest_calibration import COLD_STEPS
-from everstep.elastic.controller.own_loop.tuning import MEASURED_SECONDS, MEASURED_STEPS
 from everstep.elastic.planning.job_shape import GuestRules
+from everstep.elastic.planning.pace import MEASURED_SECONDS, MEASURED_STEPS
 from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId

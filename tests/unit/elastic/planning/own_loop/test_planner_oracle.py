@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
 from everstep.elastic.planning.memory import memory_fit
 from everstep.elastic.planning.own_loop.batch_split import split_batch
-from everstep.elastic.planning.own_loop.planner import newcomers, plan_generation
+from everstep.elastic.planning.own_loop.planner import OwnLoopPlanner, plan_generation
 from everstep.elastic.planning.pace import Pipeline, paces
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.plan import Plan
@@ -267,9 +267,9 @@ def test_growing_comes_to_an_end(case: Case) -> None:
     after = case.after.advance()
     if not after.shape.rules.tensor_across_nodes:
         for _ in range(after.shape.replicas):
-            if newcomers(after.shape, after.situation(), after.plan):
+            if OwnLoopPlanner(after.shape).newcomers(after.situation(), after.plan):
                 after = after.advance()
-    assert newcomers(after.shape, after.situation(), after.plan) == ()
+    assert OwnLoopPlanner(after.shape).newcomers(after.situation(), after.plan) == ()
 
 
 @settings(max_examples=80, deadline=None)

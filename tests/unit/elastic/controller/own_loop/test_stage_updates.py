@@ -11,7 +11,7 @@ from stage import Stage
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Send
-from everstep.elastic.controller.own_loop.stage_updates import Staging
+from everstep.elastic.controller.updates import Staging
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import NodeProgress, Quiesce
 from everstep.elastic.protocol.session import Session, StepPoint

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from everstep.elastic.planning.job_shape import PlacementRules
 from everstep.elastic.planning.memory import memory_fit
-from everstep.elastic.planning.own_loop.planner import gain_of_consolidation, newcomers
+from everstep.elastic.planning.own_loop.planner import OwnLoopPlanner, gain_of_consolidation
 from everstep.elastic.protocol.plan import Action, Plan
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts
@@ -55,7 +55,7 @@ def test_a_device_returns_to_where_its_node_is_now():
     recovered = damaged((0, 0, 1), (1, 1, 1)).advance()
     consolidated = recovered.with_settings(consolidates=True).advance()
     one = consolidated.back(DeviceId(0, 1))
-    assert newcomers(one.shape, one.situation(), one.plan) == ()
+    assert OwnLoopPlanner(one.shape).newcomers(one.situation(), one.plan) == ()
     # A place on its own node is vacant, and so is its home on another one.
     hurt = one.without_places((0, 0, 1)).advance()
     assert groups_by_node(hurt.plan) == groups_by_node(consolidated.plan)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from journals import fields_of
 from typer.testing import CliRunner
 
-from everstep.elastic.controller.journal_entries import plan_entry
+from everstep.elastic.controller.own_loop.journal_entries import plan_entry
 from everstep.elastic.planning.job_shape import (
     ElementBytes,
     JobShape,

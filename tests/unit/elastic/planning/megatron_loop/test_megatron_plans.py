@@ -9,6 +9,7 @@ from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
 from everstep.elastic.planning.megatron.planner import (
+    MegatronPlanner,
     buddy_ring,
     fallback_for,
     states_in_memory,
@@ -88,7 +89,9 @@ def test_a_context_parallel_group_counts_its_samples_once():
 def test_a_slow_device_is_left_out_only_if_fewer_replicas_are_faster(slowness, gain):
     cluster, slow = Cluster(shape_of()), DeviceId(1, 0)
     situation = cluster.situation()
-    found = best_to_exclude(cluster.shape, situation, cluster.plans[1], {slow: slowness}, [slow])
+    found = best_to_exclude(
+        MegatronPlanner(cluster.shape), situation, cluster.plans[1], {slow: slowness}, [slow]
+    )
     assert found[1] == pytest.approx(gain)
 
 

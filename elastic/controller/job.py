@@ -1,0 +1,861 @@
+"""The controller's state of a job, and how the job moves from one recovery generation to the next.
+
+This module is pure. A generation is the period during which one plan applies. The controller
+announces a new generation, the workers stop (quiesce), the controller makes a plan, and the workers
+switch to that plan. Each method returns actions for the leader (effects) and advances the job's
+phase. The table in `elastic.controller.controller` has the handler of each event.
+
+`megatron.job` and `own_loop.job` add what depends on the training loop, and `loops` chooses.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from operator import itemgetter
+
+from everstep.elastic.checkpoint.manifest import INITIAL
+from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.config.numerics import RerunConfig
+from everstep.elastic.controller.adoption import Adoption
+from everstep.elastic.controller.anomalies import Anomalies
+from everstep.elastic.controller.attempts import Attempts
+from everstep.elastic.controller.commits import Commits
+from everstep.elastic.controller.device_quarantine import DeviceQuarantine
+from everstep.elastic.controller.ending import Ending
+from everstep.elastic.controller.events import Effect, ForgetPlan, Send, SnapshotsFound
+from everstep.elastic.controller.failures import Failures
+from everstep.elastic.controller.journal_entries import (
+    failure_entry,
+    hang_entry,
+    plan_entries,
+    quiesce_entry,
+)
+from everstep.elastic.controller.membership import Membership
+from everstep.elastic.controller.pending_reruns import PendingReruns
+from everstep.elastic.controller.phases import Phase, Phases, Transition
+from everstep.elastic.controller.quiescence import Quiescence
+from everstep.elastic.controller.read_retries import ReadRetries
+from everstep.elastic.controller.recoveries import Recoveries
+from everstep.elastic.controller.same_error import SameError
+from everstep.elastic.controller.saves import Saves
+from everstep.elastic.controller.scaling import Scaling, planned_size
+from everstep.elastic.controller.slow_devices import SlowDevices
+from everstep.elastic.controller.slow_user_code import SlowUserCode
+from everstep.elastic.controller.stalls import Stalls
+from everstep.elastic.controller.tiers import Tiers
+from everstep.elastic.controller.updates import Updates
+from everstep.elastic.planning.job_shape import JobShape, preferred_devices
+from everstep.elastic.planning.planner import Planner
+from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.sizes import range_of, size_problem
+from everstep.elastic.protocol.journal.checkpoints import CheckpointUnreadableEntry
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import StalledEntry
+from everstep.elastic.protocol.journal.job import LateStartEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import PhaseDoneEntry, PlanEntry, RunningEntry
+from everstep.elastic.protocol.messages import (
+    Anomaly,
+    CheckpointRefused,
+    ConnectionLost,
+    DeviceNotice,
+    Failed,
+    PhaseDone,
+    Quiesce,
+    RecoveryPhase,
+    SaveFailed,
+    SaveReport,
+    SaveRequested,
+    ScaleRequested,
+    ScriptReport,
+    ShardWritten,
+    SnapshotDamaged,
+    SnapshotWritten,
+    StepDone,
+    WholePlan,
+    WorkerStatus,
+)
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, publication
+from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.updates import Update
+from everstep.health.classify import NodeGone, classify
+from everstep.health.events import DeviceId, Severity
+from everstep.health.formatting import duration
+
+Check = Callable[[float], list[Effect]]
+"""A function of the time that acts if something is due."""
+
+LoopReport = ScriptReport | SnapshotDamaged | SnapshotWritten | SnapshotsFound
+"""A report that the controller passes to the job without interpreting it."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class JobInputs:
+    """A job's settings, and the progress that the store has recorded."""
+
+    shape: JobShape
+    devices: tuple[DeviceId, ...]
+    limits: HealthConfig
+    checkpoints: CheckpointConfig
+    reruns: RerunConfig
+    generation: int
+    plans: Mapping[int, Plan]
+    committed: Mapping[Member, int]
+
+
+class Job(ABC):
+    """The controller's state of a job, whichever loop it trains with.
+
+    `plans` has the most recent plans, by generation number. A loop commits each step up to
+    `commit_lag` steps late.
+
+    A loop's constructor sets `updates` and calls `_track_saves`. The loop implements the abstract
+    methods and the hooks that it needs. It may add to other methods, but never replaces one.
+    """
+
+    updates: Updates
+
+    def __init__(self, inputs: JobInputs, now: float, *, commit_lag: int) -> None:
+        shape, devices, limits = inputs.shape, inputs.devices, inputs.limits
+        self.shape, self.limits, self.checkpoint_settings = shape, limits, inputs.checkpoints
+        self.generation = max(1, inputs.generation)
+        self.plans: dict[int, Plan] = dict(inputs.plans)
+        plan = self.plan
+
+        # The workers.
+        self.members = Membership(devices, preferred_devices(shape, devices))
+        self.placed, self._participants = _members(plan)
+        """The workers that the latest plan places, and the same workers with the plan's donors."""
+        self.quarantine = DeviceQuarantine(limits)
+        self.slow = SlowDevices(self.planner, limits.straggler_seconds)
+        scalable = dataclasses.replace(shape, scaling=range_of(self.planner, len(devices)))
+        self.shape = dataclasses.replace(scalable, replicas=planned_size(scalable, self.plans))
+        self.scaling = Scaling(self.shape, devices, self.plans, self.members, self.quarantine)
+
+        # The way from one plan to the next.
+        self.phases = Phases()
+        self.start_seconds = shape.start_seconds or limits.spawn_timeout_seconds
+        self.quiescence = Quiescence((), now, self.start_seconds)
+        self.adoption = Adoption(())
+        self._announced: Quiesce | None = None
+        """The newest announcement, until its plan is made."""
+        self._short_since: float | None = None
+        """The time at which the next plan began to wait for missing workers or nodes."""
+        self._update_generation = 0
+        """The generation that was announced to try an update."""
+        self.ran = 0
+        """The newest generation that ran."""
+        self.running_since = self.planned_at = now
+        self.ending: Ending | None = None
+
+        # Training, and what goes wrong in it.
+        known = {m: step for m, step in inputs.committed.items() if m in self.placed}
+        self.commits = Commits(self.placed, known, plan.resume_step - 1 if plan else -1)
+        self.history_since = newest_return(self.plans)
+        """The latest generation that rolled back. Steps of earlier generations do not count."""
+        self.failures = Failures()
+        same_error = SameError(shape.workers, self.scaling.nodes_at_start)
+        self.attempts = Attempts(self.plans, same_error, commit_lag)
+        self.recoveries = Recoveries(limits, min(self.plans, default=self.generation))
+        self.stalls = Stalls()
+        self.slow_user_code = SlowUserCode(limits)
+        self.anomalies = Anomalies(inputs.reruns)
+        self.pending_reruns = PendingReruns(shape, plan)
+        self._reads = ReadRetries(inputs.checkpoints.timeout_seconds)
+
+    def _track_saves(self, saves: Saves, inputs: JobInputs, now: float) -> None:
+        """Set up the checkpoint tiers, with `saves` for the shared location."""
+        self.saves = saves
+        self.tiers = Tiers(saves, inputs.checkpoints, inputs.shape.workers, self.members, now)
+        self.tiers.follow(self.plans, self.placed)
+
+    # What each loop implements: making a plan.
+
+    @property
+    @abstractmethod
+    def planner(self) -> Planner:
+        """The planner for the job's present shape."""
+
+    @abstractmethod
+    def _awaits_nodes(self, now: float) -> bool:
+        """Return whether the next plan should wait although all workers have stopped."""
+
+    @abstractmethod
+    def plan_now(self, now: float) -> list[Effect]:
+        """Make the next plan and `_publish` it. If that is impossible, wait or halt."""
+
+    @abstractmethod
+    def _reported(self, plan: Plan) -> int:
+        """Return the last step committed before the new `plan`, in order to count lost steps."""
+
+    @abstractmethod
+    def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
+        """Return the journal entry for `plan`."""
+
+    @abstractmethod
+    def _restored_entry(self, plan: Plan) -> JournalEntry:
+        """Return the journal entry that says which state `plan` has rolled back to."""
+
+    # What each loop implements: training.
+
+    @abstractmethod
+    def unfinished(self) -> Iterable[Member]:
+        """Return the workers that still have work to do, and so could be in a deadlock."""
+
+    @abstractmethod
+    def record_step(self, done: StepDone, is_timed: bool) -> None:
+        """Learn from a rank's committed step. Its times are reliable only if `is_timed`."""
+
+    @abstractmethod
+    def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
+        """Handle a NaN, a loss spike, corrupted state or an error in user code."""
+
+    @abstractmethod
+    def running_checks(self) -> Sequence[Check]:
+        """Return what to check on each tick of a running job, until a check interrupts it."""
+
+    @abstractmethod
+    def _update_problem(self, update: Update, now: float) -> str:
+        """Return why the job cannot try this `everstep update` now, or "" if it can."""
+
+    @abstractmethod
+    def _with_update(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
+        """Add the applied update and `_next_trial` to `plan`. `cause` ended the last plan."""
+
+    # What each loop implements: ending.
+
+    @abstractmethod
+    def save_before_drain(self, now: float) -> list[Effect]:
+        """Protect the training state, because nodes that the job cannot spare are leaving."""
+
+    @abstractmethod
+    def complete_if_done(self, now: float) -> list[Effect]:
+        """Act on the workers' reports so far, and end the job if training is over."""
+
+    @abstractmethod
+    def end_if_saved(self, now: float) -> list[Effect]:
+        """Advance a shutdown, and complete it once the state is saved or cannot be saved."""
+
+    @abstractmethod
+    def halt(self, reason: str, now: float) -> list[Effect]:
+        """End a job that cannot continue."""
+
+    # What each loop implements: a change of leader. `takeover` calls these in this order.
+
+    @abstractmethod
+    def recall_updates(self, journaled: Journaled) -> list[Effect]:
+        """Restore the state of `everstep update`."""
+
+    @abstractmethod
+    def resume_ending(self, request: SaveRequested | None) -> None:
+        """Continue ending the job, if the previous leader had begun to."""
+
+    @abstractmethod
+    def recall(
+        self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
+    ) -> list[Effect]:
+        """Restore the rest of the loop's own state."""
+
+    # Hooks, which do nothing unless a loop needs them.
+
+    def record_report(self, note: LoopReport, now: float) -> list[Effect]:
+        """Record a report about the user's script or a snapshot."""
+        return []
+
+    def after_reports(self) -> list[Effect]:
+        """Return the effects that must precede those of the reports that a node has just sent."""
+        return []
+
+    def after_tick(self, now: float) -> list[Effect]:
+        """Do what is due in every phase."""
+        return []
+
+    def halt_if_diverged(self, now: float) -> list[Effect]:
+        """End a running job whose model no longer learns."""
+        return []
+
+    # The present plan and its workers.
+
+    @property
+    def plan(self) -> Plan | None:
+        """The newest plan."""
+        return self.plans[max(self.plans)] if self.plans else None
+
+    @property
+    def is_announced(self) -> bool:
+        """Whether the controller has told the workers to stop, and has yet to send the new plan."""
+        return self._announced is not None
+
+    @property
+    def stops_at_once(self) -> bool:
+        """Whether the workers were told to stop without finishing their step."""
+        return self._announced is not None and self._announced.urgent
+
+    def involved(self) -> frozenset[Member]:
+        """Return the workers that the latest plan needs.
+
+        Until training resumes, they include the workers that only hand over their shards (donors).
+        """
+        plan = self.plan
+        return self.placed if plan and plan.generation == self.ran else self._participants
+
+    def nodes_in_use(self) -> frozenset[int]:
+        """Return the nodes that the latest plan needs, which may not leave the job."""
+        return frozenset(member.device.node for member in self.involved())
+
+    def placed_nodes(self, devices: Collection[DeviceId]) -> list[int]:
+        """Return the nodes on which the job currently trains with any of the GPUs in `devices`."""
+        return sorted({m.device.node for m in self.placed if m.device in devices})
+
+    def step_in_flight(self) -> int:
+        """Return the step after the last one that is known to be committed."""
+        return self.commits.newest + 1
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether a step has been committed under the newest plan."""
+        return self.plan is not None and self.step_in_flight() > self.plan.resume_step
+
+    # The start.
+
+    def _can_start(self) -> bool:
+        """Return whether the job has everything that it needs to start training.
+
+        The job waits for the list of checkpoints, because it may resume from one. If some GPUs are
+        suspected of computing wrong results, it also waits for the spares. If a GPU will never get
+        a worker, a ready spare takes its place.
+        """
+        if self.members.may_grow:
+            has_workers = self.members.complete and not self.pending_reruns.devices
+        else:
+            has_workers = self._staying() >= len(self.members.preferred)
+        return has_workers and self.saves.is_listed
+
+    def start_without_late_workers(self, now: float) -> list[Effect]:
+        """Start or halt a job whose preferred (non-spare) GPUs were not all ready in time.
+
+        The job starts if spares replace all missing GPUs, or if it may start with fewer workers. A
+        job with a checkpoint resumes with the workers that it has.
+        """
+        if not self.saves.is_listed:
+            return self.halt(
+                f"{self.saves.location_fails}; the job cannot start, because it may have to "
+                "resume from a checkpoint there",
+                now,
+            )
+        missing = ", ".join(map(str, self.members.missing()))
+        waited = duration(self.start_seconds)
+        late = f"workers on {missing} were not ready {waited} after the start"
+        staying = self._staying()
+        there = f"{staying} of the {len(self.members.preferred)} required workers"
+        if staying >= len(self.members.preferred):
+            remedy = "spares replace them"
+        elif staying and self.tiers.newest() not in (None, INITIAL):
+            remedy = f"the job resumes with {there}"
+        elif staying and self.shape.start_seconds is not None:
+            remedy = f"the job starts with {there}"
+        else:
+            remedy = "see their logs, or raise cluster.start_timeout_seconds"
+            if self.shape.start_seconds is None:
+                remedy = (
+                    "see their logs, raise health.spawn_timeout_seconds, or set "
+                    "cluster.start_timeout_seconds to start with fewer"
+                )
+            return self.halt(f"{late}, and only {there} were ready; {remedy}", now)
+        return [LateStartEntry(reason=f"{late}; {remedy}"), *self.plan_now(now)]
+
+    def await_first_agent(self, now: float) -> None:
+        """Extend the job's startup timeout for as long as no node's agent has registered."""
+        if not self.plans and not self.members.has_agent:
+            self.quiescence.extend(now, self.start_seconds)
+
+    def _staying(self) -> int:
+        """Return the number of ready workers whose nodes are not draining."""
+        return len(self.members.workers().keys() - self.members.leaving())
+
+    def begin_after(self, generation: int) -> None:
+        """Continue the plan numbering of an earlier run, whose last plan was `generation`."""
+        self.generation = self.recoveries.first_generation = max(self.generation, generation + 1)
+
+    # Failures.
+
+    def record_losses(self, lost: Collection[Member], evidence: str, now: float) -> list[Effect]:
+        """Record the failure of workers that were lost together with their node's agent.
+
+        The agent normally reports a worker's failure, so nobody reports these.
+        """
+        effects: list[Effect] = []
+        for member in sorted(lost):
+            self.members.remove(member)
+            self.quiescence.record_lost(member)
+            gone = NodeGone(member.device, member.incarnation, evidence)
+            failure = classify(gone, device_healthy=False, now=now)
+            fault = self.failures.agent_fault(member)
+            cause = (fault.fault, fault.at, None, fault.step) if fault else (None, None, None, None)
+            effects.append(self.record_failure(Failed(failure, *cause)))
+            effects += self.quarantine.record_failure(failure, now)
+            if self.members.is_ready(member.device):
+                # The node's next agent already has a new worker on this GPU.
+                self.quarantine.record_return(member.device, now)
+        return effects
+
+    def record_failure(self, failed: Failed | DeviceNotice) -> JournalEntry:
+        """Record a new failure of a worker or a GPU, and return its journal entry."""
+        placed = failed.member in self.involved() or not self.plans
+        if isinstance(failed, DeviceNotice):
+            placed = False
+        elif placed:
+            self.attempts.record_failure(failed, self.step_in_flight())
+        if placed:
+            self.failures.record_interruption(failed.failure)
+        return failure_entry(
+            failed,
+            phase=self.phases.at_event,
+            step_in_flight=self.step_in_flight(),
+            placed=placed,
+            generation=max(self.plans, default=0),
+        )
+
+    def _close_attempt(self, step: int) -> list[Effect]:
+        """Judge the latest plan, unless the job is about to run another size or command anyway."""
+        plan = self.plan
+        if (
+            plan is None
+            or self.scaling.is_resized(self.shape)
+            or self.updates.is_on_trial(plan.generation)
+        ):
+            return []
+        return self.attempts.close(plan, step, self.shape.workers)
+
+    def quarantine_culprits(self, now: float) -> list[Effect]:
+        """Quarantine the GPUs whose repeated error ended when other GPUs ran the step."""
+        if not self.attempts.is_overcome(self.commits.newest):
+            return []
+        result: list[Effect] = []
+        for device in self.attempts.culprits(self.placed):
+            result += self.quarantine.blame(device, Severity.FATAL, now)
+            if self.members.is_ready(device):
+                self.quarantine.record_return(device, now)
+        self.attempts.acquit()
+        self.members.changes += 1
+        return result
+
+    def record_lost_connection(self, lost: ConnectionLost, now: float) -> None:
+        """Record a worker's report that it lost a connection under the latest plan."""
+        is_building = self.phases.at_event is Phase.REBUILDING
+        self.suspect(lost.member, now, lost.detail if is_building else "")
+
+    def suspect(self, member: Member, now: float, building: str = "") -> None:
+        """Record that the worker `member` lost its connection to another worker.
+
+        If that happened while it was creating process groups, `building` is the error message.
+        """
+        cause = f"{member} lost a connection that no failure explains"
+        if slow := self.slow_user_code.reason:
+            cause = f"{member} timed out in a collective, because {slow}"
+        elif building:
+            cause += (
+                f" while creating process groups ({building[-200:]}; each agent's --host must be "
+                "an address at which all other nodes reach it, on any port)"
+            )
+        self.adoption.suspect(cause, now + self.limits.corroboration_seconds)
+
+    def watch_stalls(self) -> None:
+        """Start to watch for deadlocks, once all workers have the latest plan's process groups."""
+        self.stalls.watch(max(self.plans))
+
+    def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
+        """Start a recovery if the `awaited` workers are deadlocked, all waiting for each other."""
+        known = self.stalls.hang
+        # After a failure, the workers wait for a culprit that is already known.
+        names = not self.stops_at_once
+        cause = self.stalls.cause(awaited, now, self.limits.corroboration_seconds, names)
+        if cause is None:
+            hang = self.stalls.hang
+            return [hang_entry(hang, self.step_in_flight())] if hang and not known else []
+        self.stalls.watch(0)
+        entry = StalledEntry(generation=max(self.plans), reason=cause)
+        return [entry, *self.announce(cause, True, now, ask_agents=True, abort_all=True)]
+
+    # From one plan to the next.
+
+    def announce(
+        self,
+        cause: str,
+        urgent: bool,
+        now: float,
+        *,
+        ask_agents: bool = False,
+        abort_all: bool = False,
+    ) -> list[Effect]:
+        """Start a recovery or another reconfiguration by telling the job's live workers to stop.
+
+        This increments the plan number (generation). If no worker has to stop, the new plan is made
+        at once. With `ask_agents`, every node's agent must confirm that it is alive, which reveals
+        a node that was lost unnoticed. With `abort_all`, the workers abort all process groups,
+        because it is unknown which one is broken.
+        """
+        self.generation += 1
+        if (exhausted := self._exhausted(cause, urgent)) is not None:
+            return self.halt(exhausted, now)
+        reverted = self._revert_failing_size(cause) if urgent else []
+        self.resize(now)
+        if self._announced is not None:
+            # Not every agent may have received the announcement that this one replaces.
+            ask_agents |= self._announced.ask_agents
+            abort_all |= self._announced.abort_all
+        reason = f"{cause}: {'stop at once' if urgent else 'stop after the current step'}"
+        lost = tuple(sorted(self.involved() - self.members.alive()))
+        quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, abort_all, cause)
+        entry = self.quiesce(quiesce, now)
+        self.phases.move(Transition.ANNOUNCE)
+        return [*reverted, Send(quiesce), entry, *self.plan_if_quiesced(now)]
+
+    def _exhausted(self, cause: str, urgent: bool) -> str | None:
+        """Count a new recovery, and return the reason to halt if it exceeds a limit."""
+        # An announcement that replaces an unplanned one belongs to the same recovery.
+        if not self.is_announced and not self.recoveries.are_too_many(self.generation):
+            self.recoveries.count(urgent, self.commits.newest)
+            if urgent:
+                for saves in self.tiers.values():
+                    saves.record_failure()
+        return self.recoveries.exceeded(cause, self.generation)
+
+    def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
+        """Begin waiting for the job's live workers to stop training and report their progress."""
+        self._announced = quiesce
+        alive, involved = self.members.alive(), self.involved()
+        limits = self.limits
+        # Unless it is urgent, workers finish the step in flight.
+        timeout = limits.quiesce_timeout_seconds if quiesce.urgent else limits.pause_timeout_seconds
+        self.quiescence = Quiescence(involved & alive, now, timeout, involved - alive)
+        self.members.set_active(involved)
+        if quiesce.ask_agents:
+            nodes = {member.device.node for member in self.quiescence.awaited}
+            self.quiescence.expect_agents(nodes, now + limits.agent_timeout_seconds)
+        return quiesce_entry(quiesce, len(self.quiescence.awaited))
+
+    def plan_if_quiesced(self, now: float) -> list[Effect]:
+        """Make the next plan if all workers have stopped and reported."""
+        if not self.plans:
+            is_due = self._can_start()
+        else:
+            is_due = not self.quiescence.awaited and not self._awaits_nodes(now)
+        return self.plan_now(now) if is_due and not self._awaits_storage(now) else []
+
+    def retry_plan(self, now: float) -> list[Effect] | None:
+        """Try again to make a plan that had to wait. Returns None if no plan is due yet."""
+        return self.plan_if_quiesced(now) if self.plans and not self.quiescence.awaited else None
+
+    def _may_get_workers(self, now: float, unannounced_seconds: float) -> bool:
+        """Return whether a job with too few workers should wait for more and resume from disk.
+
+        Right after a worker fails, its node may not yet have reported whether it is starting a
+        replacement. The job waits up to `unannounced_seconds` for that report.
+        """
+        if not self.saves.is_on or self.members.complete:
+            return False
+        if self._short_since is None:
+            self._short_since = now
+        waits = unannounced_seconds
+        if self.members.may_grow:
+            waits = self.shape.return_seconds or self.limits.spawn_timeout_seconds
+        return now < self._short_since + waits
+
+    def _awaits_storage(self, now: float) -> bool:
+        """Return whether the next plan is delayed, because the last one could not read storage."""
+        return self.ending is None and not self._reads.is_due(now)
+
+    def _publish(self, plan: Plan, now: float) -> list[Effect]:
+        """Make `plan` the latest plan, and send it to the workers."""
+        answers = self.quiescence.answers
+        self._short_since, self.planned_at = None, now
+        # The announcement of a leader with an older version has only a reason.
+        cause = (self._announced.cause or self._announced.reason) if self._announced else ""
+        plan, updated = self._with_update(plan, self.failures.with_first_failure(cause))
+        plan = self.pending_reruns.hand_to(plan, self.members.workers())
+        plan = self.scaling.hand_to(plan, self.shape)
+        published, before = publication(self.plans, plan), self.plan
+        lost_steps = max(0, self._reported(plan) + 1 - plan.resume_step)
+        self.plans[self.generation] = plan
+        took_part = self._participants
+        self.placed, self._participants = _members(plan)
+        self._announced = None
+        self.await_adoption(self.involved())
+        self.attempts.begin()
+        # The answers' steps are not needed again, so `commits` reuses their mapping.
+        held = answers.committed if plan.source_layout else {}
+        for member in (took_part - self.placed).union(plan.newcomers):
+            held.pop(member, None)
+        self.commits = Commits(self.placed, held, plan.resume_step - 1)
+        if plan.rolls_back:
+            self.history_since = plan.generation
+            self.tiers.discard_steps(plan.generation, plan.resume_step)
+            self._rewind_ending(plan.resume_step - 1)
+        self.tiers.follow(self.plans, self.placed)
+        entries = plan_entries(self.plan_entry(plan, before, lost_steps), plan, before, answers)
+        self.phases.move(Transition.PLAN)
+        return [Send(published), *entries, *updated]
+
+    def situation(self, now: float) -> Situation:
+        """Return the planner's input: the workers, their reports, and the GPUs to avoid."""
+        degraded = self.members.degraded() | self.scaling.vacated
+        asked = self.members.asked_to_leave().union(self.slow.left_out)
+        leaving = self.members.leaving() | self.pending_reruns.devices
+        return Situation(
+            generation=self.generation,
+            workers=self.members.workers(),
+            answers=self.quiescence.answers,
+            history=self.plans,
+            rendezvous=self.members.rendezvous,
+            preferred=self.members.preferred,
+            quarantined=self._quarantined(now),
+            leaving=leaving | asked | degraded,
+            degraded=degraded - asked - leaving,
+            asked=asked - leaving,
+            left_out=self.pending_reruns.left_out,
+            silent=self.quiescence.lost,
+            idle=self.members.idle,
+            is_resized=self.scaling.is_resized(self.shape),
+        )
+
+    def _quarantined(self, now: float) -> frozenset[DeviceId]:
+        """Return the GPUs that the next plan must avoid because they failed too often.
+
+        A GPU whose worker is still running in the job is never included, and the job's first plan
+        avoids no GPU.
+        """
+        held = self.quarantine.held(now)
+        if not held or not self.plans:
+            return frozenset()
+        alive = self.members.alive()
+        return held - {member.device for member in self.involved() if member in alive}
+
+    def await_adoption(self, involved: Iterable[Member]) -> None:
+        """Begin waiting for the `involved` workers to switch to the latest plan."""
+        self.adoption = Adoption(involved)
+        # Not every worker has begun to create its process groups, so a wait is no deadlock yet.
+        self.stalls.watch(0)
+
+    def record_phase(self, done: PhaseDone) -> list[Effect]:
+        """Record that a worker finished a recovery phase (rebuild, reshard or resume)."""
+        plan = self.plan
+        # A guest may be ready before the full replicas have committed the state that they loaded.
+        if done.phase is RecoveryPhase.RESUME and plan and done.member not in plan.guest_members:
+            self.commits.record_commit(done.member, plan.resume_step - 1)
+        result: list[Effect] = []
+        for phase, done_at in self.adoption.record_phase(done):
+            self.phases.move(Transition(phase))
+            result.append(PhaseDoneEntry(generation=done.generation, phase=phase, done_at=done_at))
+            if phase is RecoveryPhase.REBUILD:
+                self.watch_stalls()
+            if phase is RecoveryPhase.RESUME:
+                assert plan is not None
+                result += self._resume(plan, done_at)
+        return result
+
+    def _resume(self, plan: Plan, at: float) -> list[Effect]:
+        """Record that all workers train under `plan`."""
+        self.ran, self.running_since = plan.generation, at
+        self.failures.forget_first()
+        self._reads.reset()
+        # Freeing so many answers takes time, so it is done now and not in a recovery.
+        self.quiescence = Quiescence((), 0.0, 0.0)
+        result: list[Effect] = [RunningEntry(generation=plan.generation)]
+        if plan.rolls_back:
+            result.append(self._restored_entry(plan))
+        for saves in self.tiers.values():
+            result += saves.run()
+        return result
+
+    def forget_plans(self) -> list[Effect]:
+        """Delete the oldest plans (assignments of GPUs to ranks) from the store if it has too many.
+
+        Call this only once all workers have switched to the latest plan.
+        """
+        plan = self.plan
+        if len(self.plans) < 2 * KEPT_PLANS or plan is None:
+            return []
+        # The run's files may lack steps until the first and the last rank report a later one
+        # (`elastic.run_files.steps`). Until then, a new leader needs the plans of those steps.
+        steps = self.commits.steps
+        ends = (plan.whole_placement[0].member, plan.whole_placement[-1].member)
+        if min(steps.get(member, -1) for member in ends) <= plan.resume_step:
+            return []
+        old, (oldest, *_) = list(self.plans)[:-KEPT_PLANS], list(self.plans)[-KEPT_PLANS:]
+        effects: list[Effect] = [Send(WholePlan(self.plans[oldest]))]
+        for generation in old:
+            del self.plans[generation]
+            effects.append(ForgetPlan(generation))
+        return effects
+
+    # Scaling and updates.
+
+    def record_scale_request(self, request: ScaleRequested) -> list[Effect]:
+        """Accept or refuse a request from `everstep scale`."""
+        return self.scaling.record_request(request, self._size_problem(request.replicas))
+
+    def _size_problem(self, replicas: int) -> str:
+        return size_problem(self.planner, replicas) if replicas else ""
+
+    @property
+    def may_resize(self) -> bool:
+        """Whether the job may change its number of replicas now.
+
+        It may not while it reruns a suspicious step, which must be repeated unchanged.
+        """
+        plan, step = self.plan, self.step_in_flight()
+        if plan is None or self.ending or self.pending_reruns.open or step >= self.shape.steps - 1:
+            return False
+        return plan.pending_rerun is None or step > plan.pending_rerun.step
+
+    def resize(self, now: float) -> None:
+        """Set the number of replicas for the next plan."""
+        size = self.scaling.target(self.planner, now) if self.may_resize else self.shape.replicas
+        if size != self.shape.replicas or self.scaling.is_resized(self.shape):
+            self.shape = dataclasses.replace(self.shape, replicas=size)
+            self.scaling.record_resize(self.shape, now)
+
+    def _revert_failing_size(self, cause: str) -> list[Effect]:
+        """Return to the previous size if the job keeps failing before a step at its new one."""
+        if self.has_trained or self.ending:
+            return []
+        if (size := self.scaling.record_failure(self.shape)) is None:
+            return []
+        reason = f"it could not train at a size of {self.shape.replicas}: {cause}"
+        self.shape = dataclasses.replace(self.shape, replicas=size)
+        return self.scaling.revert(self.failures.with_first_failure(reason), self.generation)
+
+    def advance_update(self, now: float) -> list[Effect]:
+        """Have a worker check a requested `everstep update`, and then pause the ranks to try it."""
+        updates = self.updates
+        if (request := updates.request) is None:
+            return []
+        if self.ending is not None:
+            return updates.refuse("the job is ending")
+        if updates.checked is None:
+            step, left_out = self.step_in_flight() + 1, self.pending_reruns.left_out
+            return updates.begin_check(self.members.alive(), self.placed, step, left_out)
+        if problem := self._update_problem(updates.checked, now):
+            return updates.refuse(problem)
+        self._update_generation = self.generation + 1
+        return self.announce(f"update {request.id} is ready for its trial", False, now)
+
+    @property
+    def _next_trial(self) -> Update | None:
+        """The checked update that the next plan should try, if the ranks were paused for it.
+
+        After a failure, the training state may have no backup until the next step is committed.
+        """
+        is_clean = self._update_generation == self.generation and self.ending is None
+        return self.updates.checked if is_clean else None
+
+    # Checkpoints.
+
+    def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+        """Roll back to an older checkpoint if one is damaged, or retry one that is unreadable.
+
+        The error does not count as a failure of the worker's GPU.
+        """
+        result: list[Effect] = self.tiers.exclude(refused)
+        if refused.generation != self.generation or self._announced is not None:
+            # Another worker has reported this, or another generation is already announced.
+            return result
+        self.recoveries.forget_fruitless()
+        if not refused.is_damaged:
+            return self._read_again(refused, now)
+        self._reads.reset()
+        cause = f"the checkpoint of step {refused.checkpoint.step} cannot be loaded"
+        return result + self.announce(cause, True, now)
+
+    def _read_again(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+        """Begin another attempt at an unreadable checkpoint, or halt if the time for that is up."""
+        if not (seconds := self._reads.record_failure(now)):
+            return self.halt(
+                f"the checkpoint could not be read for {duration(self._reads.seconds)} "
+                f"(checkpoint.timeout_seconds), last by {refused.member.device}: {refused.reason}; "
+                "it is kept, so start the job again when the storage works",
+                now,
+            )
+        entry = CheckpointUnreadableEntry(
+            step=refused.checkpoint.step,
+            generation=refused.generation,
+            member=str(refused.member),
+            reason=refused.reason,
+            seconds=round(seconds, 3),
+        )
+        # Time limits these attempts, so they do not count toward health.max_recoveries.
+        self.recoveries.first_generation += 1
+        return [entry, *self.announce("the checkpoint could not be read", True, now)]
+
+    def save_if_due(self, now: float) -> list[Effect]:
+        """Request a save that is due by time or must be retried, and abandon a late save."""
+        if self.ending is not None:
+            # An ending job requests its last save separately.
+            return []
+        checks = (saves.check(self.commits.newest, now) for saves in self.tiers.values())
+        return [effect for effects in checks for effect in effects]
+
+    def clean_after(self, report: SaveReport) -> list[Effect]:
+        """Delete the files of an abandoned save once all workers have finished writing them.
+
+        `report` is one worker's report about that save.
+        """
+        if not isinstance(report, ShardWritten | SaveFailed):
+            return []
+        if self.ending is not None or report.checkpoint.step == self.shape.steps - 1:
+            # The job's last step is saved again.
+            return []
+        return self.tiers[report.tier].clean_after(report.checkpoint, report.member)
+
+    # The end.
+
+    def begin_ending(self, outcome: str, reason: str, after: int, deadline: float) -> Ending:
+        """Have the job end once a later step than `after` is saved, or else at `deadline`."""
+        self.ending = Ending(self.phases, outcome, reason, after, deadline)
+        return self.ending
+
+    def stop_saved(
+        self, outcome: str, reason: str, now: float, *, is_urgent: bool = False
+    ) -> list[Effect]:
+        """Save a checkpoint of the current step, and then end the job.
+
+        The job ends with the status ``saved`` if the checkpoint is complete within
+        checkpoint.grace_seconds, and otherwise with the status `outcome`. If the job is already
+        shutting down, this call can only shorten its deadline.
+        """
+        deadline = now + self.checkpoint_settings.grace_seconds
+        if self.ending is None:
+            # No step follows the last one.
+            after = min(self.commits.newest, self.shape.steps - 2)
+            self.ending = Ending(self.phases, outcome, reason, after, deadline)
+        self.ending.deadline = min(self.ending.deadline, deadline)
+        self.ending.is_urgent |= is_urgent
+        return self.end_if_saved(now)
+
+    def _rewind_ending(self, step: int) -> None:
+        """Adjust a shutdown in progress after the job has rolled back to `step`.
+
+        If the job had finished training, the shutdown is canceled, because the unsaved last steps
+        must be repeated. If the job was asked to stop, it ends after `step`.
+        """
+        if self.ending is not None and self.ending.outcome == "completed":
+            self.ending = None
+        elif self.ending is not None:
+            self.ending.after = min(self.ending.after, step)
+
+
+def _members(plan: Plan | None) -> tuple[frozenset[Member], frozenset[Member]]:
+    """Return two sets: the workers that train under `plan`, and the workers that reshard for it.
+
+    The second set also has the workers that send their shards to others and then stop training.
+    """
+    if plan is None:
+        return frozenset(), frozenset()
+    if not plan.donors:
+        return plan.members, plan.members
+    return plan.members.difference(map(itemgetter(1), plan.donors)), plan.members

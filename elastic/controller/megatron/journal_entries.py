@@ -1,0 +1,44 @@
+"""What Megatron's loop adds to the journal entries of a plan. This module is pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from everstep.elastic.checkpoint.manifest import Tier
+from everstep.elastic.controller import journal_entries
+from everstep.elastic.protocol.journal.recovery import PlanEntry, RestoredEntry
+from everstep.elastic.protocol.plan import Plan
+from everstep.ntp.layout.atoms import AtomSizes
+
+
+def plan_entry(
+    plan: Plan, before: Plan | None, sizes: Sequence[AtomSizes], lost_steps: int
+) -> PlanEntry:
+    """Return the entry for a plan, with its guests and the state that its ranks load."""
+    snapshots = plan.snapshots
+    assert snapshots is not None
+    entry = journal_entries.plan_entry(plan, before, sizes, lost_steps)
+    return replace(
+        entry,
+        state_source=plan.state_source,
+        snapshot=snapshots.restore.step if snapshots.restore else None,
+        snapshot_folder=snapshots.folder or None,
+        snapshot_copies=2 if snapshots.buddies else 1,
+        saves_first=snapshots.saves_first,
+        guests=journal_entries.guests_of(plan),
+        why_no_guests=snapshots.why_no_guests or None,
+    )
+
+
+def restored_entry(plan: Plan) -> RestoredEntry:
+    """Return the entry for a rollback, which names a snapshot or one of Megatron's checkpoints."""
+    entry, snapshots = journal_entries.restored_entry(plan), plan.snapshots
+    assert snapshots is not None
+    if snapshots.restore is not None:
+        tier = Tier.SHARED if snapshots.folder else "memory"
+        return replace(entry, checkpoint=snapshots.restore.folder, tier=tier)
+    if plan.checkpoint is not None:
+        return replace(entry, checkpoint=f"iter_{plan.resume_step:07}")
+    return entry
