@@ -1,33 +1,63 @@
 """The page of settings, from the same schema as `everstep config`."""
 
-from itertools import groupby
-
 from docs.reference.text import blocks, prose
 from everstep.trainer.config.schema import Setting, with_entries
+from everstep.trainer.config.scopes import Kind
 
 INTRODUCTION = """
 # Settings
 
-This page lists every setting of a [job file](job-files.md). A dotted name is a path in the YAML
-file: `train.steps` is the key `steps` in the section `train`. On the command line,
-`--set train.steps=200` overrides a setting. `everstep config` prints the same list, and
-[Megatron-LM and torchtitan names](megatron-names.md) translates the names that differ.
+Settings are grouped by the [training loop](loops.md) that uses them. If you run a Megatron script,
+you need only those for [Megatron's loop](#only-on-megatrons-loop) and for
+[both loops](#on-both-loops), which `everstep config --loop megatron` also prints. Your script's
+flags decide the rest.
 
-Some settings have an alias, which you can write wherever the setting's name is accepted. A name
-such as `train.stages[].path` is a key in each entry of a list.
+Give a setting on the command line, as in `--set cluster.spare_devices=8`, or in a
+[job file](job-files.md), where that is the key `spare_devices` in the section `cluster`. Some
+settings have an alias, which is accepted wherever their name is. A name such as
+`train.stages[].path` is a key in each entry of a list.
 """
+PARTS = {
+    Kind.MEGATRON: """
+## Only on Megatron's loop
+
+everstep's loop rejects these settings, except where noted.
+""",
+    Kind.BOTH: """
+## On both loops
+
+Some of these have another default on Megatron's loop. `everstep megatron` applies it, and its dry
+run writes it into the job file.
+""",
+    Kind.FROM_FLAGS: """
+## Taken from Megatron's flags
+
+Set these only on everstep's loop. Megatron's loop takes them from the command line, and rejects a
+value that contradicts it.
+""",
+    Kind.EVERSTEP: """
+## Only on everstep's loop
+
+Megatron's loop rejects these settings, except where noted. Unless you pass `--loop megatron`,
+`--set` with one of them [selects everstep's loop](loops.md#how-the-default-loop-is-chosen).
+[Megatron-LM and torchtitan names](megatron-names.md) translates the names that differ.
+""",
+    Kind.RECORDED: """
+## Filled in by `everstep megatron`
+
+These record what everstep found out about your script, so you do not need to set them. They appear
+in job files for Megatron's loop, and everstep's loop rejects them.
+""",
+}
 
 
 def page() -> str:
     """Return the Markdown of settings.md."""
     parts = [INTRODUCTION]
-    for section, settings in groupby(sorted(with_entries(), key=_section), key=_section):
-        parts += [f"## Section `{section}`" if section else "## Top level", *map(_entry, settings)]
+    for kind in Kind:
+        settings = (setting for setting in with_entries() if setting.scope.kind is kind)
+        parts += [PARTS[kind], *map(_entry, settings)]
     return blocks(*parts)
-
-
-def _section(setting: Setting) -> str:
-    return setting.name.partition(".")[0] if "." in setting.name else ""
 
 
 def _entry(setting: Setting) -> str:
@@ -35,9 +65,16 @@ def _entry(setting: Setting) -> str:
         "required": "This setting is required.",
         "derived": "The default follows from other settings.",
     }.get(setting.default, f"Default: `{setting.default}`.")
+    if setting.megatron_default:
+        default = (
+            f"Default: `{setting.megatron_default}` on Megatron's loop, and `{setting.default}` on "
+            "everstep's."
+        )
+    # The advice for a list covers its entries.
+    advice = "" if "[]" in setting.name else prose(setting.scope.advice)
     return blocks(
         f"### `{setting.name}`",
         f"Alias: `{setting.alias}`" if setting.alias else "",
         prose(setting.meaning),
-        f"{default} Allowed: {prose(setting.allowed)}.",
+        f"{default} Allowed: {prose(setting.allowed)}. {advice}".rstrip(),
     )

@@ -85,7 +85,8 @@ class CheckpointConfig(Settings):
     every_seconds: Seconds | Literal["auto"] | None = "auto"
     """Seconds between checkpoints. `auto` picks the interval that loses the least time, from the
     measured cost of a save and the measured failure rate. If null, saves are not scheduled by time.
-    The default is null if checkpoint.every_steps is set."""
+    The default is null if checkpoint.every_steps is set. On Megatron's loop, these saves need
+    `--save` and come on top of `--save-interval`, and `auto` means every 30 minutes."""
     keep: int = Field(default=2, ge=1, le=1_000_000)
     """Number of most recent checkpoints to keep."""
     keep_every: int | None = Field(default=None, ge=1, le=10**9)

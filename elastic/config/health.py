@@ -102,9 +102,13 @@ class HealthConfig(Settings):
     health.collective_timeout_seconds, because gloo may not notice an interrupted message any
     sooner."""
     rebuild_timeout_seconds: Seconds = 10.0
-    """Seconds that the workers may take to rebuild their process groups."""
+    """Seconds that the workers may take to rebuild their process groups. On Megatron's loop, it is
+    how long a restart waits for a failed worker's replacement, to avoid moving its rank to another
+    node."""
     collective_timeout_seconds: Seconds = 30.0
-    """Seconds that one collective of a training step may take before it counts as hung."""
+    """Seconds that one collective of a training step may take before it counts as hung. On
+    Megatron's loop, `--distributed-timeout-minutes` limits collectives instead, and this setting
+    adds to the time that the ranks get to pause for a planned restart."""
     max_recoveries: int = Field(default=1000, ge=0, le=1_000_000)
     """Number of recoveries and other reconfigurations that a run may have. One more halts the job.
     """

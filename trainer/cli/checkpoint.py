@@ -106,7 +106,7 @@ def remove_checkpoints(
         ),
     ],
 ) -> None:
-    """Remove checkpoints of everstep's loop, or the remains of unfinished saves.
+    """Remove checkpoints or unfinished saves of everstep's loop.
 
     If one of the names does not exist, nothing is removed. The command never removes checkpoints or
     snapshots in Megatron's `--save` directory.

@@ -116,7 +116,7 @@ def build(
         ),
     ] = None,
 ) -> None:
-    """Tokenize text or conversations into a dataset for `data.kind: megatron`.
+    """Tokenize text or conversations into Megatron's .bin/.idx format.
 
     For example: `everstep data build docs/*.md --out data/docs --append-eod`
 
@@ -185,7 +185,7 @@ def build(
 def checksum(
     prefix: Prefix,
 ) -> None:
-    """Write the checksums of a dataset to PREFIX.sums, or verify the dataset against them.
+    """Write a dataset's checksums to PREFIX.sums, or verify them.
 
     Write the checksums while the dataset is known to be intact. Jobs then verify all data that they
     read. If PREFIX.sums already exists, the command verifies the whole dataset instead.

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -25,6 +25,7 @@ from everstep.trainer.cli.faults import chaos, inject
 from everstep.trainer.cli.health import app as health
 from everstep.trainer.cli.megatron import megatron
 from everstep.trainer.cli.options import TORCHRUN, Overrides, load_job, refuse, refusing
+from everstep.trainer.cli.overview import GroupedCommands
 from everstep.trainer.cli.plan import check_model, plan
 from everstep.trainer.cli.profile import profile
 from everstep.trainer.cli.run import run
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     name="everstep",
+    cls=GroupedCommands,
     no_args_is_help=True,
     rich_markup_mode="markdown",  # fills the lines of a paragraph
     add_completion=False,
@@ -73,7 +75,12 @@ def options(
         ),
     ] = False,
 ) -> None:
-    """Fault-tolerant training for Megatron-LM: jobs continue when GPUs or nodes fail."""
+    """Keep a Megatron job training when GPUs or nodes fail.
+
+    Replace `torchrun` with `everstep megatron`, and keep your script and flags:
+
+    `everstep megatron --nproc-per-node 8 pretrain_gpt.py --num-layers 32 ...`
+    """
 
 
 _LIKE_TORCHRUN: dict[str, Any] = {
@@ -227,7 +234,10 @@ def init(
         Path, typer.Argument(help="The job file to write. It must not exist yet.")
     ] = Path("job.yaml"),
 ) -> None:
-    """Write a small, commented job file to start your own job from."""
+    """Write a small, commented job file for everstep's own training loop.
+
+    For a Megatron script, `everstep megatron --dry-run` prints the job file instead.
+    """
     try:
         with config.open("x", encoding="utf-8") as file:
             file.write((CONFIGS / "job.yaml").read_text(encoding="utf-8"))
@@ -300,11 +310,19 @@ app.add_typer(checkpoint, name="checkpoint", help="List, verify, export and remo
 
 @app.command("config")
 def show_config(
+    loop: Annotated[
+        Literal["megatron", "everstep"] | None,
+        typer.Option(help="List only what you can set on this training loop, with its defaults."),
+    ] = None,
     schema: Annotated[
         bool, typer.Option("--schema", help="Print a JSON Schema for editors instead.")
     ] = False,
 ) -> None:
-    """Print every setting of a job file, with its default, meaning and allowed values.
+    """List the settings for `--set` and job files, with defaults and allowed values.
+
+    For a Megatron script, run `everstep config --loop megatron`. The full list also has the
+    settings of everstep's own training loop. It says which loop each belongs to, and which of
+    Megatron's flags to use instead.
 
     In a pipe, each setting is one line, so you can search them: `everstep config | grep lease`
 
@@ -316,11 +334,13 @@ def show_config(
 
     from everstep.trainer.config.schema import describe, json_schema
 
+    if schema and loop:
+        refuse("--schema prints one schema for the job files of both loops. Remove --loop.")
     if schema:
         typer.echo(json.dumps(json_schema(), indent=2))
         return
     terminal = console()
-    typer.echo(describe(terminal.width if terminal.is_terminal else None))
+    typer.echo(describe(terminal.width if terminal.is_terminal else None, loop))
 
 
 def main() -> None:

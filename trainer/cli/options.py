@@ -37,7 +37,8 @@ Overrides = Annotated[
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Override a setting, as in train.steps=100. You can repeat this option.",
+        help="Override a setting, as in cluster.spare_devices=1. You can repeat this option. "
+        "`everstep config` lists the settings.",
     ),
 ]
 NewStage = Annotated[

@@ -126,7 +126,7 @@ def plan(
 
 
 def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
-    """Check that a job's model trains correctly with uneven tensor-parallel shards.
+    """Check that a model trains with uneven TP shards on everstep's loop.
 
     The command lists the model's tensors by their sharded dimension. It then trains a narrow copy
     of the model for three steps on CPUs in float64, once unsharded and once with uneven shards.

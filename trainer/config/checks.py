@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from everstep.elastic.config.cluster import MOST_DEVICES, ParallelConfig, check_cluster
 from everstep.elastic.config.limits import MOST_DIMENSION, MOST_EXPERTS, MOST_LAYERS
 from everstep.elastic.config.yaml_file import shown
-from everstep.trainer.config.megatron_checks import megatron_problems, unused_section
+from everstep.trainer.config.megatron_checks import megatron_problems, settings_of_other_loop
 from everstep.trainer.config.model import ALLOWED_WITH_PROVIDER, BYTE_VALUES, SIZES, ModelConfig
 from everstep.trainer.config.replica_range import range_problems
 from everstep.trainer.config.run import RunConfig
@@ -38,12 +38,12 @@ DIMENSION = re.compile(r".*(size|dim|rank|heads|groups|channels|length|embedding
 def problems_of(config: RunConfig) -> list[str]:
     """Return the conflicts between settings whose values are each valid."""
     if config.on_megatron_loop:
-        own = [*megatron_problems(config), *stage_problems(config)]
+        own = [*settings_of_other_loop(config), *megatron_problems(config), *stage_problems(config)]
         return [*_cluster_problems(config), *range_problems(config), *own]
     return [
         *_cluster_problems(config),
         *range_problems(config),
-        *unused_section(config),
+        *settings_of_other_loop(config),
         *_source_problems(config.model, config.parallel),
         *_pipeline_problems(config.model, config.parallel),
         *_ep_group_problems(config),

@@ -1,7 +1,7 @@
 """Describes the settings, for editors, `everstep config`, the manual and error messages.
 
 All descriptions come from one JSON Schema, which pydantic derives from each setting's bounds,
-default and docstring.
+default and docstring. `trainer.config.scopes` adds the training loop that it belongs to.
 """
 
 from __future__ import annotations
@@ -11,16 +11,24 @@ import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 
 from everstep.trainer.config.aliases import ALIASES
+from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.scopes import SETTABLE, Scope, scope_of
 
 Schema = Mapping[str, Any]
 SEPARATED: Final = 10**15
 """The size from which a setting's limit is printed as a power instead of in digits with commas."""
 INDENT: Final = "    "
+_MEGATRON_DEFAULTS: Final = {
+    f"{section}.{key}": value
+    for section, defaults in (("health", HEALTH), ("checkpoint", CHECKPOINT))
+    for key, value in defaults.items()
+    if not scope_of(f"{section}.{key}").is_ignored
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +44,20 @@ class Setting:
     alias: str | None = None
     entries: tuple[Setting, ...] = ()
     """The settings of each entry, if this setting is a list of sections."""
+    megatron_default: str | None = None
+    """The default on Megatron's loop, if it differs."""
+
+    @property
+    def scope(self) -> Scope:
+        """The training loops to which the setting applies."""
+        return scope_of(self.name)
+
+    @property
+    def label(self) -> str:
+        """The sentences that say how the two loops treat the setting."""
+        if self.megatron_default:
+            return f"{self.scope.label} With Megatron, the default is {self.megatron_default}."
+        return self.scope.label
 
 
 @cache
@@ -47,11 +69,15 @@ def _declared() -> dict[str, Any]:
 def json_schema() -> dict[str, Any]:
     """Return the JSON Schema of a job file, which accepts aliases too."""
     root = deepcopy(_declared())
-    for name, alias in ALIASES.items():
-        section, key = name.split(".")
-        properties = _resolved(root, root["properties"][section])["properties"]
-        description = f"Alias of {name}. {properties[key]['description']}"
-        properties[alias.partition(".")[2]] = properties[key] | {"description": description}
+    for setting in all_settings():
+        *sections, key = setting.name.split(".")
+        properties = root["properties"]
+        for section in sections:
+            properties = _resolved(root, properties[section])["properties"]
+        properties[key]["description"] += f"\n\n{setting.label}"
+        if alias := setting.alias:
+            description = f"Alias of {setting.name}. {properties[key]['description']}"
+            properties[alias.partition(".")[2]] = properties[key] | {"description": description}
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **root}
 
 
@@ -66,19 +92,30 @@ def with_entries() -> Iterator[Setting]:
         yield from (setting, *setting.entries)
 
 
-def describe(width: int | None) -> str:
-    """List all settings with default, meaning and bounds, one per line or wrapped to `width`."""
+def describe(width: int | None, loop: str | None = None) -> str:
+    """List the settings with default, meaning and bounds, one per line or wrapped to `width`.
+
+    Given a `loop`, the list has only what a user can set there, with that loop's defaults.
+    Otherwise, it has all settings, and says which loop each belongs to.
+    """
     lines: list[str] = []
     for setting in with_entries():
+        if loop and setting.scope.kind not in SETTABLE[loop]:
+            continue
+        of_loop = setting.megatron_default if loop == "megatron" else None
+        label = "" if loop else f" {setting.label}"
         alias = f" Alias: {setting.alias}." if setting.alias else ""
-        head = f"{setting.name}: {setting.default}"
-        body = f"{' '.join(setting.meaning.split())}{alias} Allowed: {setting.allowed}."
+        head = f"{setting.name}: {of_loop or setting.default}"
+        meaning = " ".join(setting.meaning.split())
+        details = f"{alias} Allowed: {setting.allowed}."
         if width is None:
-            lines.append(f"{head}  {body}")
-        else:
-            # A default may be a long list, whose entries must not break at hyphens.
-            lines += textwrap.wrap(head, width, subsequent_indent=INDENT, break_on_hyphens=False)
-            lines += textwrap.wrap(body, width, initial_indent=INDENT, subsequent_indent=INDENT)
+            lines.append(f"{head}  {meaning}{label}{details}")
+            continue
+        # Flags and the entries of a list must not break at their hyphens.
+        wrap = partial(textwrap.wrap, width=width, subsequent_indent=INDENT, break_on_hyphens=False)
+        lines += wrap(head)
+        lines += wrap(label.lstrip(), initial_indent=INDENT)
+        lines += wrap(meaning + details, initial_indent=INDENT)
     return "\n".join(lines)
 
 
@@ -188,10 +225,15 @@ def _setting(section: Schema, name: str, schema: Schema) -> Setting:
     elif "default" not in schema:
         default = "derived"
     else:
-        value = schema["default"]
-        written = f"{value:.12g}" if isinstance(value, float) else json.dumps(value).strip('"')
-        default = (written or '""') + _unit(schema)
+        default = _written(schema["default"], schema)
+    on_megatron = _written(_MEGATRON_DEFAULTS[name], schema) if name in _MEGATRON_DEFAULTS else None
     entry = _resolved(_declared(), schema.get("items", {}))
     entries = tuple(_settings(entry, f"{name}[].")) if "properties" in entry else ()
     meaning = schema["description"]
-    return Setting(name, default, allowed(schema), meaning, ALIASES.get(name), entries)
+    return Setting(name, default, allowed(schema), meaning, ALIASES.get(name), entries, on_megatron)
+
+
+def _written(value: object, schema: Schema) -> str:
+    """Format a default as in a job file, followed by its unit."""
+    text = f"{value:.12g}" if isinstance(value, float) else json.dumps(value).strip('"')
+    return (text or '""') + _unit(schema)

@@ -16,8 +16,8 @@ from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 from everstep.trainer.config.aliases import name_in
 from everstep.trainer.config.file import load_settings
-from everstep.trainer.config.megatron_checks import FROM_FLAGS
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.scopes import FROM_FLAGS
 from everstep.trainer.config.updated import (
     BY_FLAGS,
     BY_USER,

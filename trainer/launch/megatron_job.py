@@ -10,6 +10,7 @@ from everstep.elastic.config.health import PAIRS
 from everstep.elastic.launch.code import Code
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.megatron_checks import disagreements
+from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL, Script
 from everstep.trainer.launch.job_code import final_code
@@ -18,37 +19,6 @@ from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.script import snapshot
 
 READING: Final = "everstep.trainer.inspection.megatron_script"
-
-HEALTH: Final = {
-    # Importing Megatron and Transformer Engine from a shared file system takes minutes.
-    "spawn_timeout_seconds": 600.0,
-    # Compiling kernels and building data indexes hold the GIL.
-    "heartbeat_timeout_seconds": 120.0,
-    "progress_floor_seconds": 120.0,
-    # A large job starts slowly, as it builds data indexes, loads a checkpoint and compiles.
-    "progress_initial_seconds": 3600.0,
-    # A process that holds much GPU memory takes a while to end.
-    "quiesce_timeout_seconds": 120.0,
-    "collective_timeout_seconds": 600.0,
-    # A node that leaves waits for a step and its snapshot, or else for a checkpoint.
-    "drain_timeout_seconds": 600.0,
-    # Renewals share the network with snapshots, and a node that is dropped restarts all ranks.
-    "lease_seconds": 15.0,
-    # Training needs no leader, and a new one must read the keys of every node.
-    "leader_lease_seconds": 10.0,
-    # When one rank dies, thousands report a lost connection, and its own report may come last.
-    "corroboration_seconds": 3.0,
-    # Debuggers and profilers such as py-spy stop a process for a moment.
-    "stopped_timeout_seconds": 10.0,
-}
-"""The timeouts for Megatron's loop on GPUs. The settings' own defaults suit everstep's loop."""
-CHECKPOINT: Final = {
-    # The snapshots have every step, so an interrupted save need not be repeated.
-    "retry_after_failure": False,
-    # The ranks agree on the step to save within two steps, and then Megatron saves.
-    "grace_seconds": 600.0,
-    "timeout_seconds": 1800.0,
-}
 
 
 class Flags(msgspec.Struct, frozen=True, tag="Flags"):

@@ -19,16 +19,12 @@ from pydantic import ValidationError
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.config.yaml_file import as_number
 from everstep.trainer.config.file import load_settings, overridden, read_settings
+from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script, ScriptConfig
 from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
-from everstep.trainer.launch.megatron_job import (
-    CHECKPOINT,
-    HEALTH,
-    check_against_flags,
-    read_flags,
-)
+from everstep.trainer.launch.megatron_job import check_against_flags, read_flags
 from everstep.trainer.launch.script_job import job_of, open_script, read_script
 
 _ONLY_FOR_MEGATRON: Final[dict[str, dict[str, Any]]] = {

@@ -22,7 +22,7 @@ from everstep.elastic.controller.quiescence import Quiescence
 from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.leader.checkpoint_location import SaveLocation
 from everstep.elastic.leader.term import Term
-from everstep.trainer.launch import megatron_job
+from everstep.trainer.config import megatron_defaults
 
 
 def violation():
@@ -53,7 +53,7 @@ def violation_with(monkeypatch, *faults, script=""):
 
 
 def test_half_a_second_to_answer_a_slow_leader_is_found(monkeypatch):
-    monkeypatch.setitem(megatron_job.HEALTH, "agent_timeout_seconds", 0.5)
+    monkeypatch.setitem(megatron_defaults.HEALTH, "agent_timeout_seconds", 0.5)
     monkeypatch.setattr(Term, "_lag", lambda _: 0.0)
     monkeypatch.setattr(Quiescence, "excuse_majority", lambda *_: [])
     assert "is dropped, but is only slow" in violation()

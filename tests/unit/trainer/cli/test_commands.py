@@ -83,3 +83,17 @@ def test_jobs_that_start_in_the_same_second_have_their_own_directories(
     monkeypatch.setattr(f"everstep.trainer.{starts}", start)
     CliRunner().invoke(app, [command, str(DEMO)])
     assert used[0].endswith("-NOW") and used[1] == f"{used[0]}-2"
+
+
+def test_help_leads_with_megatron_and_fits_each_command_on_one_line() -> None:
+    text = subprocess.check_output(
+        [sys.executable, "-m", "everstep", "--help"],
+        env=os.environ | {"COLUMNS": "80", "TERMINAL_WIDTH": "80", "PYTHONUTF8": "1"},
+        encoding="utf-8",
+    )
+    opening, _, groups = text.partition("Start training")
+    assert "Replace torchrun with everstep megatron" in opening
+    rows = re.findall(r"^│ (\S*)", groups, re.MULTILINE)
+    assert rows == [*COMMANDS] and rows[0] == "megatron"
+    own_loop = groups.partition("Only for everstep's own training loop")[2]
+    assert re.findall(r"^│ (\S*)", own_loop, re.MULTILINE) == ["init", "script", "model"]

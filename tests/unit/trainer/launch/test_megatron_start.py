@@ -477,9 +477,9 @@ def test_a_damaged_tracker_is_named(job):
     ("setting", "words"),
     [
         ("train.learning_rate=0.1", "train.learning_rate: .* no effect on Megatron's loop"),
-        ("model.num_layers=2", "The script builds the model"),
+        ("model.num_layers=2", "With Megatron, use `--num-layers`"),
         ("checkpoint.keep=5", "--save-retain-interval"),
-        ("checkpoint.local.directory=/fast", "Snapshots in host memory"),
+        ("checkpoint.local.directory=/fast", "snapshots in host memory"),
         ("sdc.every_steps=3", "--check-weight-hash-across-dp-replicas-interval"),
         ("parallel.replicas=2", "checked for 8 ranks, but the job has 4"),
         ("parallel.min_replicas=5", "Set it to 4 or less"),

@@ -1,0 +1,65 @@
+"""The list of commands in `everstep --help`, whose groups the commands reference shares."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from typer.core import TyperCommand, TyperGroup
+
+GROUPS: Final = {
+    "Start training": {
+        "megatron": "Run your Megatron script, unchanged, in place of torchrun.",
+        "demo": "Watch a small job survive failures. It needs no GPU.",
+        "run": "Run a job file (YAML) on this machine.",
+        "config": "List the settings, and the loop that each belongs to.",
+    },
+    "Monitor a job": {
+        "status": "Show a job's progress, throughput, failures and stragglers.",
+        "report": "Write an HTML report of loss, goodput and failures.",
+        "compare": "Compare the losses and samples of two runs, step by step.",
+        "profile": "Record a torch profiler trace of the next steps.",
+    },
+    "Change a running job": {
+        "update": "Change the learning rate, data or code between two steps.",
+        "scale": "Change the number of data-parallel replicas.",
+        "drain": "Move a node's work to the other nodes.",
+        "stop": "Stop a job that uses etcd, and free its name.",
+    },
+    "Run on a cluster": {
+        "slurm": "Print a Slurm batch script that survives lost nodes.",
+        "agent": "Run one node of a multi-node job.",
+        "controller": "Run a controller, which coordinates a job's recoveries.",
+        "health": "Test the GPUs of this host.",
+    },
+    "Prepare for failures": {
+        "plan": "Preview how a job would continue after losing GPUs.",
+        "simulate": "Estimate goodput and spares over weeks of failures.",
+        "inject": "Inject one fault into a running job, or heal it.",
+        "chaos": "Inject random faults, and report how the job survived them.",
+    },
+    "Work with data and checkpoints": {
+        "data": "Tokenize text into datasets, and inspect them.",
+        "checkpoint": "List, verify, export and remove checkpoints.",
+        "sample": "Generate text from a checkpoint, on the CPU.",
+    },
+    "Only for everstep's own training loop": {
+        "init": "Write a small job file that trains without a script.",
+        "script": "Run a script that calls `everstep.train`.",
+        "model": "Check that a model trains correctly with uneven shards.",
+    },
+}
+"""Every command, by what the user is doing, with a summary that fits an 80-column terminal."""
+
+
+class GroupedCommands(TyperGroup):
+    """The `everstep` program, with its commands ordered and summarized as in `GROUPS`."""
+
+    def __init__(self, *, commands: dict[str, TyperCommand | TyperGroup], **others: Any) -> None:
+        super().__init__(**others)
+        for title, summaries in GROUPS.items():
+            for name, summary in summaries.items():
+                command = commands[name]
+                command.rich_help_panel, command.short_help = title, summary
+                self.add_command(command, name)
+        missing = commands.keys() - self.commands.keys()
+        assert not missing, f"Add {missing} to GROUPS."
