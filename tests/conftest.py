@@ -20,7 +20,7 @@ in_subprocess._ask = measuring.ask
 # Each search for garbage would go through all that torch and thousands of tests have defined.
 gc.set_threshold(50_000)
 properties.load_profile()
-# `make conda-test` names these folders, which need megatron-core 0.19 or newer.
+# These folders need megatron-core 0.19 or newer, so they run only where a suite names them.
 collect_ignore = ["gpu/transformer_engine", "gpu/megatron_loop", "gpu/stock_megatron"]
 
 

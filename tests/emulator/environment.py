@@ -6,14 +6,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
+from tests.add_ons import add_on, how_to_install
 from tests.emulator import reports
-from tests.emulator.build import ROOT, CannotEmulate, built_library
+from tests.emulator.build import CannotEmulate, built_library
 
 GPUS = "EMULATED_GPUS"
 TRANSFORMER_ENGINE = "EMULATED_TRANSFORMER_ENGINE"
 MOST_GPUS = 16
 STARTUP = Path(__file__).with_name("startup")
-ENGINE = ROOT / ".venv-engine"
+ENGINE = add_on("engine")
 """Transformer Engine is installed apart, since megatron-core uses it wherever it finds it."""
 
 
@@ -25,7 +26,7 @@ def variables(gpus, *, transformer_engine=False):
     """What to add to the environment. Raises CannotEmulate if this machine lacks something."""
     built_library()
     if transformer_engine and not (ENGINE / "transformer_engine").exists():
-        raise CannotEmulate(f"Transformer Engine is not in {ENGINE}. Run `make engine-install`.")
+        raise CannotEmulate(f"Transformer Engine is not in {ENGINE}. {how_to_install('engine')}")
     path = [STARTUP, *[ENGINE] * transformer_engine, os.environ.get("PYTHONPATH")]
     return {
         GPUS: str(gpus),

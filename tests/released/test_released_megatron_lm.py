@@ -1,6 +1,6 @@
 """A Megatron launch line means what it meant in a released version.
 
-These tests need megatron-core 0.19 or newer, which `make conda-test` has. In the folder `megatron`
+These tests need megatron-core 0.19 or newer, which `.venv-conda` has. In the folder `megatron`
 of a release, `JOB.args` holds the arguments of `everstep megatron`, and `JOB.yaml` is what they
 printed with `--dry-run`. `runs/JOB` is their run, of whose checkpoints only that of step 3 is kept.
 """

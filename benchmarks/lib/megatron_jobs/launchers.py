@@ -22,8 +22,8 @@ from benchmarks.lib.peers.systems import UNSHARED
 from everstep.trainer.launch import preflight
 
 SCRIPT = Path(__file__).with_name("pretrain.py")
-NVRX = ROOT / ".venv-nvrx"
-"""The directory of `make nvrx-install`. It is separate because Megatron imports NVRx if it can."""
+NVRX = ROOT / ".venv-conda/packages/nvrx"
+"""An add-on of versions.mk. It is separate because Megatron imports NVRx if it can."""
 NEEDED = "megatron-core 0.19 or newer (and Python 3.12 or newer) for megatron.training"
 MICROBATCHES = 4
 

@@ -45,7 +45,7 @@ def compare(runs: int, save_interval: int, systems: Sequence[str], console: Cons
     if nvrx := next(iter(distributions(name="nvidia-resiliency-ext", path=[str(NVRX)])), None):
         named[f"{FT_LAUNCHER.name} {nvrx.version}"] = FT_LAUNCHER
     else:
-        progress(f"{FT_LAUNCHER.name} is skipped. Run `make nvrx-install` to install it.")
+        progress(f"{FT_LAUNCHER.name} is skipped. It needs `make .venv-conda/packages/nvrx`.")
     found: dict[str, list[Recovery]] = {n: [] for n in named if n.startswith(tuple(systems))}
     if not found:
         raise BenchmarkError(

@@ -1,6 +1,6 @@
 """Entire jobs are killed at random times, lose a file of their newest checkpoint, and resume.
 
-``make test`` runs none, ``make chaos`` some; ``EVERSTEP_CAMPAIGN_SEEDS=200`` sets how many. A seed
+CI runs none, ``make chaos`` some; ``EVERSTEP_CAMPAIGN_SEEDS=200`` sets how many. A seed
 that failed runs again with ``-k seed7``.
 """
 

@@ -1,6 +1,6 @@
 """Real jobs in which bits flip in a device's memory.
 
-``make test`` runs a seed for parameters and for a moment, ``make chaos`` twenty with three
+CI runs a seed for parameters and for a moment, ``make chaos`` twenty with three
 replicas.
 """
 

@@ -15,16 +15,14 @@ PROGRAMS = {
     "chromium": "chromium",
 }
 """By name, the package that has each."""
-REQUIRED = "EVERSTEP_NEEDS_OBSERVE_TOOLS"
-"""Set in continuous integration, where a missing program is no reason to skip a test."""
 
 
 def program(name: str) -> str:
-    """The path of a program; a test that needs one which is not installed is skipped."""
+    """The path of a program; without it, the test is skipped, or fails in CI."""
     path = shutil.which(name)
     if path is not None:
         return path
-    missing = f"{name} is not installed; make observe-tools installs {PROGRAMS[name]}"
-    if os.environ.get(REQUIRED):
+    missing = f"{name} is not installed; make system-tools installs {PROGRAMS[name]}"
+    if os.environ.get("CI"):
         pytest.fail(missing)
     pytest.skip(missing)

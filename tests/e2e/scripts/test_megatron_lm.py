@@ -1,4 +1,4 @@
-"""Scripts of Megatron-LM as jobs. They need its package, which `make conda-test` has."""
+"""Scripts of Megatron-LM as jobs. They need its package, which `make test-scripts` has."""
 
 import json
 import re

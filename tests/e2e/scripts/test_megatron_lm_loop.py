@@ -1,6 +1,6 @@
 """Which loop a script of Megatron-LM gets, and its job on Megatron's loop, on a host without GPUs.
 
-These tests need Megatron-LM's package, which `make conda-test` has.
+These tests need Megatron-LM's package, which `make test-scripts` has.
 """
 
 import os
@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.add_ons import add_on, how_to_install
 from tests.e2e.scripts.command import run_script
 from tests.e2e.scripts.test_megatron_lm import BASE, SCRIPT, STEPS
 
 pytestmark = pytest.mark.skipif(not find_spec("megatron.training"), reason="megatron-core is old")
 
 ROOT = Path(__file__).parents[3]
-OLDEST = ROOT / ".venv-oldest"
-"""The oldest megatron-core that is supported, as `make conda-test` installs it."""
+OLDEST = add_on("oldest-megatron")
 SGD = "--optimizer sgd"
 
 
@@ -126,7 +126,7 @@ pretrain(None, None, None, None)
 """
 
 
-@pytest.mark.skipif(not OLDEST.exists(), reason="make conda-test installs it")
+@pytest.mark.skipif(not OLDEST.exists(), reason=how_to_install("oldest-megatron"))
 def test_the_oldest_megatron_beside_a_script_is_used_and_has_all_names(tmp_path):
     shutil.copytree(OLDEST / "megatron", tmp_path / "megatron")
     (tmp_path / "pretrain.py").write_text(ON_THE_OLDEST)

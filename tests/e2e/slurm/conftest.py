@@ -1,4 +1,4 @@
-"""A real Slurm of three nodes on this machine. It takes root and `make slurm-tools`."""
+"""A real Slurm of three nodes on this machine. It takes root and `make system-tools`."""
 
 import os
 import re
@@ -131,7 +131,8 @@ def kill(processes):
 @pytest.fixture
 def slurm(tmp_path_factory):
     if os.geteuid() or not shutil.which("slurmctld"):
-        pytest.skip("needs root and make slurm-tools")
+        give_up = pytest.fail if os.environ.get("CI") else pytest.skip
+        give_up("needs root and make system-tools")
     folder = tmp_path_factory.mktemp("slurm")
     port, *ports = map(str, free_ports(4))
     settings = SETTINGS.format(

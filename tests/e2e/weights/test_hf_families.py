@@ -25,6 +25,7 @@ from everstep.trainer.weights.hf_export import write_hf
 from everstep.trainer.weights.sample import whole_model
 from everstep.trainer.weights.sources import HuggingFace, Saved
 from everstep.trainer.weights.torch_dist import Megatron, why_not_megatron, write_torch_dist
+from tests.add_ons import add_on, how_to_install
 from tests.e2e.jobs.forked import run_everstep
 from tests.e2e.weights.small_models import (
     FAMILIES,
@@ -37,7 +38,7 @@ transformers = pytest.importorskip("transformers")
 
 from tests.e2e.weights import read_exports  # noqa: E402
 
-TRANSFORMERS_4 = Path(__file__).parents[3] / ".venv-transformers4"
+TRANSFORMERS_4 = add_on("transformers4")
 TOKENS = torch.randint(256, (2, 12), generator=torch.Generator().manual_seed(0))
 JOB = {
     "cluster": {"nodes": 1, "devices_per_node": 1},
@@ -221,7 +222,7 @@ def test_an_export_has_our_logits_in_transformers_5(exports, name, steps):
 @pytest.mark.parametrize("steps", STEPS)
 def test_all_exports_have_our_logits_in_transformers_4(exports, steps):
     if not TRANSFORMERS_4.exists() and not os.environ.get("CI"):
-        pytest.skip("transformers 4 is missing: make transformers4-install")
+        pytest.skip(how_to_install("transformers4"))
     folders = {name: str(exports(name, steps)) for name in FAMILIES | OF_JOB_FILES}
     read = subprocess.run(
         [sys.executable, read_exports.__file__, *folders.values()],

@@ -1,6 +1,6 @@
 """On emulated GPUs, a job loses a worker, gets it back, and has the losses of one CPU.
 
-`make test` kills each kind of job in one phase. `make chaos` kills it in every phase.
+CI kills each kind of job in one phase. `make chaos` kills it in every phase.
 """
 
 import pytest

@@ -1,1 +1,1 @@
-"""Whole jobs on Megatron's own loop, on emulated GPUs. `make conda-test` runs them."""
+"""Whole jobs on Megatron's own loop, on emulated GPUs."""

@@ -13,8 +13,8 @@ from megatron.core.transformer.spec_utils import ModuleSpec
 from pretrain_captions import Parts, main
 from safetensors.torch import load_file
 
-# `make conda-test` installs transformers there.
-sys.path.append(str(Path(sys.prefix, "optional")))
+# `make conda-setup` installs transformers there.
+sys.path.append(str(Path(sys.prefix, "packages/optional")))
 
 ENCODER, LANGUAGE_MODEL = "facebook/dinov2-small", "distilbert/distilgpt2"
 OF_A_LAYER = {

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.emulator.build import ROOT
+from tests.add_ons import add_on, how_to_install
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_fewer_replicas import samples
 from tests.gpu.stock_megatron.jobs import SMALL
@@ -17,8 +17,8 @@ from tests.gpu.stock_megatron.jobs import SMALL
 pytestmark = pytest.mark.chaos
 
 OPTIONS = {"script": Path(__file__).with_name("pretrain_external.py"), "transformer_engine": True}
-PACKAGES = ROOT / ".venv-loaders"
-needs_packages = pytest.mark.skipif(not PACKAGES.exists(), reason="run `make loaders-install`")
+PACKAGES = add_on("loaders")
+needs_packages = pytest.mark.skipif(not PACKAGES.exists(), reason=how_to_install("loaders"))
 
 
 def ask_often():

@@ -1,4 +1,4 @@
-"""Megatron's Muon. No release of emerging-optimizers fits megatron-core 0.21, so `make conda-test`
+"""Megatron's Muon. No release of emerging-optimizers fits megatron-core 0.21, so `make test-all`
 runs this with the oldest version."""
 
 from importlib.util import find_spec

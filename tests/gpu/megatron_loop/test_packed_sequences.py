@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.emulator.build import ROOT
+from tests.add_ons import add_on
 from tests.gpu.megatron_loop.guests import check_like_stock, degrees
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_fewer_replicas import FLAGS, WRAPPER, assert_same_training
@@ -70,7 +70,7 @@ def test_sft_continues_on_fewer_replicas(stock, tmp_path, mode):
 def test_the_oldest_megatron_has_the_same_validation_loss_on_fewer_replicas(tmp_path):
     """With --sft it takes the mean over microbatches, of which one is padding here."""
     flags = FLAGS, "--sft --global-batch-size 6 --train-iters 2"
-    run = partial(run_stock, transformer_engine=True, checkout=ROOT / ".venv-oldest")
+    run = partial(run_stock, transformer_engine=True, checkout=add_on("oldest-megatron"))
     full = run(tmp_path / "full", *flags, script=UNPACKED, ranks=3)
     fewer = run(
         tmp_path / "fewer", 3, UNPACKED, *flags, script=WRAPPER, ranks=2, with_everstep=True

@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
 from everstep.trainer.weights.megatron_model import hf_config_of, saved_settings
+from tests.add_ons import add_on
 from tests.gpu.megatron_loop.jobs import kill, run_job
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
 
@@ -36,8 +37,8 @@ SPEED_CURVES = {
 
 
 def find_optional_packages():
-    """`make conda-test` installs TensorBoard, W&B and transformers there."""
-    sys.path.append(str(Path(sys.prefix, "optional")))
+    """`make conda-setup` installs TensorBoard, W&B and transformers there."""
+    sys.path.append(str(add_on("optional")))
 
 
 @pytest.fixture(scope="module", autouse=True)

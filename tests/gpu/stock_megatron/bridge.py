@@ -4,9 +4,10 @@ import os
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from tests.emulator.build import ROOT, CannotEmulate
+from tests.add_ons import add_on
+from tests.emulator.build import CannotEmulate
 
-FOLDERS = (ROOT / ".venv-bridge", ROOT / ".venv-conda/optional")
+FOLDERS = (add_on("bridge"), add_on("optional"))
 """Bridge with its own version of transformers, and the packages that it shares with other tests."""
 PATH = os.pathsep.join(map(str, FOLDERS))
 MODULES = ("megatron.bridge.training.finetune", "megatron.bridge.training.gpt_step")
@@ -16,7 +17,7 @@ MODULES = ("megatron.bridge.training.finetune", "megatron.bridge.training.gpt_st
 def with_bridge():
     """The jobs that are started within it can import Bridge."""
     if not (FOLDERS[0] / "megatron/bridge").exists():
-        raise CannotEmulate(f"Megatron Bridge is not in {FOLDERS[0]}. Run `make bridge-install`.")
+        raise CannotEmulate(f"Megatron Bridge is not in {FOLDERS[0]}. Run `make conda-setup`.")
     path = os.pathsep.join(filter(None, (PATH, os.environ.get("PYTHONPATH"))))
     with patch.dict(os.environ, PYTHONPATH=path):
         yield

@@ -1,6 +1,6 @@
 """Runs a script through Megatron-LM's own `pretrain`, on emulated GPUs and without everstep.
 
-It needs `megatron.training`, which the environment of `make conda-test` has. Any test can call
+It needs `megatron.training`, which megatron-core 0.19 and newer have. Any test can call
 `run_stock`. Tests that want the same run share it through the session fixture `stock`, which
 another folder gets with `from tests.gpu.stock_megatron.conftest import stock` in its conftest.py.
 """
@@ -11,12 +11,12 @@ import os
 import subprocess
 import sys
 import tempfile
-from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import patch
 
 from torch.distributed import TCPStore
 
+from tests.add_ons import add_on
 from tests.emulator import reports
 from tests.emulator.build import ROOT
 from tests.emulator.environment import MOST_GPUS, variables
@@ -90,9 +90,10 @@ def connections(*flags):
 
 def rank_variables(transformer_engine, checkout=None):
     """The environment of a rank, whichever GPUs and packages the caller has in its own."""
-    # Muon's package is the exception: it is in a folder of its own, which only its tests have.
-    muon = (found := find_spec("emerging_optimizers")) and Path(found.origin).parents[1]
-    path = os.pathsep.join(map(str, filter(None, (ROOT, checkout, muon))))
+    # These add-ons are the exception, as a whole suite runs with them or without them.
+    on_path = {Path(each).resolve() for each in sys.path}
+    kept = [each for each in map(add_on, ("megatron", "muon")) if each.resolve() in on_path]
+    path = os.pathsep.join(map(str, filter(None, (ROOT, checkout, *kept))))
     with patch.dict(os.environ, PYTHONPATH=path, CUDA_DEVICE_MAX_CONNECTIONS="1"):
         os.environ.pop("CUDA_VISIBLE_DEVICES", None)
         return os.environ | variables(MOST_GPUS, transformer_engine=transformer_engine)

@@ -140,7 +140,7 @@ SAMPLE = {
     "pp2_tied_sequence_parallel_recompute",
     "heads_sinks",
 }
-"""What ``make test`` runs, beside the experts and unequal shares of test_teams; ``make chaos`` runs
+"""What CI runs, beside the experts and unequal shares of test_teams; ``make chaos`` runs
 the others."""
 
 

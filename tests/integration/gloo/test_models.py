@@ -39,7 +39,7 @@ def job(model, tensor=1, replicas=1, train=(), **parallel):
     return RunConfig.model_validate(settings | {"model": model, "parallel": parallel})
 
 
-# `make conda-test` has all of them.
+# `make test-all` has all of them.
 @pytest.mark.parametrize(
     "name", [n if n in SAMPLE else pytest.param(n, marks=pytest.mark.chaos) for n in FAMILIES]
 )

@@ -1,0 +1,60 @@
+# The versions of everything that the Makefile installs, apart from .venv's own in constraints.txt.
+
+# $(call pinned,NAME) is the requirement that constraints.txt has for NAME.
+pinned = $(shell grep '^$(1)==' constraints.txt)
+
+NEWEST_MEGATRON := 0.21.0
+OLDEST_MEGATRON := 0.19.2
+CONDA_PYTHON := 3.13
+CONDA_TORCH := 2.14.1
+SEAWEEDFS := 4.18
+
+# Add-ons are packages that must stay out of an environment, because Megatron imports them wherever
+# it finds them, or because the environment has another version. `make .venv/packages/NAME` or
+# `make .venv-conda/packages/NAME` installs one into that directory, from these variables:
+#
+#   NAME.alone      pip's arguments for packages without their dependencies, such as a second torch
+#   NAME.with-deps  pip's arguments for packages with their dependencies
+#   NAME.patch      a command to run in the directory afterwards
+
+# Megatron's loop for .venv. megatron-core asks for Python 3.12, but only needs typing.override from
+# it. A torch with CUDA comes with a matching triton, which ours must not hide.
+megatron.alone = --ignore-requires-python megatron-core==$(NEWEST_MEGATRON) \
+	$$($(BIN)/python -I -c 'import triton' 2>/dev/null || echo $(call pinned,triton))
+megatron.patch = find megatron -name '*.py' \
+	-exec sed -i '/^from typing import .*override/s/typing/typing_extensions/' {} +
+
+oldest-megatron.alone = megatron-core==$(OLDEST_MEGATRON)
+
+cpu-torch.alone = $(call pinned,torch) --index-url $(CPU_INDEX) --retries 2 --timeout 15
+
+# Transformer Engine's Python code. The GPU emulator replaces its kernels.
+engine.alone = transformer_engine==2.21.0 einops==0.8.2
+
+# megatron-core 0.19 and 0.20 work with this release of Muon, and 0.21 with no release.
+muon.alone = emerging-optimizers==0.3.0 absl-py==2.5.1
+
+optional.with-deps = $(foreach each,tensorboard transformers wandb,$(call pinned,$(each)))
+
+# Megatron Bridge, its older transformers, and the imports of its loop that `optional` lacks.
+bridge.alone = megatron-bridge==0.8.0 transformers==5.23.0 peft==0.21.0 accelerate==1.16.0 \
+	omegaconf==2.3.1 antlr4-python3-runtime==4.9.3 \
+	nvidia-modelopt==0.49.0 nvidia-ml-py==13.620.70 pulp==3.3.2 scipy==1.18.1 \
+	datasets==5.2.0 dill==0.4.1 multiprocess==0.70.19 pandas==3.1.2 pyarrow==27.0.0 python-dateutil==4.0.0
+
+loaders.alone = megatron-energon==7.4.1 torchdata==0.11.0 webdataset==1.0.2
+loaders.with-deps = braceexpand click filetype multi-storage-client pillow rapidyaml requests
+
+# The last transformers 4, which must read exports as transformers 5 does.
+transformers4.alone = transformers==4.57.6 huggingface-hub==0.36.2 tokenizers==0.22.2
+
+# The wheels are for Python 3.12 and 3.14 with glibc 2.39, but we use none of their compiled modules.
+nvrx.alone = --python-version 3.14 --platform manylinux_2_39_$(shell uname -m) nvidia-resiliency-ext==0.7.1
+nvrx.with-deps = defusedxml httpx nvidia-ml-py
+
+# botocore needs an older python-dateutil than constraints.txt has.
+s3fs.with-deps = $(subst fsspec,s3fs,$(call pinned,fsspec))
+
+# A baseline of `make bench`. torchft allows newer versions of opentelemetry than it can import, and
+# 1.40 needs an older protobuf than constraints.txt has.
+TORCHFT := torchft-nightly==2026.10.26 'opentelemetry-sdk==1.40.*' 'opentelemetry-exporter-otlp-proto-http==1.40.*'
