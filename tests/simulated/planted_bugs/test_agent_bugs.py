@@ -156,7 +156,7 @@ def test_an_agent_that_leaves_when_another_one_may_is_found(
         return handle(machine, Leave(machine._node, machine._life) if meant else event)
 
     monkeypatch.setattr(AgentMachine, "handle", of_anybody)
-    assert first_violation()[0].startswith("a drain alone")
+    assert first_violation(since=100)[0].startswith("a drain alone")
 
 
 def test_answers_to_an_earlier_announcement_that_count_again_are_found(

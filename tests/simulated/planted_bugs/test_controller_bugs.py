@@ -75,7 +75,7 @@ def test_a_node_that_may_leave_while_it_hands_over_is_found(
             return dismiss(draining)
 
     monkeypatch.setattr(Draining, "dismiss", without_donors)
-    assert first_violation()[0].startswith("a drain alone")
+    assert first_violation(since=100)[0].startswith("a drain alone")
 
 
 def test_a_draining_node_that_is_used_again_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,7 +93,7 @@ def test_a_node_that_was_asked_to_leave_and_is_used_is_found(
 
 def test_a_quarantined_device_that_is_used_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Job, "_quarantined", lambda job, now: frozenset())
-    assert "which were to be avoided" in first_violation()[0]
+    assert "which were to be avoided" in first_violation(since=89)[0]
 
 
 def test_a_plan_told_as_a_change_to_an_older_one_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,7 +126,7 @@ def test_a_stall_of_one_node_that_suffices_is_found(monkeypatch: pytest.MonkeyPa
 
     longest = Stalls._longest
     monkeypatch.setattr(Stalls, "_longest", one)
-    assert "everybody is said to wait, but" in first_violation()[0]
+    assert "everybody is said to wait, but" in first_violation(since=84)[0]
 
 
 def test_a_node_that_goes_on_and_is_not_believed_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

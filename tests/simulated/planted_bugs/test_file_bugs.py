@@ -41,4 +41,4 @@ def test_a_write_whose_result_nobody_looks_at_is_found(monkeypatch: pytest.Monke
 
 def test_a_position_ahead_of_lines_that_wait_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LineWriter, "since", None)
-    assert "the files have the steps" in first_violation()[0]
+    assert "the files have the steps" in first_violation(since=77)[0]

@@ -37,7 +37,7 @@ def test_a_leader_that_writes_without_its_guard_is_found(monkeypatch: pytest.Mon
             yield replace(leadership, guard=None)
 
     monkeypatch.setattr("everstep.elastic.leader.candidate.elected", unguarded)
-    found = first_violation()[0]
+    found = first_violation(since=27)[0]
     # Two leaders may write the run's files first.
     assert any(each in found for each in ("not leading", "is written twice", "the files have"))
 
@@ -119,7 +119,7 @@ def test_a_term_that_ends_before_it_wrote_all_reports_is_found(
         return
 
     monkeypatch.setattr(Term, "_replay", nothing)
-    assert "no line tells of steps" in first_violation()[0]
+    assert "no line tells of steps" in first_violation(since=103)[0]
 
 
 def test_the_end_of_an_agents_lease_that_is_not_passed_on_is_found(

@@ -216,5 +216,5 @@ def test_a_node_that_is_cut_off_and_commits_alone_is_found(monkeypatch: pytest.M
             return float(worker.world.shape.global_batch_size), 0.0, 0.0, 0.0, 0.0
 
     monkeypatch.setattr(SimWorker, "vote", alone)
-    found = first_violation()[0]
+    found = first_violation(since=61)[0]
     assert "are prepared" in found or "resumed at" in found

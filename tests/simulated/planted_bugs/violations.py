@@ -14,7 +14,7 @@ SEEDS = 2000
 def first_violation(since: int = 0, seeds: int = SEEDS, world: type[World] = World) -> list[str]:
     """What the first failing seed violates, its story, and how to play it again.
 
-    A bug that shows in one of a thousand seeds is looked for `since` a seed shortly before that.
+    To save time, the search for a rare bug starts at `since`, near a seed that is known to show it.
     """
     for seed in range(since, since + seeds):
         try:
