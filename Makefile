@@ -110,8 +110,8 @@ $(WHEELS)/unpacked:
 # that both cores are busy until the end.
 test-all: setup-all conda-setup ## Run the tests that `make test` leaves out (40 minutes, needs micromamba)
 	@$(PYTHON) -m tests.suites --jobs 2 --background test-kubernetes --background test-planted-bugs \
-		test-megatron-loop test-services test-slurm test-rest test-jobs test-engine test-scripts \
-		test-gpu-check test-oldest-megatron test-installed test-newest-torch
+		test-megatron-loop test-services test-jobs test-slurm test-rest test-engine test-gloo test-cuda \
+		test-weights test-scripts test-gpu-check test-oldest-megatron test-installed test-newest-torch
 
 # These files of tests/e2e/jobs run a second time, on emulated GPUs.
 ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares expert_parallel_jobs
@@ -179,6 +179,15 @@ test-services: $(KUBE_STAMP)
 test-jobs: $(KUBE_STAMP)
 	$(PYTEST) tests/e2e/jobs $(OWN_LOOP_RECOVERY_TESTS:%=--ignore %)
 
+test-gloo: $(STAMP)
+	$(PYTEST) tests/integration/gloo
+
+test-cuda: $(STAMP)
+	$(PYTEST) tests/gpu/cuda
+
+test-weights: $(VENV)/packages/transformers4
+	$(PYTEST) tests/e2e/weights
+
 test-kubernetes: $(KUBE_STAMP)
 	PATH="$(abspath $(BIN)):$$PATH" $(PYTEST) tests/e2e/kubernetes
 
@@ -194,8 +203,8 @@ test-gpu-check:
 
 # Whatever no other suite names runs here, so that a new directory of tests cannot be forgotten.
 test-rest: setup-all
-	$(PYTEST) tests $(addprefix --ignore ,$(UNIT_TESTS) $(SERVICE_TESTS) tests/e2e/jobs \
-		tests/e2e/kubernetes tests/e2e/slurm tests/simulated/planted_bugs)
+	$(PYTEST) tests $(addprefix --ignore ,$(UNIT_TESTS) $(SERVICE_TESTS) tests/e2e/jobs tests/integration/gloo \
+		tests/gpu/cuda tests/e2e/weights tests/e2e/kubernetes tests/e2e/slurm tests/simulated/planted_bugs)
 
 # The suites of `make test-all` in .venv-conda.
 

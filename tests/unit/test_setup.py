@@ -1,14 +1,17 @@
-"""`make setup` with a fake interpreter that only records its calls."""
+"""`make setup` with a fake interpreter that only records its calls, and the runner of suites."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+
+from tests import suites
 
 ROOT = Path(__file__).parents[2]
 CPU_INDEX = "--index-url https://download.pytorch.org/whl/cpu"
@@ -101,3 +104,13 @@ def test_another_python_has_an_environment_of_its_own(checkout: Checkout) -> Non
     assert ".venv-3.12/bin/everstep" in printed
     assert EVERYTHING in calls
     assert checkout.setup()[1] == []
+
+
+def test_a_failed_suite_fails_the_run_and_the_others_still_run(tmp_path: Path) -> None:
+    (tmp_path / "Makefile").write_text("bad worse:\n\t@echo $@ output; false\ngood:\n\t@true\n")
+    command = [sys.executable, suites.__file__, "bad", "good", "--background", "worse"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert ended.returncode == 1
+    assert "bad output" in ended.stdout and "worse output" in ended.stdout
+    summary = {line.split()[-1]: line.split()[0] for line in ended.stdout.splitlines()[-3:]}
+    assert summary == {"worse": "FAILED", "bad": "FAILED", "good": "ok"}

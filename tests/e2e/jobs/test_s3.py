@@ -1,4 +1,4 @@
-"""Checkpoints on a real S3 server: SeaweedFS on loopback. `make s3-test` installs what it takes."""
+"""Checkpoints on a real S3 server: SeaweedFS on loopback. `make test-s3` installs what it takes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.integration.store.servers import free_ports
 WEED = os.environ.get("EVERSTEP_WEED", "")
 KEY, SECRET = "trainer", "word-of-trainer"
 MIB = 2**20
-pytestmark = [pytest.mark.chaos, pytest.mark.skipif(not WEED, reason="make s3-test runs these")]
+pytestmark = [pytest.mark.chaos, pytest.mark.skipif(not WEED, reason="make test-s3 runs these")]
 
 
 @pytest.fixture(scope="module")
