@@ -18,7 +18,7 @@ from benchmarks.lib.common import run_main
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.trainer.cli import main as commands
 from everstep.trainer.config.payload import Payload
-from everstep.trainer.launch import run_spec
+from everstep.trainer.launch.own_loop import run_spec
 from everstep.trainer.own_loop.step.worker_entry import worker_main
 
 ROUND = 6

@@ -17,7 +17,7 @@ from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron_job import Flags, job_settings
+from everstep.trainer.launch.megatron.flags import Flags, job_settings
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.views.plan_failure_costs import random_coordinates
 

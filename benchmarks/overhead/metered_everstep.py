@@ -14,7 +14,7 @@ from benchmarks.overhead.jobs import RESULT_FILE, SCALE
 from benchmarks.overhead.metered import MeteredSteps
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.trainer.cli import main as commands
-from everstep.trainer.launch import run_spec
+from everstep.trainer.launch.own_loop import run_spec
 from everstep.trainer.own_loop.step.worker_entry import worker_main
 
 

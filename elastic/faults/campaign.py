@@ -90,10 +90,6 @@ LEFT_OUT = {
     "journal": "needs Megatron's loop",
     "spike": "goes undetected while the loss history is short, so try it with everstep inject",
 }
-NOT_ON_MEGATRON_LOOP = {
-    "skip_collective": "everstep cannot skip a collective on Megatron's loop",
-    "bitflip": "blames no GPU on Megatron's loop, so try it with everstep inject",
-}
 PRESETS = {"processes": [*PROCESSES], "devices": [*DEVICES], "nodes": [*NODES]}
 PRESETS["storage"] = [*STORAGE, "disk_unreadable"]
 PRESETS["everything"] = [*KINDS, *LEFT_OUT]
@@ -114,6 +110,19 @@ LACKS = {
     "network": "needs everstep run with a private etcd and faults.partitions",
 }
 """For each precondition, the reason why a fault kind is skipped in a job that does not meet it."""
+
+
+@dataclass(frozen=True, slots=True)
+class CampaignRules:
+    """What a campaign of random faults can do on a training loop."""
+
+    kinds: Mapping[str, Kind]
+    left_out: Mapping[str, str] = field(default_factory=dict)
+    """The reason for each of `kinds` that the campaign does not inject."""
+    injects_while_degraded: bool = False
+    """Whether a job that lacks GPUs has recovered once it has as many ranks as before the fault."""
+    compares_weights: bool = False
+    """Whether a job that the campaign starts compares its replicas' weights after every step."""
 
 
 def shuffled(names: Sequence[str], rng: Random) -> Iterator[str]:

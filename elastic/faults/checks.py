@@ -6,25 +6,20 @@ reported at once, each with the entry, the field and the allowed values.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
-from everstep.elastic.checkpoint.manifest import StateKind
-from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig, nodes_for
 from everstep.elastic.config.faults import FaultsConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.network import check_network
 from everstep.elastic.faults.schema import (
-    PRODUCT,
     Component,
     ComponentTarget,
     Fault,
     FaultInjection,
-    FaultPhase,
     FaultsError,
     NodeTarget,
     SampleTarget,
-    SaveMoment,
     SlotTarget,
     Target,
 )
@@ -37,13 +32,12 @@ def check_faults(
     steps: int,
     samples: int,
     store: StoreConfig,
-    checkpoint: CheckpointConfig,
-    *,
-    on_megatron_loop: bool = False,
+    unsupported: Callable[[Fault], Iterable[str]],
 ) -> None:
     """Check that every fault can fire in a run of `steps` steps with `samples` samples each.
 
-    Raises FaultsError with one line per problem, such as a target or a step outside the run.
+    `unsupported` gives the reasons why the training loop cannot inject a fault. Raises FaultsError
+    with one line per problem, such as a target or a step outside the run.
     """
     problems = [
         f"fault {fault.id}: {problem}"
@@ -52,11 +46,7 @@ def check_faults(
             *_outside_shape(fault.target, parallel, cluster, samples),
             *_outside_run(fault, steps),
             *_without_process(fault, store),
-            *(
-                _not_on_megatron_loop(fault, checkpoint)
-                if on_megatron_loop
-                else _not_on_own_loop(fault, parallel, checkpoint)
-            ),
+            *unsupported(fault),
         )
     ]
     if problems:
@@ -107,72 +97,6 @@ def _without_process(fault: Fault, store: StoreConfig) -> Iterable[str]:
             "kind: With the memory store, all agents run in one process, so a node cannot be "
             "partitioned. Set store.kind: etcd."
         )
-
-
-def _not_on_megatron_loop(fault: Fault, checkpoint: CheckpointConfig) -> Iterable[str]:
-    if fault.targets_writer or fault.fills_local_disk:
-        yield (
-            "target: On Megatron's loop, the ranks write the checkpoints. Target a rank with "
-            "phase: checkpoint and args: {during: writing}, or use {component: checkpoints}."
-        )
-    elif fault.target == ComponentTarget(Component.CHECKPOINTS) and not checkpoint.is_on:
-        yield "target: The job saves no checkpoints. Pass --save to the script."
-    elif fault.phase is FaultPhase.CHECKPOINT and not checkpoint.is_on:
-        yield (
-            "phase: The job saves no checkpoints, so the fault cannot fire. Pass --save to "
-            "the script."
-        )
-    if fault.phase in (FaultPhase.GATHER, FaultPhase.DISPATCH, FaultPhase.KEYS):
-        yield f"phase: Megatron's loop has no phase {fault.phase}. Use forward."
-    if fault.kind is FaultInjection.SKIP_COLLECTIVE:
-        yield (
-            "kind: everstep cannot skip a collective on Megatron's loop. To cause a hang, "
-            "use stuck."
-        )
-    if isinstance(fault.target, SampleTarget):
-        yield (
-            "target: On Megatron's loop, everstep does not see the samples. Use {replica, slot}, "
-            "or pass --error-injection-rate and --error-injection-type correct_result to "
-            "the script."
-        )
-    if fault.text("state") not in (None, StateKind.MASTER, PRODUCT):
-        yield (
-            f"args.state: On Megatron's loop, a bit of {fault.text('state')} cannot be flipped. "
-            "Use master."
-        )
-
-
-def _not_on_own_loop(
-    fault: Fault, parallel: ParallelConfig, checkpoint: CheckpointConfig
-) -> Iterable[str]:
-    if fault.targets_storage:
-        yield (
-            f"target: Only Megatron's loop has the component {fault.target}. Use "
-            "{component: writer}."
-        )
-    if fault.phase is FaultPhase.EVALUATION:
-        yield "phase: Only Megatron's loop has the phase evaluation. Use forward."
-    if fault.text("during") == SaveMoment.FINALIZED:
-        yield "args.during: Only Megatron's loop has sealed. Use staging, writing or sealing."
-    yield from _without_saves(fault, checkpoint)
-    yield from _without_ep_group(fault, parallel)
-
-
-def _without_saves(fault: Fault, checkpoint: CheckpointConfig) -> Iterable[str]:
-    if fault.fills_local_disk and checkpoint.local.directory is None:
-        yield "target: The job saves no node-local checkpoints. Set checkpoint.local.directory."
-    if fault.phase is FaultPhase.CHECKPOINT and not checkpoint.is_on:
-        yield (
-            "phase: The job saves no checkpoints, so the fault cannot fire. Set "
-            "checkpoint.every_steps."
-        )
-
-
-def _without_ep_group(fault: Fault, parallel: ParallelConfig) -> Iterable[str]:
-    if fault.phase is FaultPhase.DISPATCH and not parallel.shares_experts:
-        yield "phase: Tokens are dispatched only if parallel.expert is above parallel.tensor."
-    if fault.phase is FaultPhase.KEYS and parallel.context == 1:
-        yield "phase: Keys are gathered only if parallel.context is 2 or more."
 
 
 def _outside_shape(

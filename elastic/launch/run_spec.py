@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from msgspec import UNSET, structs
+from msgspec import UNSET, UnsetType, structs
 
 from everstep.elastic.agent.processes import NodeSpec, WorkerMain
 from everstep.elastic.config.checkpoint import CheckpointConfig
@@ -80,6 +80,12 @@ class RunSpec:
     """The user's script or model provider with its modules, if the job has one."""
     staging: Staging = NO_STAGING
     """The configuration of `everstep update` for a job on everstep's loop."""
+    has_snapshots: bool = False
+    """Whether the agents keep snapshots of the training state in host memory."""
+    save: str = ""
+    """The directory in which the script saves its own checkpoints (Megatron's --save), if any."""
+    loop: str | UnsetType = UNSET
+    """The name of the training loop, for the journal. everstep's loop records none."""
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:
@@ -106,12 +112,6 @@ class RunSpec:
     def lease_seconds(self) -> float:
         """The longest time by which a process's keys in the store outlive the process."""
         return max(self.health.lease_seconds, self.health.leader_lease_seconds)
-
-    @property
-    def save(self) -> str:
-        """Megatron's --save directory. It is empty on everstep's loop, or if the job has none."""
-        has_one = self.checkpoint.is_on and self.shape.megatron is not None
-        return self.checkpoint.location if has_one else ""
 
     def exit_seconds(self, outcome: str) -> float:
         """Return the extra time that agents may need to save, once the job has ended this way."""
@@ -140,8 +140,8 @@ def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: st
         checkpoints=run.checkpoint.local.directory,
         rules=load_rules(run.health.policy),
         kube_node=kube_node,
-        has_snapshots=run.shape.megatron is not None,
-        rack=rack_of(os.environ) if run.shape.megatron is not None else "",
+        has_snapshots=run.has_snapshots,
+        rack=rack_of(os.environ) if run.has_snapshots else "",
         host_name=kube_node or socket.gethostname(),
         save=run.save,
         save_seconds=run.checkpoint.timeout_seconds,
@@ -174,7 +174,7 @@ def _start_fields(run: RunSpec, clock: JobClock) -> dict[str, Any]:
         "format": FORMAT,
         "workers": len(run.devices),
         "booted_at": clock.booted_at,
-        "loop": UNSET if run.shape.megatron is None else "megatron",
+        "loop": run.loop,
     }
 
 

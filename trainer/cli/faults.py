@@ -192,6 +192,7 @@ def chaos(
     running, or the job did not recover. It is 2 if the command was refused.
     """
     from everstep.elastic.faults.campaign import PRESETS
+    from everstep.trainer.launch.loops import loop_of
     from everstep.trainer.operations.chaos import FORGIVING, Campaign, started
     from everstep.trainer.views.chaos_report import notes, table
 
@@ -207,7 +208,7 @@ def chaos(
         if not job.is_dir():
             config = load_job(job, overrides := overrides or [], None)[0]
             name, is_set = config.job, "weights_digest_every" in config.train.model_fields_set
-            if not is_set and not config.on_megatron_loop:
+            if not is_set and loop_of(config).campaign.compares_weights:
                 # The journal then names the first step after which replicas differ.
                 overrides = [*overrides, "train.weights_digest_every=1"]
             run_dir = holding.enter_context(run_dir_or_new(run_dir, f"{name}-chaos"))

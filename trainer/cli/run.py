@@ -83,7 +83,8 @@ def run_and_exit(
 ) -> NoReturn:
     """Run a job on this machine, print how it ended, and exit with the outcome's exit code."""
     from everstep.trainer.launch.local import run_job
-    from everstep.trainer.launch.prepare import Existing, RunRefused
+    from everstep.trainer.launch.prepare import RunRefused
+    from everstep.trainer.launch.process_role import Existing
     from everstep.trainer.launch.script_job_file import with_arguments
 
     existing = Existing.REFUSE if new else Existing.RESUME

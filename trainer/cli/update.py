@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import typer
 
-from everstep.trainer.cli.options import refuse, refusing
+from everstep.trainer.cli.options import refusing
 from everstep.trainer.launch.exit_codes import ExitCode
 
 
@@ -85,7 +85,6 @@ def update(
     )
     from everstep.elastic.protocol.updates import UpdateRequested
     from everstep.trainer.operations.running_job import RunningJob
-    from everstep.trainer.operations.update_file import overrides_of
     from everstep.trainer.views.update_text import sentence_of
 
     id, settings = uuid4().hex[:8], tuple(overrides or ())
@@ -104,7 +103,7 @@ def update(
             code = code_of.get(type(entry))
             typer.echo(sentence, err=bool(code))
             if isinstance(entry, UpdateCheckedEntry) and not dry_run:
-                does = "restart with" if job.config.on_megatron_loop else "switch to"
+                does = "restart with" if job.loop.restarts_ranks else "switch to"
                 typer.echo(
                     f"The ranks will {does} the update after their current step, and test it."
                 )
@@ -113,22 +112,8 @@ def update(
 
     with refusing(ValueError, OSError):
         job = RunningJob(run_dir)
-        if job.config.on_megatron_loop:
-            if file is not None:
-                refuse(
-                    f"--file: The job in {run_dir} runs Megatron's loop, which takes flags instead "
-                    f"of a job file. Give the new flags, as in `everstep update {run_dir} -- --lr "
-                    "1e-4`."
-                )
-        elif arguments or replace or keep_code or not (file or settings):
-            refuse(
-                f"The job in {run_dir} runs everstep's loop, where an update changes settings, and "
-                "not a script's flags or code. Give --file with the edited job file, or --set, as "
-                f"in `everstep update {run_dir} --set train.learning_rate=1e-4`."
-            )
-        elif file is not None:
-            settings, replace = overrides_of(file, settings, job.config), True
         request = UpdateRequested(id, tuple(arguments or ()), replace, settings, keep_code, dry_run)
+        request = job.loop.checked_update(request, file, run_dir)
         job.listener = show
         job.request(request)
     try:

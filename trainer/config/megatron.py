@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
@@ -10,6 +11,11 @@ from everstep.elastic.config.base import Settings, Text
 from everstep.elastic.config.cluster import MOST_DEVICES
 
 LARGEST = 10**12
+
+
+def is_same_folder(folder: str | None, other: str) -> bool:
+    """Return whether `folder` is given and is `other`, as when --load links to --save."""
+    return folder is not None and os.path.realpath(folder) == os.path.realpath(other)
 
 
 class LoadConfig(Settings):

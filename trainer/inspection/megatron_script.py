@@ -1,6 +1,6 @@
 """Derives everstep's job settings from a Megatron script's flags. Runs in a subprocess.
 
-`launch.megatron_job` starts that subprocess.
+`launch.megatron.flags` starts that subprocess.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.config.script import Script
 from everstep.trainer.inspection.megatron_modules import add_grids, of_language_model
 from everstep.trainer.inspection.megatron_sizes import expert_layers, model_sizes
-from everstep.trainer.launch.megatron_job import Flags
+from everstep.trainer.launch.megatron.flags import Flags
 from everstep.trainer.megatron_loop.adapter import installation, names, reading
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids

@@ -18,7 +18,7 @@ from everstep.trainer.config.restaging import restaged
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import SOURCES, sources_of, with_update
 from everstep.trainer.data.identity import fingerprints
-from everstep.trainer.launch.run_spec import checked_data
+from everstep.trainer.launch.own_loop.run_spec import checked_data
 from everstep.trainer.model.fit import validated_metadata
 from everstep.trainer.script import snapshot
 

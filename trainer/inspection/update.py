@@ -26,7 +26,7 @@ from everstep.trainer.config.updated import (
     value_of,
     with_settings,
 )
-from everstep.trainer.launch.megatron_job import config_of_flags, read_flags
+from everstep.trainer.launch.megatron.flags import config_of_flags, read_flags
 from everstep.trainer.launch.script_job import open_script
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script import code_changes, command_line, snapshot, user_files

@@ -44,7 +44,6 @@ from everstep.elastic.launch.process_keeper import ProcessRefused
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.linux.system_calls import as_child
 from everstep.elastic.planning.explain import few
-from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.protocol.messages import PROTOCOL
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import STDERR, STDOUT, open_log
@@ -58,10 +57,12 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.launch.job_code import join_allocation
 from everstep.trainer.launch.local import PASSWORD
-from everstep.trainer.launch.new_stage import as_asked
-from everstep.trainer.launch.prepare import Prepared, Role, all_settings, newest_saved, prepare
+from everstep.trainer.launch.loop import Prepared
+from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.prepare import all_settings, prepare
+from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.roles import KUBE_NODE
-from everstep.trainer.views.job_output import shown_job, shown_node
+from everstep.trainer.views.job_output import notifier, shown_job, shown_node
 
 END_FILE = "EVERSTEP_END_FILE"
 """The environment variable with the file that receives the job's exit code, followed by `again` if
@@ -300,7 +301,7 @@ def _controller(job: Prepared, store: StoreConfig, path: Path) -> tuple[str, ...
     if store.password is not None:
         os.environ[PASSWORD] = store.password.get_secret_value()
         store = store.model_copy(update={"password_env": PASSWORD})
-    config = as_asked(job.config, job.run.settings).model_copy(update={"store": store})
+    config = loop_of(job.config).config_for_children(job.run).model_copy(update={"store": store})
     path.write_text(yaml.safe_dump(all_settings(config)))
     words = ["controller", str(path), "--run-dir", str(job.run.run_dir)]
     if job.run.faults:
@@ -325,7 +326,7 @@ def _end_of_job(result: JobOver | End, job: Prepared, work: NodeWork, *, has_tra
         return End(ExitCode.COMPLETED if by_user else code, says)
     if code in FINAL or by_user:
         return End(code, says)
-    now = newest_saved(job.config, job.run.run_dir)
+    now = loop_of(job.config).newest_saved(job.run.run_dir)
     has_progressed = now is not None and now.step > max(
         info.saved for info in work.membership.node_infos
     )
@@ -355,13 +356,8 @@ def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
             tail.deliver()
 
         (following := threading.Thread(target=follow, daemon=True)).start()
-
-        def say(sentence: str) -> None:
-            # The ranks' lines may fill the output's pipe, and the agent must not wait for that.
-            listener(LauncherNotice(says=sentence))
-
         try:
-            yield say if config.on_megatron_loop else _say
+            yield notifier(config, listener, _say)
         finally:
             over.set()
             following.join(5.0)

@@ -36,10 +36,9 @@ from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.launch.prepare import Existing, Role, RunRefused, prepare
-from everstep.trainer.launch.resume import (
-    Resumable,
-)
+from everstep.trainer.launch.prepare import RunRefused, prepare
+from everstep.trainer.launch.process_role import Existing, Role
+from everstep.trainer.launch.resume import Resumable
 from everstep.trainer.script import snapshot
 from everstep.trainer.views.job_output import shown_job
 

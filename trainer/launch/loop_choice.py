@@ -14,16 +14,16 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
-from everstep.elastic.faults.checks import check_faults
 from everstep.elastic.faults.faults_file import load_faults
 from everstep.elastic.faults.schema import Fault, FaultsError
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import ConfigError, overridden
 from everstep.trainer.config.megatron_checks import is_of_own_loop
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.megatron_job import Flags
-from everstep.trainer.launch.megatron_start import has_everstep_checkpoints, loop_of_run
+from everstep.trainer.launch.loops import loop_named
+from everstep.trainer.launch.megatron.flags import Flags
 from everstep.trainer.launch.preflight import count_accelerators
+from everstep.trainer.launch.resume import has_everstep_checkpoints, loop_of_run
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.weights.find_checkpoint import newest_checkpoint
 
@@ -149,16 +149,14 @@ def _obstacles(config: RunConfig, faults: Path | None) -> Iterator[str]:
             if not Path(folder, TRACKER).exists() and newest_checkpoint(folder):
                 yield f"Megatron cannot load everstep's checkpoints in {folder}"
     injected = load_faults(faults) if faults else ()
-    here, there = (_fault_problems(config, injected, on_megatron) for on_megatron in (True, False))
+    here, there = (_fault_problems(config, injected, loop) for loop in ("megatron", "everstep"))
     for problem in (line for line in here if line not in there):
         yield f"Megatron's loop does not take --faults {faults}: {problem}"
 
 
-def _fault_problems(config: RunConfig, faults: tuple[Fault, ...], on_megatron: bool) -> list[str]:
-    train = config.train
-    job = config.parallel, config.cluster, train.steps, train.global_batch_size
+def _fault_problems(config: RunConfig, faults: tuple[Fault, ...], loop: str) -> list[str]:
     try:
-        check_faults(faults, *job, config.store, config.checkpoint, on_megatron_loop=on_megatron)
+        loop_named(loop)(config).check_faults(faults)
     except FaultsError as error:
         return str(error).splitlines()
     return []

@@ -34,9 +34,9 @@ from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, STEPS
 from everstep.elastic.snapshots import host_memory
 from everstep.health.events import DeviceId
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.process.accelerators import accelerator_of
 
-LOOPBACK: Final = "127.0.0.1"
 DEVICES: Final = Path("/dev")
 MOST_DESCRIPTORS: Final = 1 << 17
 """The highest limit of open files to request, even if the hard limit allows more."""
@@ -107,11 +107,6 @@ def _accelerators(start: Start) -> Iterator[str]:
     if not start.nodes or present is None:
         return
     config, cluster = start.config, start.config.cluster
-    if config.on_megatron_loop and present == 0:
-        yield (
-            "Megatron's loop runs on GPUs, but torch would find none on this machine. Start the "
-            "job on a machine with GPUs, or use `everstep megatron --loop everstep`."
-        )
     needs_all = start.whole and not cluster.share_gpus
     is_short = needs_all and 0 < present < cluster.devices
     most = len(start.nodes) * cluster.devices_per_node
@@ -121,24 +116,13 @@ def _accelerators(start: Start) -> Iterator[str]:
             f"{most} with {config.parallel.most_replicas} replicas. Lower this setting, or use "
             "more hosts."
         )
-    if is_short and config.on_megatron_loop:
-        yield (
-            f"This machine has {present} GPUs for {cluster.devices} ranks and spares (--nnodes x "
-            "--nproc-per-node), but each needs its own GPU. Lower these options."
-        )
-        return
+    yield from loop_of(config).gpu_problems(present, is_short=is_short)
     if config.model.transformer_impl == "transformer_engine" and present == 0:
         yield (
             "model.transformer_impl: Transformer Engine runs on GPUs, but torch would find none on "
             "this machine. Set this to local, or start the job on a machine with GPUs."
         )
     if is_short:
-        yield (
-            f"This machine has {present} GPUs for {cluster.devices} workers (cluster.nodes x "
-            "cluster.devices_per_node), but each needs its own GPU. Lower these settings, set "
-            "cluster.share_gpus to gloo, or run on CPUs by hiding the GPUs with: "
-            "CUDA_VISIBLE_DEVICES="
-        )
         return
     try:
         accelerator_of(DeviceId(start.nodes[0], 0), cluster, present)
@@ -214,33 +198,17 @@ def _checkpoints(start: Start) -> Iterator[str]:
                 f"checkpoint.local.directory: {problem}. Choose another directory, or remove this "
                 "setting."
             )
-    location = resolved.location
+    loop, location = loop_of(start.config), resolved.location
     path = settings.location.removeprefix("file://")
     problem = None
     if "://" not in path:
         if _unwritable(start.run_dir) is None:  # Otherwise that may be the only real problem.
             # The run directory may not exist yet, nor the components of the path before a `..`.
             problem = _unwritable(Path(os.path.normpath(start.run_dir.resolve() / path)))
-    elif start.config.on_megatron_loop:
-        problem = (
-            "This is a URL, but everstep needs the checkpoints in a directory that all nodes see"
-        )
-    elif location.startswith("memory://"):
-        problem = "The processes of a job do not share their memory"
     else:
-        from everstep.elastic.checkpoint.folder import try_to_write
-
-        try:
-            try_to_write(location)
-        except Exception as error:  # Each fsspec backend has its own exceptions.
-            problem = f"Nothing can be written there ({error or type(error).__name__})"
-    if problem is not None and start.config.on_megatron_loop:
-        yield f"--save {location}: {problem}. Choose another directory."
-    elif problem is not None:
-        yield (
-            f"checkpoint.location: {location}: {problem}. Choose another location, or set "
-            "checkpoint.every_steps and checkpoint.every_seconds to null to save no checkpoints."
-        )
+        problem = loop.url_problem(location)
+    if problem is not None:
+        yield loop.location_refusal(location, problem)
 
 
 def _descriptors(start: Start) -> Iterator[str]:

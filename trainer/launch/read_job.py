@@ -5,11 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.elastic.faults.checks import check_allowed, check_faults
+from everstep.elastic.faults.checks import check_allowed
 from everstep.elastic.faults.faults_file import load_faults
 from everstep.elastic.faults.schema import Fault
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.script_job import use_checkout
 from everstep.trainer.launch.written_job import Use, load_for
 
@@ -41,8 +42,9 @@ def with_faults(
     This also selects the Megatron checkout of the job's script. Raises ValueError if the job does
     not accept the faults.
     """
+    loop = loop_of(loaded)
     if loaded.script.path:
-        use_checkout(loaded.script.path, any_version=loaded.on_megatron_loop)
+        use_checkout(loaded.script.path, any_version=loop.accepts_any_checkout)
     injected = load_faults(faults) if faults is not None else ()
     if injected and allocation and not loaded.faults.allowed:
         raise ValueError(
@@ -50,14 +52,5 @@ def with_faults(
             "faults.allowed=true."
         )
     check_allowed(injected, loaded.faults, loaded.store)
-    check_faults(
-        injected,
-        loaded.parallel,
-        loaded.cluster,
-        loaded.train.steps,
-        loaded.train.global_batch_size,
-        loaded.store,
-        loaded.checkpoint,
-        on_megatron_loop=loaded.on_megatron_loop,
-    )
+    loop.check_faults(injected)
     return loaded, injected

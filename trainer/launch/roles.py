@@ -21,7 +21,8 @@ from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.run_files.output import STDOUT
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.job_code import join_stored_job
-from everstep.trainer.launch.prepare import Role, prepare
+from everstep.trainer.launch.prepare import prepare
+from everstep.trainer.launch.process_role import Role
 from everstep.trainer.views.job_output import shown_node
 
 NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")

@@ -1,10 +1,7 @@
-"""Builds the `RunSpec` that all processes of a job get from the job's settings."""
+"""Builds the part of a job's `RunSpec` that is the same on both loops."""
 
 from __future__ import annotations
 
-import os
-import sys
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -12,136 +9,16 @@ from everstep.elastic.agent.processes import WorkerMain
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.store import StoreConfig
-from everstep.elastic.controller.updates import Staging
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec
-from everstep.elastic.metrics.scalar_log import TOOLS
-from everstep.trainer.config.changes import paths_of
 from everstep.trainer.config.payload import Payload
-from everstep.trainer.config.restaging import restaged
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.data.identity import fingerprints
-from everstep.trainer.data.samples import check_vocabulary, copies_of, open_samples, open_validation
-from everstep.trainer.launch.job_code import final_code, keep_code
-from everstep.trainer.launch.megatron_job import job_code
-from everstep.trainer.launch.resume import (
-    DRAW,
-)
-from everstep.trainer.launch.script_job import tried
-from everstep.trainer.launch.stored_text import as_trained
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.model.metadata import model_digest, model_metadata, provider_files
-from everstep.trainer.model.resume_invariants import stored_settings
-from everstep.trainer.model.revisions import has_fixed_microbatches
-from everstep.trainer.own_loop.step.worker_entry import worker_main
 from everstep.trainer.script import snapshot
 
 
-def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> RunSpec:
-    """Build the `RunSpec`: open the data, get the model's sizes and snapshot the user's code.
-
-    Raises ValueError or OSError if the data, the model or the code cannot be used.
-    """
-    if config.on_megatron_loop:
-        return _on_megatron_loop(config, faults, run_dir)
-    keep_code(config)
-    config = as_trained(config, run_dir)
-    checked = config.model.check and not config.model.is_plain
-    preload, metrics = (
-        ["everstep.trainer.own_loop.step.preload", "everstep.trainer.cli.main"],
-        tuple[str, ...](),
-    )
-    imported, search_path, reads_ahead = tuple[str, ...](), tuple(sys.path), True
-    if config.script.path:
-        found = tried(config, checked)
-        corpus, metrics, reads_ahead = found.data, found.metrics, not found.loss_draws
-        imported, search_path = found.files, found.search_path
-        copies = {"data.valid": found.valid} if found.valid else {}
-        preload.append("everstep.trainer.own_loop.step.script_preload")
-    else:
-        corpus, copies = checked_data(config)
-    model = model_metadata(config, checked=checked)
-    code = final_code([*imported, *provider_files(config, checked)], search_path)
-    train = config.train.model_copy(update={"fixed_microbatches": has_fixed_microbatches(config)})
-    if train.fixed_microbatches and train.global_batch_size < train.micro_batch_size * (
-        groups := config.parallel.replicas // config.parallel.context
-    ):
-        print(
-            "WARNING: Some GPUs are idle, because the model's loss needs whole microbatches, and a "
-            f"step has fewer than the {groups} that can be computed at once. Lower "
-            "train.micro_batch_size.",
-            file=sys.stderr,
-        )
-    # Reuse the fingerprint of a text file instead of reading the file again.
-    sources = {config.data.path: corpus} if config.data.kind == "text" and config.data.path else {}
-    sources |= fingerprints(config, (path for path in paths_of(config) if path not in sources))
-    payload = Payload(
-        config=_for_workers(config.model_copy(update={"train": train}), run_dir),
-        corpus=corpus,
-        copies=copies,
-        model=model_digest(model),
-        metrics=metrics,
-        reads_ahead=reads_ahead,
-        sources=sources,
-    )
-    return replace(
-        _of_either_loop(config, faults, run_dir, worker_main, payload, code),
-        preload=tuple(preload),
-        settings=stored_settings(config, corpus, sources) | {DRAW: "counters"},
-        scalar_logs=tuple(tool for tool in TOOLS if getattr(config.train, tool)),
-        staging=Staging(partial(restaged, payload.config)),
-    )
-
-
-def checked_data(config: RunConfig) -> tuple[str, dict[str, str]]:
-    """Open the data of all training stages, and return its fingerprint and its per-file digests.
-
-    Workers receive both in `Payload`, as `corpus` and `copies`. Call this only for a job without a
-    training script. Raises ValueError or OSError if the data cannot be used.
-    """
-    samples = open_samples(config)
-    copies = copies_of(samples, open_validation(config))
-    for length in {stage.seq_length for stage in config.train.stages} - {None}:
-        open_validation(config, length)
-    check_vocabulary(config.data, config.model.vocab_size, config.train)
-    return samples.fingerprint, copies
-
-
-def _on_megatron_loop(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path) -> RunSpec:
-    """Build the `RunSpec` of a job on Megatron's training loop, without checking data or model.
-
-    On that loop, the ranks open the data and build the model themselves.
-    """
-    from everstep.trainer.megatron_loop import entry
-
-    code = job_code(config)
-    # torchrun sets this too. The fork server imports torch, so it must inherit the variable.
-    if config.cluster.devices_per_node > 1:
-        os.environ.setdefault("OMP_NUM_THREADS", "1")
-    payload = Payload(config=_for_workers(config, run_dir), corpus="")
-    return replace(
-        _of_either_loop(config, faults, run_dir, entry.worker_main, payload, code),
-        preload=("everstep.trainer.megatron_loop.preload", "everstep.trainer.cli.main"),
-    )
-
-
-def _for_workers(config: RunConfig, run_dir: Path) -> RunConfig:
-    """Return the job's settings for workers, with the sections that workers do not use reset.
-
-    Those sections (store, metrics and kubernetes) may differ between hosts.
-    """
-    return config.model_copy(
-        update={
-            "store": StoreConfig(),
-            "checkpoint": config.checkpoint.under(run_dir),
-            "metrics": MetricsConfig(),
-            "kubernetes": KubernetesConfig(),
-        }
-    )
-
-
-def _of_either_loop(
+def common_spec(
     config: RunConfig,
     faults: tuple[Fault, ...],
     run_dir: Path,
@@ -149,6 +26,7 @@ def _of_either_loop(
     payload: Payload,
     code: Code | None,
 ) -> RunSpec:
+    """Return the `RunSpec` of a job whose workers run `main` with `payload`."""
     return RunSpec(
         job=config.job,
         shape=job_shape(config),
@@ -165,4 +43,19 @@ def _of_either_loop(
         metrics=config.metrics,
         kubernetes=config.kubernetes,
         code=code,
+    )
+
+
+def for_workers(config: RunConfig, run_dir: Path) -> RunConfig:
+    """Return the job's settings for workers, with the sections that workers do not use reset.
+
+    Those sections (store, metrics and kubernetes) may differ between hosts.
+    """
+    return config.model_copy(
+        update={
+            "store": StoreConfig(),
+            "checkpoint": config.checkpoint.under(run_dir),
+            "metrics": MetricsConfig(),
+            "kubernetes": KubernetesConfig(),
+        }
     )

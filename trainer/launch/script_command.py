@@ -12,7 +12,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
-from everstep.trainer.launch.megatron_job import check_against_flags, job_settings, read_flags
+from everstep.trainer.launch.megatron.flags import check_against_flags, job_settings, read_flags
 from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.launch.script_job import job_of, open_script, read_script
 

@@ -13,11 +13,9 @@ from everstep.elastic.faults.schema import Fault
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loop_choice import NO_GPUS, ScriptJob
+from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.read_job import with_faults
 from everstep.trainer.launch.script_command import Launch
-from everstep.trainer.model.job_shape import cluster_devices, job_shape
-from everstep.trainer.views.plan_formatting import after_a_loss
-from everstep.trainer.views.progress_text import no_snapshots
 
 ARGUMENTS = {
     "train.steps": "--train-iters",
@@ -68,12 +66,8 @@ def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
     """Yield notes on which training loop was chosen and why, and what a lost GPU would cost."""
     if job.why not in ("", NO_GPUS):
         yield job.choice
-    if job.config.on_megatron_loop and launch.is_dry_run:
-        config = job.config
-        yield after_a_loss(job_shape(config), cluster_devices(config), config.checkpoint.is_on)
-        # A running job prints this note itself.
-        if why := config.megatron.without_snapshots:
-            yield no_snapshots(why, config.checkpoint.is_on)
+    if launch.is_dry_run:
+        yield from loop_of(job.config).dry_run_notes()
 
 
 def with_arguments(refusal: str) -> str:

@@ -22,7 +22,7 @@ from everstep.trainer.megatron_loop.adapter.mimo import fewer_replicas as mimo_f
 from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.signed_store import SignedStore
-from everstep.trainer.model.job_shape import module_grids
+from everstep.trainer.model.megatron_shape import module_grids
 
 FOREVER = timedelta(days=365)
 """The timeout of the rendezvous store and torch's TCPStore. The health monitor ends a long wait,

@@ -26,7 +26,7 @@ def may_differ(config: RunConfig) -> bool:
     so it must not need the model metadata.
     """
     model, train = config.model, config.train
-    return not config.on_megatron_loop and bool(
+    return bool(
         train.dtype == "float16"
         or train.schedule_by_samples
         or any((getattr(train, name) or 0) % 1 for name in _LENGTHS)

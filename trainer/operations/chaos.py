@@ -17,14 +17,10 @@ from typing import Any
 import psutil
 
 from everstep.elastic.faults.campaign import (
-    KINDS,
     LACKS,
     LEFT_OUT,
-    NOT_ON_MEGATRON_LOOP,
     RECKLESS_WAIVES,
-    STORAGE,
     InjectedFault,
-    Kind,
     shuffled,
     tally,
 )
@@ -123,14 +119,14 @@ class Campaign:
 
     def _possible(self, job: RunningJob) -> list[str]:
         has = job.has() | (RECKLESS_WAIVES if self.is_reckless else frozenset())
-        kinds = _kinds(job)
+        kinds = job.loop.campaign.kinds
         for name in self.names:
             lacks = (
                 [LACKS[need] for need in kinds[name].needs if need not in has]
                 if name in kinds
                 else [LEFT_OUT[name]]
             )
-            of_loop = NOT_ON_MEGATRON_LOOP.get(name) if job.config.on_megatron_loop else None
+            of_loop = job.loop.campaign.left_out.get(name)
             if why := of_loop or next(iter(lacks), None):
                 self.left_out[name] = why
         if possible := [name for name in self.names if name not in self.left_out]:
@@ -178,7 +174,7 @@ class Campaign:
 
         def has_recovered() -> bool:
             is_full = stats.condition is Condition.STEPPING and all(stats.members.values())
-            if job.config.on_megatron_loop and stats.condition is Condition.DEGRADED:
+            if job.loop.campaign.injects_while_degraded and stats.condition is Condition.DEGRADED:
                 is_full = stats.active >= self._active
             since = stats.plan.resume_step if stats.plan else 0
             return is_full and job.step > max(step, since + LEARNED + 1)
@@ -216,10 +212,6 @@ class Campaign:
         }
 
 
-def _kinds(job: RunningJob) -> dict[str, Kind]:
-    return KINDS | STORAGE if job.config.on_megatron_loop else KINDS
-
-
 def _step_seconds(job: RunningJob) -> float:
     """Return the job's usual step time with all GPUs, or else its latest step time."""
     stats = job.stats
@@ -234,7 +226,7 @@ def _patience(job: RunningJob) -> float:
 
 def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], frozenset[str]]:
     """Draw a random fault. Return it as an entry of a faults file, with the devices it targets."""
-    kind, parallel = _kinds(job)[name], job.config.parallel
+    kind, parallel = job.loop.campaign.kinds[name], job.config.parallel
     sizes = parallel.most_replicas, parallel.pipeline, parallel.tensor
     position = Coordinate(*map(rng.randrange, sizes))
     while not job.stats.members.get(str(position)):

@@ -16,7 +16,7 @@ from everstep.elastic.run_files.run_dir import CHECKPOINTS
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.local import run_job
-from everstep.trainer.launch.prepare import Existing
+from everstep.trainer.launch.process_role import Existing
 from everstep.trainer.views.compare import compare_runs
 from everstep.trainer.views.console import console
 from everstep.trainer.views.demo_table import recovery_table

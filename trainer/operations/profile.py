@@ -122,8 +122,8 @@ class ProfileProgress:
 
         job, plan = self._job, self._job.stats.plan
         if plan is not None and plan.generation != self._request.generation:
-            # Only on everstep's loop does a process outlive its generation, and finish its file.
-            ready = () if job.config.on_megatron_loop else job.stats.ready.values()
+            # Only a process that outlives its generation can finish its file.
+            ready = () if job.loop.restarts_ranks else job.stats.ready.values()
             alive = {member for members in ready for member in members}
             problem = (
                 f"The job changed its layout during the profile ({plan.reason}). Run the command "

@@ -11,7 +11,6 @@ from typing import Any
 import typer
 
 from everstep.elastic.faults.campaign import LACKS
-from everstep.elastic.faults.checks import check_faults
 from everstep.elastic.faults.injection import hand_in
 from everstep.elastic.faults.parsing import fault_of
 from everstep.elastic.faults.schema import Component, ComponentTarget
@@ -23,6 +22,7 @@ from everstep.elastic.run_files.job_stats import ENDED, JobStats
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.run_dir import LOCK
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.views.status import open_run
 
 LOOK_SECONDS, PROGRESS_SECONDS = 0.1, 10.0
@@ -43,6 +43,7 @@ class RunningJob:
         # The store's password is not stored, and is not needed here.
         store = {**settings.get("store", {}), "user": None, "password_env": None}
         self.config = RunConfig.model_validate({**settings, "store": store})
+        self.loop = loop_of(self.config)
         self.stats = JobStats()
         self.listener: Listener = lambda _entry: None
         self.wait(lambda: True, 0.0)
@@ -79,64 +80,35 @@ class RunningJob:
         """
         config = self.config
         replicas = self.stats.replicas or config.parallel.replicas
-        copies = min(replicas, config.train.optimizer_copies or 3)
-        if (parallel := config.parallel).shares_experts:
-            ep_groups = replicas // parallel.ep_group
-            copies = min(copies, ep_groups if ep_groups > 1 else 1 + config.train.optimizer_mirrors)
         is_launched = config.store.kind == "etcd" and (self.run_dir / LOCK).exists()
         has_store = is_launched and not config.store.endpoints
         facts = {
-            "replicas": copies > 1,
-            "nodes": copies > 1 and self.dispensable_nodes(),
-            "majority": copies > 2 and config.sdc.every_steps,
+            **self.loop.fault_prerequisites(replicas, self.dispensable_nodes()),
             "tensor": config.parallel.tensor > 1,
-            "reruns": config.rerun.mode == "validate_results",
             "saves": config.checkpoint.is_on,
             "scratch": config.checkpoint.local.directory,
             "processes": is_launched,
             "store": has_store,
             "network": has_store and config.faults.partitions,
         }
-        if config.on_megatron_loop:
-            # The snapshots are the second copy. A NaN spreads to all GPUs of its replica.
-            reruns = parallel.tensor * parallel.pipeline * config.megatron.replicas_together == 1
-            reruns = reruns and not config.megatron.modules
-            facts |= {"replicas": True, "nodes": self.dispensable_nodes(), "reruns": reruns}
         return {name for name, holds in facts.items() if holds}
 
     def dispensable_nodes(self) -> list[int]:
-        """Return the active nodes that the job could lose without losing training state.
-
-        On everstep's loop, at least one replica or EP group must have no GPU on the node. On
-        Megatron's loop, every node qualifies if there are at least two, because each node's
-        in-memory snapshots are copied to another node.
-        """
-        parallel, touched = self.config.parallel, defaultdict(set)
-        size = parallel.ep_group if parallel.shares_experts else 1
+        """Return the active nodes that the job could lose without losing training state."""
+        hosted = defaultdict(set)
         for place, member in self.stats.members.items():
             if member is not None:
-                touched[int(member[4:].partition("/")[0])].add(int(place.split()[1]) // size)
-        if self.config.on_megatron_loop:
-            return sorted(touched) if len(touched) > 1 else []
-        replicas = self.stats.replicas or parallel.replicas
-        return sorted(n for n, own in touched.items() if len(own) < replicas // size)
+                hosted[int(member[4:].partition("/")[0])].add(int(place.split()[1]))
+        replicas = self.stats.replicas or self.config.parallel.replicas
+        return self.loop.dispensable_nodes(replicas, hosted)
 
     def inject(self, entry: Mapping[str, Any]) -> int:
         """Send the job a fault in the format of a faults file, and return its number once accepted.
 
         Raises ValueError if the fault cannot fire in this job, and OSError.
         """
-        fault, config = fault_of(1, dict(entry)), self.config
-        sizes = config.train.steps, config.train.global_batch_size
-        check_faults(
-            [fault],
-            config.parallel,
-            config.cluster,
-            *sizes,
-            config.store,
-            config.checkpoint,
-            on_megatron_loop=config.on_megatron_loop,
-        )
+        fault = fault_of(1, dict(entry))
+        self.loop.check_faults([fault])
         for name, step in (
             ("--at-step", fault.at_step),
             ("--heal-at-step", fault.heal_at_step or None),

@@ -33,6 +33,7 @@ from everstep.elastic.store.open import open_store
 from everstep.health.formatting import counted, duration
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
+from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.views.live import describe
 from everstep.trainer.views.progress_text import size_asked
@@ -132,12 +133,7 @@ def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterat
             f"This size needs {counted(nodes, 'node')}. If the job has fewer, start `everstep "
             f"agent --node N` on more hosts, with an unused N up to {last}."
         )
-    if config.on_megatron_loop:
-        devices = replicas * parallel.tensor * parallel.pipeline
-        is_single = devices <= cluster.devices_per_node < parallel.devices
-    else:
-        is_single = replicas == (parallel.ep_group if parallel.shares_experts else 1)
-    if is_single and replicas < parallel.replicas:
+    if loop_of(config).has_single_copy(replicas) and replicas < parallel.replicas:
         yield (
             "WARNING: At this size no other node has a copy of the state, so a failure may cost "
             "the steps since the last checkpoint."

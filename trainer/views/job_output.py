@@ -8,6 +8,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
+from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.script_output import WorkerLogs, passed_on, write_lines
 from everstep.trainer.config.run import RunConfig
@@ -40,6 +41,16 @@ def shown_job(
         if config.on_megatron_loop:
             held.enter_context(passed_on(WorkerLogs(logs, nodes), write))
         yield listener
+
+
+def notifier(
+    config: RunConfig, listener: Listener, notify: Callable[[str], None]
+) -> Callable[[str], None]:
+    """Return the function to use instead of `notify` while `shown_job` shows the job."""
+    if not config.on_megatron_loop:
+        return notify
+    # The ranks' lines may fill the output's pipe, and the agent must not wait for that.
+    return lambda sentence: listener(LauncherNotice(says=sentence))
 
 
 @contextmanager

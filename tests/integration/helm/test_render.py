@@ -29,7 +29,7 @@ from deploy.chart import readme, schema
 from everstep.elastic.config.health import HealthConfig
 from everstep.trainer.config.file import load
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron_job import Flags, job_settings
+from everstep.trainer.launch.megatron.flags import Flags, job_settings
 
 WORKLOADS = ("statefulset", "job", "jobset")
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"

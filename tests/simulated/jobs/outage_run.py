@@ -19,7 +19,7 @@ from save_files import SaveFiles
 from everstep.elastic.leader import term
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron_job import Flags, config_of_flags
+from everstep.trainer.launch.megatron.flags import Flags, config_of_flags
 
 TROUBLED_STARTS = 2
 """The start after these meets no new fault, and must complete the run."""

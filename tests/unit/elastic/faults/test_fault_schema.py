@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,8 @@ from everstep.elastic.faults.schema import (
     NodeTarget,
     SlotTarget,
 )
+from everstep.trainer.launch.megatron import faults as megatron_faults
+from everstep.trainer.launch.own_loop import faults as own_faults
 
 GOOD = {"at_step": 3, "kind": "sigkill", "target": {"replica": 1, "slot": 2}}
 SLOW, EXIT = GOOD | {"kind": "slow"}, GOOD | {"kind": "exit"}
@@ -38,6 +41,12 @@ CUT = {"at_step": 3, "kind": "partition", "target": {"node": 1}}
 WRITER = {"at_step": 3, "target": {"component": "writer"}}
 SAVES = CheckpointConfig()
 Reader = Callable[[object], tuple[Fault, ...]]
+
+
+def own_loop(
+    parallel: ParallelConfig, checkpoint: CheckpointConfig
+) -> Callable[[Fault], Iterable[str]]:
+    return partial(own_faults.unsupported, parallel=parallel, checkpoint=checkpoint)
 
 
 @pytest.fixture
@@ -57,7 +66,7 @@ def test_the_demo_file_reads_and_fits_its_configuration() -> None:
         ParallelConfig(tensor=4, replicas=2),
         ClusterConfig(nodes=2, devices_per_node=4),
     )
-    check_faults(faults, parallel, cluster, 60, 8, StoreConfig(), SAVES)
+    check_faults(faults, parallel, cluster, 60, 8, StoreConfig(), own_loop(parallel, SAVES))
 
 
 def test_every_field_is_read(read: Reader) -> None:
@@ -395,9 +404,11 @@ def test_faults_outside_the_run_are_refused(wrong: Fault, message: str) -> None:
         fault(at_step=None, at_seconds=1e9, heal_at_step=2),
     )
     parallel = ParallelConfig(tensor=4, replicas=2)
-    check_faults(inside, parallel, cluster, 10, 8, StoreConfig(), SAVES)
+    check_faults(inside, parallel, cluster, 10, 8, StoreConfig(), own_loop(parallel, SAVES))
     with pytest.raises(FaultsError, match=f"^fault 1: {message}"):
-        check_faults((*inside, wrong), parallel, cluster, 10, 8, StoreConfig(), SAVES)
+        check_faults(
+            (*inside, wrong), parallel, cluster, 10, 8, StoreConfig(), own_loop(parallel, SAVES)
+        )
 
 
 def test_a_fault_in_a_save_needs_saves_and_no_etcd(read: Reader) -> None:
@@ -406,11 +417,11 @@ def test_a_fault_in_a_save_needs_saves_and_no_etcd(read: Reader) -> None:
     off = CheckpointConfig(every_seconds=None)
     for entry in (GOOD | {"phase": "checkpoint"}, WRITER | {"kind": "disk_full"}):
         faults = read([entry])
-        check_faults(faults, parallel, cluster, 10, 8, StoreConfig(), SAVES)
+        check_faults(faults, parallel, cluster, 10, 8, StoreConfig(), own_loop(parallel, SAVES))
         with pytest.raises(FaultsError, match=r"phase: .* Set checkpoint\.every_steps"):
-            check_faults(faults, parallel, cluster, 10, 8, StoreConfig(), off)
+            check_faults(faults, parallel, cluster, 10, 8, StoreConfig(), own_loop(parallel, off))
     job = fault(target=ComponentTarget(Component.JOB))
-    check_faults((job,), parallel, cluster, 10, 8, StoreConfig(), off)
+    check_faults((job,), parallel, cluster, 10, 8, StoreConfig(), own_loop(parallel, off))
 
 
 def test_a_job_on_an_etcd_of_others_takes_faults_only_if_it_is_configured_to() -> None:
@@ -427,9 +438,9 @@ def test_what_the_launcher_cannot_carry_out_is_refused(monkeypatch: pytest.Monke
     cluster, parallel = ClusterConfig(nodes=2, devices_per_node=2), ParallelConfig(tensor=4)
     cut = fault(kind=FaultInjection.PARTITION, target=NodeTarget(1))
     with pytest.raises(FaultsError, match="fault 1: kind: With the memory store, all agents"):
-        check_faults((cut,), parallel, cluster, 10, 8, StoreConfig(), SAVES)
+        check_faults((cut,), parallel, cluster, 10, 8, StoreConfig(), own_loop(parallel, SAVES))
     elsewhere = StoreConfig(kind="etcd", endpoints=("10.0.0.1:2379",))
-    check_faults((cut,), parallel, cluster, 10, 8, elsewhere, SAVES)
+    check_faults((cut,), parallel, cluster, 10, 8, elsewhere, own_loop(parallel, SAVES))
     of_store = fault(target=ComponentTarget(Component.STORE))
     for each in (cut, of_store):
         with pytest.raises(FaultsError, match=r"fault 1: The store at 10\.0\.0\.1:2379 does not"):
@@ -456,7 +467,12 @@ def test_each_loop_refuses_what_only_the_other_can_do(
     read: Reader, entry: dict[str, object], refused_on_megatron_loop: bool, message: str
 ) -> None:
     cluster = ClusterConfig(nodes=2, devices_per_node=4)
-    job = read([entry]), ParallelConfig(tensor=4, replicas=2), cluster, 10, 8, StoreConfig(), SAVES
-    check_faults(*job, on_megatron_loop=not refused_on_megatron_loop)
+    parallel = ParallelConfig(tensor=4, replicas=2)
+    job = read([entry]), parallel, cluster, 10, 8, StoreConfig()
+    own, megatron = (
+        own_loop(parallel, SAVES),
+        partial(megatron_faults.unsupported, checkpoint=SAVES),
+    )
+    check_faults(*job, own if refused_on_megatron_loop else megatron)
     with pytest.raises(FaultsError, match=message):
-        check_faults(*job, on_megatron_loop=refused_on_megatron_loop)
+        check_faults(*job, megatron if refused_on_megatron_loop else own)

@@ -12,7 +12,7 @@ from everstep.elastic.simulation.costs import Costs
 from everstep.elastic.simulation.scenario import Scenario
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron_job import Flags, job_settings
+from everstep.trainer.launch.megatron.flags import Flags, job_settings
 
 EXAMPLE = Path(DEMO).with_name("llama-3.1-70b.yaml")
 QUICK = "--seeds", "3", "--up-to", "0", "--estimate"

@@ -15,7 +15,7 @@ from everstep.trainer.config.restaging import restaged
 from everstep.trainer.config.schedule import rates_of
 from everstep.trainer.config.stages import stages_of
 from everstep.trainer.config.updated import with_update
-from everstep.trainer.operations.update_file import overrides_of
+from everstep.trainer.launch.own_loop.update_file import overrides_of
 
 JOB = {
     "job": "updated",

@@ -16,7 +16,7 @@ from everstep.trainer.config.file import load, load_settings
 from everstep.trainer.config.megatron_checks import disagreements, is_of_own_loop
 from everstep.trainer.config.schema import all_settings, json_schema, schema_at
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron_job import Flags, job_settings
+from everstep.trainer.launch.megatron.flags import Flags, job_settings
 
 NAMES = [setting.name for setting in all_settings()]
 OF_FLAGS = {

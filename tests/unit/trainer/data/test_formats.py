@@ -23,7 +23,7 @@ from everstep.trainer.data.corpus import ByteCorpus, load_corpus
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.formats import DECOMPRESSORS
 from everstep.trainer.data.samples import open_samples
-from everstep.trainer.launch.stored_text import as_trained
+from everstep.trainer.launch.own_loop.stored_text import as_trained
 
 TEXTS = ['né, "so"', "two\nlines"]
 RECORDS = [{"id": 1, "text": text} for text in TEXTS]

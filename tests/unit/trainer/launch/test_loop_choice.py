@@ -10,7 +10,7 @@ import yaml
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.launch import loop_choice, script_command, written_job
-from everstep.trainer.launch.megatron_job import Flags
+from everstep.trainer.launch.megatron.flags import Flags
 from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.launch.script_job import Read
 from everstep.trainer.launch.script_job_file import job_file

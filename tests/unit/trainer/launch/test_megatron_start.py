@@ -32,9 +32,12 @@ from everstep.elastic.snapshots.files import shard_name
 from everstep.elastic.store.job_clock import HostClocks, JobClock
 from everstep.trainer.config.file import ConfigError, load, overridden
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch import megatron_job, preflight
-from everstep.trainer.launch.megatron_job import Flags, job_settings
-from everstep.trainer.launch.prepare import Existing, Role, RunRefused, newest_saved, prepare
+from everstep.trainer.launch import preflight
+from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.megatron import flags as megatron_flags
+from everstep.trainer.launch.megatron.flags import Flags, job_settings
+from everstep.trainer.launch.prepare import RunRefused, prepare
+from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script import snapshot
 
@@ -144,7 +147,7 @@ def refuse(stage):
 @pytest.fixture
 def job(tmp_path, monkeypatch):
     made = Job(tmp_path)
-    monkeypatch.setattr(megatron_job, "read_flags", made.flags)
+    monkeypatch.setattr(megatron_flags, "read_flags", made.flags)
     monkeypatch.setattr(preflight, "count_accelerators", lambda: 8)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     yield made
@@ -202,7 +205,7 @@ def test_a_run_that_has_saved_resumes_from_there_whatever_the_flags_say(job):
     found = job.prepare(**flags).found
     assert f"resumes after iteration 20, from {job.save}" in found.describe(job.run_dir)
     assert found.restart({}).entry.checkpoint == "iter_0000020"
-    assert newest_saved(job.config(), job.run_dir).step == 19
+    assert loop_of(job.config()).newest_saved(job.run_dir).step == 19
 
 
 def test_a_relaunched_job_is_still_shown_on_megatrons_loop(job):
@@ -432,7 +435,7 @@ def test_a_snapshot_on_disk_is_loaded_if_it_is_newer_than_the_checkpoint(job, st
     job.has_run(step + 1, "checkpoint")
     rules = job.prepare().run.shape.megatron
     assert (rules.snapshot_on_disk, rules.first_step) == (written if is_used else None, step + 1)
-    assert newest_saved(job.config(), job.run_dir).step == step
+    assert loop_of(job.config()).newest_saved(job.run_dir).step == step
 
 
 def test_the_snapshot_of_another_run_is_refused(job):

@@ -22,8 +22,9 @@ from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.ramp import batch_size
 from everstep.trainer.config.schedule import rates_of
 from everstep.trainer.launch import prepare as preparing
-from everstep.trainer.launch.new_stage import as_asked
-from everstep.trainer.launch.prepare import Existing, Role, RunRefused, prepare
+from everstep.trainer.launch.own_loop.new_stage import as_asked
+from everstep.trainer.launch.prepare import RunRefused, prepare
+from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.model.resume_invariants import resume_invariants, stored_settings
 
 JOB = """

@@ -15,7 +15,8 @@ from typer.testing import CliRunner
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.launch import preflight
-from everstep.trainer.launch.preflight import LOOPBACK, Start, count_accelerators, missing
+from everstep.trainer.launch.preflight import Start, count_accelerators, missing
+from everstep.trainer.launch.process_role import LOOPBACK
 
 ENGINE = "model.transformer_impl=transformer_engine"
 
@@ -68,6 +69,7 @@ def test_looking_loads_no_torch() -> None:
     code = (
         "import sys; from pathlib import Path; from everstep.trainer.launch.preflight import *;"
         "from everstep.trainer.config.file import load;"
+        "from everstep.trainer.launch.process_role import LOOPBACK;"
         f"missing(Start(load(Path({str(DEMO)!r})), (), Path('x'), range(2), LOOPBACK, True));"
         "assert 'torch' not in sys.modules"
     )

@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron_job import Flags, job_settings
+from everstep.trainer.launch.megatron.flags import Flags, job_settings
 from everstep.trainer.views.plan_formatting import after_a_loss
 
 

@@ -9,7 +9,6 @@ because Slurm and Kubernetes restart a job with the command that it was submitte
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -19,7 +18,6 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from everstep.elastic.checkpoint.folder import folders
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.megatron_tracker import (
     OWN_TRAIN_STATE,
@@ -37,15 +35,20 @@ from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import Update
-from everstep.elastic.run_files.earlier_run import EarlierRun, read_config, read_earlier
-from everstep.elastic.run_files.run_dir import STEPS
+from everstep.elastic.run_files.earlier_run import EarlierRun, read_earlier
 from everstep.elastic.snapshots.files import newest_on_disk
 from everstep.health.formatting import counted
-from everstep.trainer.config.megatron import LoadConfig
+from everstep.trainer.config.megatron import LoadConfig, is_same_folder
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated, value_of, with_settings
-from everstep.trainer.launch.megatron_history import History
-from everstep.trainer.launch.resume import NotResumable, Resumable, Unreadable, earlier_run
+from everstep.trainer.launch.megatron.history import History
+from everstep.trainer.launch.resume import (
+    NotResumable,
+    Resumable,
+    Unreadable,
+    earlier_run,
+    has_everstep_checkpoints,
+)
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.model.megatron_checkpoints import looks_whole
 from everstep.trainer.script.command_line import differences
@@ -174,7 +177,7 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
     found = MegatronStart(earlier, save=save, saved=saved)
     is_same_job = earlier is not None and earlier.job == config.job
     # If --load equals --save, the checkpoint may be the user's initial one.
-    may_be_initial = _is_same(load.folder, save) and not history.checkpoints
+    may_be_initial = is_same_folder(load.folder, save) and not history.checkpoints
     if saved and is_same_job and not (may_be_initial and tracked_iteration(save)):
         found = _resumed(found, saved, history, load)
     else:
@@ -318,7 +321,7 @@ def _resumed(found: MegatronStart, saved: int, history: History, load: LoadConfi
     if sound:
         checkpoint = CheckpointId(max(sound) - 1, history.generation)
         return replace(found, iteration=max(sound), source=found.save, checkpoint=checkpoint)
-    if _is_same(load.folder, found.save):
+    if is_same_folder(load.folder, found.save):
         # The ranks then load what they loaded at the run's first start.
         first = history.first_iteration
         return replace(found, iteration=first, source=found.save if first else "")
@@ -359,7 +362,7 @@ def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> It
             f"{found.source} has the latest snapshot of a run that is not in {run_dir}. Give that "
             "run's --run-dir, remove the snapshot, or choose another --save."
         )
-    elif not (found.saved is None or found.is_own_save or _is_same(load, found.save)):
+    elif not (found.saved is None or found.is_own_save or is_same_folder(load, found.save)):
         yield (
             f"--save {found.save} has a checkpoint of iteration {found.saved}, which this new run "
             f"would not load and may overwrite. Give --load {found.save} to resume from it, or "
@@ -380,23 +383,8 @@ def _other_save(found: MegatronStart, run_dir: Path) -> str | None:
     if not (before and found.save):
         return None if before == found.save else before
     # A run directory inside --save was moved together with the checkpoints.
-    is_moved = _is_same(str(run_dir.absolute().parent), found.save)
-    return None if is_moved or _is_same(before, found.save) else before
-
-
-def has_everstep_checkpoints(save: str) -> bool:
-    """Return whether a --save directory has checkpoints of everstep's loop."""
-    with suppress(OSError):
-        return Path(save).is_absolute() and bool(folders(save))
-    return False
-
-
-def loop_of_run(run_dir: Path) -> str | None:
-    """Return the training loop (Megatron's or everstep's) of a run, or None if it has no steps."""
-    with suppress(OSError):
-        if (run_dir / STEPS).stat().st_size and (settings := read_config(run_dir)):
-            return str(settings.get("script", {}).get("loop", "everstep"))
-    return None
+    is_moved = is_same_folder(str(run_dir.absolute().parent), found.save)
+    return None if is_moved or is_same_folder(before, found.save) else before
 
 
 def _as_flags_say(load: LoadConfig) -> tuple[int, str]:
@@ -413,7 +401,3 @@ def _as_flags_say(load: LoadConfig) -> tuple[int, str]:
     if load.iteration is not None:
         return load.iteration, source
     return 0 if load.finetune else latest, source
-
-
-def _is_same(folder: str | None, other: str) -> bool:
-    return folder is not None and os.path.realpath(folder) == os.path.realpath(other)

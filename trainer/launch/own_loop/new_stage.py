@@ -9,7 +9,7 @@
 3. Any other change to a setting that may differ between stages begins a new stage, once the user
    has confirmed it with --new-stage.
 
-Every process of a job makes this decision for itself, from the same files. `trainer.launch.resume`
+Every process of a job makes this decision for itself, from the same files. `own_loop.resume`
 refuses changes to all other settings.
 """
 
@@ -46,8 +46,8 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import stage_at, stages_of, with_ends
 from everstep.trainer.data.identity import fingerprints
 from everstep.trainer.data.samples import open_samples
-from everstep.trainer.launch.resume import KEEP_WEIGHTS, Resumable
-from everstep.trainer.launch.stored_text import as_trained
+from everstep.trainer.launch.own_loop.resume import KEEP_WEIGHTS, OwnStart
+from everstep.trainer.launch.own_loop.stored_text import as_trained
 from everstep.trainer.model.stage_record import StageRecord, of_checkpoint, of_run
 
 
@@ -82,7 +82,7 @@ class Staged:
         return replace(run, staging=replace(run.staging, first=first))
 
 
-def staged(config: RunConfig, found: Resumable, run_dir: Path, *, is_whole: bool) -> Staged:
+def staged(config: RunConfig, found: OwnStart, run_dir: Path, *, is_whole: bool) -> Staged:
     """Merge the job's training stages with those of the run that it resumes. Raises ValueError.
 
     `is_whole` is true if this process starts the whole job. Otherwise the process may be joining a
@@ -115,7 +115,7 @@ def as_asked(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
     return _confirming(with_staged(config, settings[STAGES]["asked"]), True)
 
 
-def _continues(record: StageRecord, result: Staged, found: Resumable) -> bool:
+def _continues(record: StageRecord, result: Staged, found: OwnStart) -> bool:
     """Return whether the requested settings are the same as when the run was last started.
 
     They also count as the same if they differ only by the changes that `everstep update` has made
@@ -135,11 +135,11 @@ def _confirming(config: RunConfig, confirms: bool) -> RunConfig:
     return config.model_copy(update={"checkpoint": checkpoint})
 
 
-def _left_out(config: RunConfig, found: Resumable) -> tuple[Range, ...]:
+def _left_out(config: RunConfig, found: OwnStart) -> tuple[Range, ...]:
     return merged((*found.left_out, *(Range(step, step + 1) for step in config.data.leave_out)))
 
 
-def _record(config: RunConfig, found: Resumable) -> StageRecord:
+def _record(config: RunConfig, found: OwnStart) -> StageRecord:
     """Return the training stages with which the run has trained so far.
 
     They come from the run's event log, unless the checkpoint to resume from was trained with other
@@ -160,7 +160,7 @@ def _record(config: RunConfig, found: Resumable) -> StageRecord:
 
 
 def _relocated(
-    record: StageRecord, config: RunConfig, found: Resumable, run_dir: Path
+    record: StageRecord, config: RunConfig, found: OwnStart, run_dir: Path
 ) -> StageRecord:
     """Return the recorded training stages with the new paths of datasets that have only moved."""
     own, paths = staged_settings(config), paths_of(config)
@@ -186,7 +186,7 @@ class _Change:
     """A comparison of a resumed run's recorded training stages with the newly requested ones."""
 
     def __init__(
-        self, wanted: RunConfig, record: StageRecord, found: Resumable, run_dir: Path
+        self, wanted: RunConfig, record: StageRecord, found: OwnStart, run_dir: Path
     ) -> None:
         self._wanted, self._record, self._found, self._run_dir = wanted, record, found, run_dir
         self._asked = staged_settings(wanted)
@@ -265,7 +265,7 @@ class _Change:
         named, first = paths_of(self._wanted), paths_of(config, 1)
         for path in paths_of(config, self._start):
             if path in first and path in named:
-                continue  # `trainer.launch.resume` compares the fingerprint of the first stage.
+                continue  # `own_loop.resume` compares the fingerprint of the first stage.
             try:
                 now = fingerprints(as_trained(config, self._run_dir), [path])[path]
             except ValueError as error:

@@ -13,7 +13,7 @@ from everstep.trainer.config.file import load_settings, read_settings
 from everstep.trainer.config.restaging import BY_UPDATE, REMEDY
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import value_of
-from everstep.trainer.launch.resume import Resumable, padded_as_before
+from everstep.trainer.launch.own_loop.resume import OwnStart, padded_as_before
 
 OF_THE_LAUNCH: Final = ("job", "cluster", "parallel", "store")
 """The sections that a Slurm or torchrun allocation or a Helm chart sets. The edited job file may
@@ -39,7 +39,7 @@ def overrides_of(file: Path, overrides: Sequence[str], running: RunConfig) -> tu
     wanted = load_settings(tree, str(file), overrides)
     if running.model.make_vocab_size_divisible_by is None:
         begun = EarlierRun(settings={"model.vocab_size": running.vocabulary})
-        wanted = padded_as_before(wanted, Resumable(begun))
+        wanted = padded_as_before(wanted, OwnStart(begun))
     fixed = [
         f"  {name}: {old} in the job, {new} in the file"
         for name, (old, new) in differing(before, wanted.model_dump(mode="json"))

@@ -7,7 +7,7 @@ from pathlib import Path
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.corpus import is_plain
 from everstep.trainer.data.samples import open_samples, open_validation
-from everstep.trainer.launch.resume import look_at_newest
+from everstep.trainer.launch.own_loop.resume import look_at_newest
 
 
 def as_trained(config: RunConfig, run_dir: Path) -> RunConfig:

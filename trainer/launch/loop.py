@@ -1,0 +1,123 @@
+"""The interface through which the launcher and the commands use a job's training loop.
+
+The folders `megatron` and `own_loop` implement it, and `loops.loop_of` chooses between them.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import ClassVar, Generic, NamedTuple, TypeVar
+
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.faults.campaign import CampaignRules
+from everstep.elastic.faults.checks import check_faults
+from everstep.elastic.faults.schema import Fault
+from everstep.elastic.launch.run_spec import RunSpec
+from everstep.elastic.protocol.updates import UpdateRequested
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.process_role import Role
+from everstep.trainer.launch.resume import Resumable
+
+Found = TypeVar("Found", bound=Resumable)
+
+
+class Prepared(NamedTuple):
+    """A run with everything that it needs to start.
+
+    `config` includes the run's training stages and padded vocabulary. `run` is given to all of the
+    run's processes, and `found` has the earlier run and the checkpoints to resume from.
+    """
+
+    config: RunConfig
+    run: RunSpec
+    found: Resumable
+
+
+class Loop(ABC, Generic[Found]):
+    """The training loop of the job that `config` describes."""
+
+    accepts_any_checkout: ClassVar[bool]
+    """Whether a script's Megatron checkout may differ in version from the installed package."""
+    restarts_ranks: ClassVar[bool]
+    """Whether a new plan ends the training processes."""
+    campaign: ClassVar[CampaignRules]
+    """What `everstep chaos` can do."""
+
+    def __init__(self, config: RunConfig) -> None:
+        self.config = config
+
+    # Preflight checks
+
+    @abstractmethod
+    def gpu_problems(self, present: int, *, is_short: bool) -> Iterator[str]:
+        """Yield why `present` GPUs will not do. `is_short` means some, but too few."""
+
+    @abstractmethod
+    def url_problem(self, url: str) -> str | None:
+        """Return why checkpoints cannot be saved at a URL, or None if they can."""
+
+    @abstractmethod
+    def location_refusal(self, location: str, problem: str) -> str:
+        """Return the error message for a checkpoint location that has `problem`."""
+
+    # Starting and resuming
+
+    @abstractmethod
+    def find_start(self, run_dir: Path, role: Role) -> Found | None:
+        """Find what to resume from, or return None if `role` need not know. Raises NotResumable."""
+
+    @abstractmethod
+    def build(
+        self, faults: tuple[Fault, ...], run_dir: Path, role: Role, found: Found | None
+    ) -> tuple[Prepared, list[str]]:
+        """Build the run, and list the reasons why it cannot start from what was `found`.
+
+        A launched process leaves that comparison to its launcher. Raises ValueError or OSError if
+        the data, the model or the code cannot be used.
+        """
+
+    @abstractmethod
+    def config_for_children(self, run: RunSpec) -> RunConfig:
+        """Return the settings from which a child process builds the same `run` again."""
+
+    @abstractmethod
+    def dry_run_notes(self) -> Iterator[str]:
+        """Yield the notes that --dry-run prints above the job file."""
+
+    @abstractmethod
+    def newest_saved(self, run_dir: Path) -> CheckpointId | None:
+        """Return the checkpoint from which the job would resume if it were started again now."""
+
+    # Commands for a running job
+
+    @abstractmethod
+    def checked_update(
+        self, request: UpdateRequested, file: Path | None, run_dir: Path
+    ) -> UpdateRequested:
+        """Return the request that `everstep update` sends, given its --file. Raises ValueError."""
+
+    @abstractmethod
+    def has_single_copy(self, replicas: int) -> bool:
+        """Return whether shrinking to `replicas` leaves no second copy of the training state."""
+
+    # Injected faults
+
+    @abstractmethod
+    def dispensable_nodes(self, replicas: int, hosted: Mapping[int, set[int]]) -> list[int]:
+        """Return the nodes whose loss costs no state. `hosted` has the replicas on each node."""
+
+    @abstractmethod
+    def fault_prerequisites(self, replicas: int, dispensable: list[int]) -> dict[str, bool]:
+        """Return whether the job meets those of `campaign.LACKS` that depend on the loop."""
+
+    @abstractmethod
+    def fault_problems(self, fault: Fault) -> Iterable[str]:
+        """Return the reasons why this loop cannot inject a fault."""
+
+    def check_faults(self, faults: Iterable[Fault]) -> None:
+        """Raise FaultsError unless every fault can fire in this job."""
+        config, train = self.config, self.config.train
+        sizes = config.parallel, config.cluster, train.steps, train.global_batch_size
+        check_faults(faults, *sizes, config.store, self.fault_problems)

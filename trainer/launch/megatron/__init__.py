@@ -1,0 +1,1 @@
+"""What the launcher and the commands do for a job on Megatron's loop."""

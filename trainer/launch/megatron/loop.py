@@ -1,0 +1,139 @@
+"""Checks, starts and operates a job on Megatron's loop."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.faults.schema import Fault
+from everstep.elastic.launch.run_spec import RunSpec
+from everstep.elastic.protocol.updates import UpdateRequested
+from everstep.trainer.config.payload import Payload
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.loop import Loop, Prepared
+from everstep.trainer.launch.megatron.faults import CAMPAIGN, unsupported
+from everstep.trainer.launch.megatron.flags import job_code
+from everstep.trainer.launch.megatron.resume import MegatronStart, look_at_save, start_problems
+from everstep.trainer.launch.process_role import Existing, Role
+from everstep.trainer.launch.resume import BRIEF_SECONDS, NotResumable
+from everstep.trainer.launch.run_spec import common_spec, for_workers
+from everstep.trainer.megatron_loop import entry
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.views.plan_formatting import after_a_loss
+from everstep.trainer.views.progress_text import no_snapshots
+
+
+class MegatronLoop(Loop[MegatronStart]):
+    """Megatron's loop, in which the script trains, and the agents keep snapshots of its state."""
+
+    accepts_any_checkout = True
+    restarts_ranks = True
+    campaign = CAMPAIGN
+
+    def gpu_problems(self, present: int, *, is_short: bool) -> Iterator[str]:
+        """Require a GPU for every rank and spare."""
+        if present == 0:
+            yield (
+                "Megatron's loop runs on GPUs, but torch would find none on this machine. Start "
+                "the job on a machine with GPUs, or use `everstep megatron --loop everstep`."
+            )
+        if is_short:
+            yield (
+                f"This machine has {present} GPUs for {self.config.cluster.devices} ranks and "
+                "spares (--nnodes x --nproc-per-node), but each needs its own GPU. Lower these "
+                "options."
+            )
+
+    def url_problem(self, url: str) -> str | None:
+        """Refuse every URL."""
+        return "This is a URL, but everstep needs the checkpoints in a directory that all nodes see"
+
+    def location_refusal(self, location: str, problem: str) -> str:
+        """Name the script's flag."""
+        return f"--save {location}: {problem}. Choose another directory."
+
+    def find_start(self, run_dir: Path, role: Role) -> MegatronStart | None:
+        """Look at --save and --load."""
+        if not (role.has_controller or role.reads_run):
+            return None
+        new = None if role.existing is None else role.existing is Existing.REFUSE
+        seconds = self.config.checkpoint.timeout_seconds
+        return look_at_save(self.config, run_dir, new=new, seconds=seconds)
+
+    def build(
+        self, faults: tuple[Fault, ...], run_dir: Path, role: Role, found: MegatronStart | None
+    ) -> tuple[Prepared, list[str]]:
+        """Build the run without opening the data or the model, which the ranks do themselves."""
+        config, found = self.config, found or MegatronStart()
+        code = job_code(config)
+        # torchrun sets this too. The fork server imports torch, so it must inherit the variable.
+        if config.cluster.devices_per_node > 1:
+            os.environ.setdefault("OMP_NUM_THREADS", "1")
+        payload = Payload(config=for_workers(config, run_dir), corpus="")
+        run = common_spec(config, faults, run_dir, entry.worker_main, payload, code)
+        run = replace(
+            run,
+            preload=("everstep.trainer.megatron_loop.preload", "everstep.trainer.cli.main"),
+            has_snapshots=True,
+            save=run.checkpoint.location if run.checkpoint.is_on else "",
+            loop="megatron",
+        )
+        problems = [] if role.is_launched else list(start_problems(found, config, run_dir))
+        return Prepared(config, run, found), problems
+
+    def config_for_children(self, run: RunSpec) -> RunConfig:
+        """Return the job's settings, which a resume does not change."""
+        return self.config
+
+    def dry_run_notes(self) -> Iterator[str]:
+        """Say what a lost GPU would cost."""
+        config = self.config
+        yield after_a_loss(job_shape(config), cluster_devices(config), config.checkpoint.is_on)
+        if why := config.megatron.without_snapshots:
+            yield no_snapshots(why, config.checkpoint.is_on)
+
+    def newest_saved(self, run_dir: Path) -> CheckpointId | None:
+        """Return the newest checkpoint or snapshot in --save."""
+        with suppress(NotResumable):
+            return look_at_save(self.config, run_dir, new=None, seconds=BRIEF_SECONDS).newest
+        return None
+
+    def checked_update(
+        self, request: UpdateRequested, file: Path | None, run_dir: Path
+    ) -> UpdateRequested:
+        """Refuse a job file."""
+        if file is not None:
+            raise ValueError(
+                f"--file: The job in {run_dir} runs Megatron's loop, which takes flags instead of "
+                f"a job file. Give the new flags, as in `everstep update {run_dir} -- --lr 1e-4`."
+            )
+        return request
+
+    def has_single_copy(self, replicas: int) -> bool:
+        """Return whether the job shrinks to one node, which then holds all snapshots."""
+        parallel = self.config.parallel
+        devices = replicas * parallel.tensor * parallel.pipeline
+        return devices <= self.config.cluster.devices_per_node < parallel.devices
+
+    def dispensable_nodes(self, replicas: int, hosted: Mapping[int, set[int]]) -> list[int]:
+        """Return all nodes if there are several, as each one's snapshots are copied to another."""
+        return sorted(hosted) if len(hosted) > 1 else []
+
+    def fault_prerequisites(self, replicas: int, dispensable: list[int]) -> dict[str, bool]:
+        """Count the snapshots as the second copy of the state."""
+        parallel, megatron = self.config.parallel, self.config.megatron
+        # A NaN spreads to all GPUs of its replica.
+        is_alone = parallel.tensor * parallel.pipeline * megatron.replicas_together == 1
+        return {
+            "replicas": True,
+            "nodes": bool(dispensable),
+            "reruns": is_alone and not megatron.modules,
+        }
+
+    def fault_problems(self, fault: Fault) -> Iterable[str]:
+        """Refuse faults in those parts of a step that only Megatron sees."""
+        return unsupported(fault, self.config.checkpoint)

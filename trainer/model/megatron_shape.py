@@ -1,0 +1,124 @@
+"""Derives the planner's inputs (the job shape) for a job on Megatron's loop."""
+
+from __future__ import annotations
+
+from dataclasses import fields, replace
+
+from everstep.elastic.planning.job_shape import (
+    GuestRules,
+    JobShape,
+    MegatronRules,
+    PlacementRules,
+    megatron_shape,
+)
+from everstep.elastic.planning.megatron_model import MegatronModel
+from everstep.elastic.planning.module_grids import ModuleGrid
+from everstep.ntp.layout.padding import Sizes
+from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.config.ramp import samples_before
+from everstep.trainer.config.run import MOST_STEPS, RunConfig
+
+USUAL_PEAK_FLOPS = 989e12
+"""The peak FLOP/s of an H100 in bfloat16, used for estimates if model.peak_flops is not set."""
+USUAL_UTILIZATION = 0.4
+"""The fraction of its peak FLOP/s that a GPU is assumed to sustain in training."""
+
+
+def shape_from_flags(config: RunConfig) -> JobShape:
+    """Return the planner's inputs for a job on Megatron's loop, as if it started at step 0."""
+    cluster, parallel, train, megatron = (
+        config.cluster,
+        config.parallel,
+        config.train,
+        config.megatron,
+    )
+    together = megatron.replicas_together
+    fewest, why = -(-parallel.min_replicas // together) * together, ""
+    if megatron.why_not_fewer:
+        fewest, why = parallel.replicas, megatron.why_not_fewer
+    elif parallel.min_replicas > together:
+        why = f"parallel.min_replicas is {parallel.min_replicas}"
+    elif together > 1:
+        why = f"its context-parallel, expert-parallel and optimizer groups span {together} replicas"
+    why_no_guests = _why_no_guests(config)
+    shape = megatron_shape(
+        tensor=parallel.tensor,
+        stages=parallel.pipeline,
+        replicas=parallel.replicas,
+        global_batch_size=train.global_batch_size,
+        micro_batch_size=train.micro_batch_size,
+        steps=train.steps,
+        rules=PlacementRules(
+            tensor_across_nodes=cluster.tensor_across_nodes,
+            least_gain=cluster.least_gain,
+            device_memory_bytes=cluster.device_memory_bytes,
+        ),
+        megatron=MegatronRules(
+            replicas_together=together,
+            fewest_replicas=fewest,
+            why_not_fewer=why,
+            adjacent_replicas=megatron.adjacent_replicas,
+            context=megatron.context,
+            microbatch_group=megatron.microbatch_group,
+            guests=None if why_no_guests else _guest_rules(config),
+            why_no_guests=why_no_guests,
+            model=_megatron_model(config),
+            modules=module_grids(config),
+            shares_save=_shares_save(config),
+        ),
+        start_seconds=cluster.start_timeout_seconds,
+        return_seconds=cluster.return_timeout_seconds,
+    )
+    ramp_steps = sum(part.steps for part in train.batch_ramp)
+    ramp = (ramp_steps, samples_before(train, ramp_steps))
+    # Megatron decides what skipped updates mean: with float16, a run begins with many.
+    return replace(shape, ramp=ramp, chunks=megatron.virtual_stages, max_skipped_updates=MOST_STEPS)
+
+
+def module_grids(config: RunConfig) -> tuple[ModuleGrid, ...]:
+    """Return the parallel layouts of the MIMO modules that run on their own GPUs."""
+    return tuple(ModuleGrid(**module.model_dump()) for module in config.megatron.modules)
+
+
+def _shares_save(config: RunConfig) -> bool:
+    """Return whether the run starts from --save, but not at the latest iteration there."""
+    load, save = config.megatron.load, config.checkpoint.location
+    is_same = is_same_folder(load.folder, save)
+    return is_same and (load.finetune or bool(load.step) or load.iteration is not None)
+
+
+def _why_no_guests(config: RunConfig) -> str:
+    megatron = config.megatron
+    if megatron.damaged_replicas == "drop":
+        return "megatron.damaged_replicas is drop"
+    if why := megatron.guests.why_not or megatron.why_not_fewer:
+        return why
+    return "" if megatron.guests.degrees else "the job file has no megatron.guests.degrees"
+
+
+def _guest_rules(config: RunConfig) -> GuestRules:
+    guests = config.megatron.guests
+    return GuestRules(
+        degrees=tuple(degree for degree in guests.degrees if degree <= config.parallel.tensor),
+        why_no_other_degrees=guests.why_no_other_degrees or "",
+        always=config.megatron.damaged_replicas == "guest",
+    )
+
+
+def _megatron_model(config: RunConfig) -> MegatronModel | None:
+    if (model := config.megatron.guests.model) is None:
+        return None
+    train, given = config.train, model.model_dump()
+    sizes = Sizes(
+        tensor=config.parallel.tensor,
+        sequence=train.seq_length if given.pop("sequence_parallel") else 0,
+        **{field.name: given.pop(field.name) for field in fields(Sizes) if field.name in given},
+    )
+    return MegatronModel(
+        sizes=sizes,
+        sequence=train.seq_length,
+        weight_bytes=4 if train.dtype == "float32" else 2,
+        flops=USUAL_UTILIZATION * (config.model.peak_flops or USUAL_PEAK_FLOPS),
+        network_bytes=config.megatron.network_gbps * 1e9 / 8,
+        **given,
+    )
