@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 ASKS = re.compile(
     r"""
     \bon_megatron_loop\b
-    | \bloop("\))?\ (==|!=|is\ (not\ )?Loop|(not\ )?in\ [({])
+    | (?<!for\ )\bloop("\))?\ (==|!=|is\ (not\ )?Loop|(not\ )?in\ [({])
     | (==|!=)\ [\w.]*\bloop\b
     | \bcase\ .*"loop":
     | \bshape\.megatron\b
@@ -37,7 +37,6 @@ FILES_THAT_MAY_ASK = {
     "trainer/launch/script_command.py",
     "trainer/launch/written_job.py",
     # The simulator configures the same job for both loops.
-    "elastic/simulation/answers.py",
     "elastic/simulation/scenario.py",
     "trainer/operations/simulation_scenario.py",
     # Views of a job file, and of what a run has recorded.
