@@ -5,7 +5,7 @@ first step of a recovery generation does not count, because buffers are new and 
 Earlier steps do not count either, because another generation computed them. Later steps enter an
 exponential moving average, which restarts when the replica's layout changes. Until the first new
 measurement, the planner scales the old value by the work of the new layout. Replicas in an EP group
-wait for each other, so they are not measured. Neither are replicas on Megatron's loop.
+wait for each other, so they are not measured.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class ReplicaSpeeds:
         if plan is None or report.step <= plan.resume_step:
             return
         share = self._batches_of(plan).get(report.replica)
-        if share is None or plan.ep_groups or plan.snapshots:
+        if share is None or plan.ep_groups:
             return
         layout, samples = share
         steps = self._seconds.setdefault(report.replica, {})
