@@ -128,6 +128,10 @@ class Link:
         """Start a batch of messages after the current stream's work, and return its Work."""
         return post_batch(self._group, sends, receives)
 
+    def abort(self) -> None:
+        """Free the communicator without waiting for the other ranks."""
+        self._group.abort()
+
 
 class AllAtOnce:
     """A full-TP rank's side of the exchange of weights or gradients with reduced-TP replicas.

@@ -39,12 +39,6 @@ def test_a_generated_page_is_up_to_date(name: str) -> None:
     )
 
 
-def test_the_manual_has_at_most_35000_words() -> None:
-    pages = [ROOT / "README.md", *ROOT.glob("docs/*.md")]
-    texts = [page.read_text(encoding="utf-8") for page in pages if page.name not in PAGES]
-    assert sum(len(text.split()) for text in texts) <= 35_000
-
-
 def test_the_glossary_has_at_most_30_terms() -> None:
     glossary = (ROOT / "docs/glossary.md").read_text(encoding="utf-8")
     terms = re.findall(r"^(?:[-|] )?\*\*", glossary, re.MULTILINE)

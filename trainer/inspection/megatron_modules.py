@@ -8,6 +8,7 @@ from math import lcm
 from typing import Any
 
 from everstep.elastic.planning.module_grids import LANGUAGE
+from everstep.trainer.megatron_loop.adapter import features
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 
 _OF_ONE_GRID = "context", "adjacent_replicas", "virtual_stages", "microbatch_group"
@@ -29,7 +30,7 @@ def add_grids(settings: dict[str, Any], args: Namespace, grids: Grids) -> None:
     megatron, modules = settings["megatron"], grids.modules
     megatron["guests"] = {"why_not": "the modules of a MIMO model have grids of their own"}
     megatron.pop("why_not_fewer", None)
-    if why := grids.why_not_fewer(args):
+    if why := grids.why_not_fewer(args) or features.why_not_fewer(is_mimo=True):
         megatron["why_not_fewer"] = why
     if not modules:
         tensor = args.tensor_model_parallel_size

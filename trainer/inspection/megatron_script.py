@@ -12,13 +12,17 @@ from typing import Any
 
 import msgspec
 
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.megatron import LACKS
 from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.config.script import Script
 from everstep.trainer.inspection.megatron_modules import add_grids, of_language_model
 from everstep.trainer.inspection.megatron_sizes import expert_layers, model_sizes
 from everstep.trainer.launch.megatron.flags import Flags
-from everstep.trainer.megatron_loop.adapter import installation, names, reading
+from everstep.trainer.megatron_loop.adapter import features, hooks, installation, library, reading
+from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
+from everstep.trainer.megatron_loop.adapter.mimo.feature import FINDING_GRIDS, MIMO
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
 from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
@@ -26,11 +30,29 @@ from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snaps
 
 def read(question: bytes) -> Flags:
     """Return the job settings that follow from the flags of a JSON-encoded Script."""
-    script = msgspec.json.decode(question, type=Script)
+    try:
+        return _read(msgspec.json.decode(question, type=Script))
+    except AttributeError as error:
+        if not isinstance(error.obj, Namespace):
+            raise
+        raise ModelRefused(
+            f"everstep cannot read the flags, because {LACKS} args.{error.name}. {features.REMEDY}."
+        ) from None
+
+
+def _read(script: Script) -> Flags:
     before, notes = set(sys.modules), list[str]()
-    names.check()
-    grids = Grids()
-    args = of_language_model(reading.flags_of(script, notes), grids)
+    features.check_version()
+    features.require(reading.READING)
+    hooks.install([FINDING_GRIDS])
+    hooks.attach(grids := Grids())
+    args = reading.flags_of(script, notes)
+    if getattr(args, "bridge", False):
+        library.use(Bridge())
+    notes += features.check()
+    if grids.all:
+        features.require(MIMO)
+    args = of_language_model(args, grids)
     train = _train(args, notes)
     tensor, pipeline = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
     settings = {
@@ -97,6 +119,7 @@ def _megatron(args: Namespace) -> dict[str, Any]:
     context, stages = args.context_parallel_size, args.pipeline_model_parallel_size
     chunks = args.virtual_pipeline_model_parallel_size if stages > 1 else None
     group = getattr(args, "microbatch_group_size_per_vp_stage", None) or stages
+    unreadable = features.why_no_snapshots(has_fsdp=args.use_megatron_fsdp)
     found = {
         "bridge": getattr(args, "bridge", None),
         "context": context,
@@ -104,8 +127,8 @@ def _megatron(args: Namespace) -> dict[str, Any]:
         "adjacent_replicas": context if args.use_tp_pp_dp_mapping else None,
         "virtual_stages": chunks,
         "microbatch_group": group if chunks else None,
-        "why_not_fewer": why_not(args) or None,
-        "why_no_snapshots": why_no_snapshots(args) or None,
+        "why_not_fewer": why_not(args) or features.why_not_fewer() or None,
+        "why_no_snapshots": why_no_snapshots(args) or unreadable or None,
         "state_bytes": _state_bytes(args) or None,
         "guests": _guests(args),
         "load": _load(args) or None,
@@ -114,7 +137,9 @@ def _megatron(args: Namespace) -> dict[str, Any]:
 
 
 def _guests(args: Namespace) -> dict[str, Any]:
-    found: dict[str, Any] = {"why_not": guest_limits.why_no_guests(args)}
+    found: dict[str, Any] = {
+        "why_not": guest_limits.why_no_guests(args) or features.why_no_guests()
+    }
     if not found["why_not"]:
         found["degrees"], found["why_no_other_degrees"] = guest_limits.degrees_of(args)
     found["model"] = model_sizes(args)

@@ -18,6 +18,7 @@ from everstep.elastic.faults.faults_file import load_faults
 from everstep.elastic.faults.schema import Fault, FaultsError
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import ConfigError, overridden
+from everstep.trainer.config.megatron import LACKS
 from everstep.trainer.config.megatron_checks import is_of_own_loop
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loops import loop_named
@@ -86,15 +87,21 @@ def chosen_job(command: Command) -> ScriptJob:
         return command.on(begun)._replace(why=f"the run in {command.run_dir} began on it")
     job = _new_job(command)
     # Only the flags say where the checkpoints and the default run directory are.
-    run_dir, save = command.run_dir or job.default_run_dir, job.config.checkpoint.location
-    if run_dir is not None and (begun := loop_of_run(run_dir)):
-        loop, why = begun, f"the run in {run_dir} began on it"
-    elif has_everstep_checkpoints(save):
-        loop, why = "everstep", f"--save {save} has its checkpoints"
-    else:
+    if (kept := _kept_loop(command, job)) is None:
         return job
+    loop, why = kept
     job = job if loop == job.config.script.loop else command.on(loop)
     return job._replace(why=why, is_default=False)
+
+
+def _kept_loop(command: Command, job: ScriptJob) -> tuple[str, str] | None:
+    """Return the loop that the run must stay on and the reason, or None for a new run."""
+    run_dir, save = command.run_dir or job.default_run_dir, job.config.checkpoint.location
+    if run_dir is not None and (begun := loop_of_run(run_dir)):
+        return begun, f"the run in {run_dir} began on it"
+    if has_everstep_checkpoints(save):
+        return "everstep", f"--save {save} has its checkpoints"
+    return None
 
 
 def _new_job(command: Command) -> ScriptJob:
@@ -132,6 +139,12 @@ def _on_everstep(command: Command, why: str) -> ScriptJob:
 
 def _after_refusal(command: Command, refusal: str) -> ScriptJob:
     """Fall back to everstep's own training loop for a job that cannot run on Megatron's."""
+    if LACKS in refusal:
+        # A name that a fork lacks must not give a new run other numerics and checkpoints.
+        with suppress(ModelRefused, ConfigError):
+            if _kept_loop(command, job := command.on("everstep")):
+                return job
+        raise ModelRefused(refusal)
     try:
         return command.on("everstep")._replace(why=f"Megatron's loop refuses it: {refusal}")
     except (ModelRefused, ConfigError) as error:

@@ -17,21 +17,27 @@ from everstep.trainer.config.run import RunConfig
 
 
 @dataclass(frozen=True)
+class Gpu:
+    """A rank's GPU, which stays the same for as long as its process lives."""
+
+    index: int
+    """The GPU's index on its host."""
+    faults: tuple[Fault, ...] = ()
+    """The injected faults that may still fire on it."""
+    lasting_faults: tuple[Fault, ...] = ()
+    """The injected faults that fired in an earlier process, and left it slow or faulty."""
+
+
+@dataclass(frozen=True)
 class Assignment:
-    """Everything that a worker needs to start its rank, such as its replica and pipeline stage."""
+    """The rank that one plan gives to the worker `spec`, with the job's settings in that plan."""
 
     spec: WorkerSpec
     config: RunConfig
     plan: Plan
     place: Coordinate
-    gpu: int
-    """The index of the worker's GPU on its host."""
-    faults: tuple[Fault, ...] = ()
-    """The injected faults that may still fire in this rank."""
     save_request: SaveRequested | None = None
     """A checkpoint request that the worker received before the rank started."""
-    lasting_faults: tuple[Fault, ...] = ()
-    """The injected faults that fired in an earlier rank on this GPU, and left it slow or faulty."""
 
     @cached_property
     def rank(self) -> int:

@@ -9,6 +9,7 @@ import torch.distributed as dist
 
 from everstep.elastic.snapshots import client
 
+MOST_ERROR_CHARACTERS = 2000
 _GLOO_CONNECTION_ERROR = re.compile(
     "gloo.*(Connection (closed|reset|refused)|Timed out|Broken pipe)", re.DOTALL
 )
@@ -28,6 +29,15 @@ class Dismissed(BaseException):
 
 class GuestUnfit(BaseException):
     """Raised when the job cannot have reduced-TP guest replicas. The message gives the reason."""
+
+
+def describe(error: BaseException) -> str:
+    """Return an exception's type and message, shortened for a report to the controller."""
+    text = "".join(traceback.format_exception_only(error)).strip()
+    if len(text) > MOST_ERROR_CHARACTERS:
+        # torch's errors of checkpoints quote whole tracebacks, which end with the reason.
+        text = f"{text[: MOST_ERROR_CHARACTERS // 2]} ... {text[-MOST_ERROR_CHARACTERS // 2 :]}"
+    return text.encode(errors="replace").decode()
 
 
 def is_lost_peer(error: BaseException | None) -> bool:

@@ -1,6 +1,6 @@
 """Fault injection in a rank of Megatron's loop.
 
-`adapter.fault_points` maps each fault phase to a point in Megatron's loop. A fault fires once. If
+`fault_points` maps each fault phase to a point in Megatron's loop. A fault fires once. If
 it makes a GPU slow or faulty, the effect lasts, because the worker passes the fault to the rank
 processes that it starts later.
 """
@@ -27,24 +27,28 @@ from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.protocol.messages import FaultFired, FaultFiredNotice, HealRequested, NewFault
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.ntp.comm.work_clock import cycles_per_millisecond
-from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
 
 DEFAULT_BIT: Final = 20
 
 
 class RankFaults:
-    """Fires the injected faults of one rank. It implements `adapter.fault_points.FaultInjector`."""
+    """Fires the injected faults of one rank. It implements `fault_points.FaultInjector`."""
 
-    def __init__(self, assignment: Assignment, link: AgentLink) -> None:
+    def __init__(self, gpu: Gpu, assignment: Assignment, link: AgentLink) -> None:
         self._assignment, self._link, spec = assignment, link, assignment.spec
         self._now = spec.clock.now
-        self._hook = FaultHook(assignment.faults, assignment.node, spec.started_at, self._announce)
-        self._lasting = list(assignment.lasting_faults)
+        self._hook = FaultHook(gpu.faults, assignment.node, spec.started_at, self._announce)
+        self._lasting = list(gpu.lasting_faults)
         self._step = assignment.plan.resume_step
         self._cycles = self._added_milliseconds = 0.0
         save = assignment.config.checkpoint.location
         self._storage = StorageFaults(assignment.logs.parent, save, self._now)
-        self._storage.start(assignment.faults)
+        self._storage.start(gpu.faults)
+
+    def follow(self, assignment: Assignment) -> None:
+        """Fire the faults that target this rank's position in a new plan."""
+        self._assignment, self._step = assignment, assignment.plan.resume_step
 
     def receive(self, message: Received) -> None:
         """Handle a message from the node's agent. This runs in the connection's thread."""

@@ -18,6 +18,7 @@ from everstep.elastic.protocol.messages import RecoveryPhase, StepDone
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
 from everstep.ntp.sync.guest_link import OneByOne, buffer_for
+from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
 from everstep.trainer.megatron_loop.adapter.reduced_tp.loop import GuestLoop
@@ -41,8 +42,8 @@ from everstep.trainer.process.gpu_metrics import peak_memory
 class GuestRank:
     """The training loop of a rank in a reduced-TP guest replica. Create it before the script runs.
 
-    It implements `adapter.guest_loop.Listener`. `replicas` tells which microbatches the guest runs.
-    `has_computed` is true after its first step.
+    It implements `adapter.reduced_tp.loop.Listener`. `replicas` tells which microbatches the guest
+    runs. `has_computed` is true after its first step.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class GuestRank:
         width = len(assignment.guest.replicas)
         self._padded = PaddedModel(assignment.degree, width, rendezvous.vocabulary)
         self._loop = GuestLoop(self, watch.with_faults)
+        hooks.attach(self._padded, self._loop)
         self._model: list[Any] = []
         self._buffers: Buffers
         self._sums: Sums
@@ -132,7 +134,7 @@ class GuestRank:
         seconds, own_seconds = self._times.pop(done.step, (done.compute_seconds, float))
         own = replace(done, compute_seconds=seconds, own_seconds=own_seconds(), awaited=False)
         own = replace(
-            own, peak_memory_bytes=peak_memory(torch.device("cuda", self._assignment.gpu))
+            own, peak_memory_bytes=peak_memory(torch.device("cuda", torch.cuda.current_device()))
         )
         member, replica = self._assignment.spec.member, self._assignment.place.replica
         self._link.send_later(replace(own, member=member, replica=replica))

@@ -15,11 +15,12 @@ from torch import Tensor
 from everstep.elastic.protocol.messages import GuestsRefused, StepDone
 from everstep.elastic.worker.link import AgentLink
 from everstep.ntp.sync.guest_link import AllAtOnce
+from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
-from everstep.trainer.megatron_loop.adapter.reduced_tp import steps as guest_steps
 from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers, Reports, Sums
 from everstep.trainer.megatron_loop.adapter.reduced_tp.model import why_not_padded
+from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import StepsWithGuests, Vocabulary
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, progress_at
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import GuestUnfit
@@ -79,13 +80,13 @@ class GuestCheck:
                 f"the script has an {callback} callback, which guests would not run; if it changes "
                 "neither the model nor the loss, set megatron.damaged_replicas to guest"
             )
-        return why_not_padded(self._state.model)
+        return features.why_no_guests() or why_not_padded(self._state.model)
 
 
 class GuestExchange(GuestCheck):
     """The hooks with which a full-TP rank exchanges weights and gradients with reduced-TP guests.
 
-    This is the rank's `adapter.guest_steps.Listener`. Create it before the script runs.
+    This is the rank's `adapter.reduced_tp.steps.Listener`. Create it before the script runs.
     """
 
     def __init__(
@@ -106,9 +107,9 @@ class GuestExchange(GuestCheck):
         self._gradients: AllAtOnce
         self._committed: list[StepDone] = []
         self._is_receiving = False
-        guest_steps.install(self, replicas)
+        hooks.attach(StepsWithGuests(self, replicas))
         if self._gives_orders:
-            guest_steps.tell_vocabulary(rendezvous.publish_vocabulary)
+            hooks.attach(Vocabulary(rendezvous.publish_vocabulary))
 
     def state_loaded(self, state: TrainingState) -> None:
         """Tell the reduced-TP replicas to build their data loaders, once the weights are loaded.

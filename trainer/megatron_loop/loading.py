@@ -2,41 +2,38 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of, mend_tracker, tracked_iteration
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
 from everstep.elastic.checkpoint.skipped import set_aside
-from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
-from everstep.trainer.megatron_loop.adapter.steps.loop import MegatronLoop
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads
+from everstep.trainer.megatron_loop.adapter.steps.loads import MegatronLoads
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.load_errors import diagnosed
 
 T = TypeVar("T")
 
 
-def prepare_load(assignment: Assignment, loop: BridgeLoop | MegatronLoop) -> None:
+def prepare_load(assignment: Assignment) -> None:
     """Choose what Megatron loads. Call this before the script runs. Raises StorageUnreadable."""
     plan, save, folder = assignment.plan, assignment.config.checkpoint.location, None
+    kind = BridgeLoads if assignment.config.megatron.bridge else MegatronLoads
+    loads = kind(lambda: diagnosed(folder))
     if assignment.snapshots.restore is not None:
-        loop.load_nothing()
+        loads.load_nothing()
     elif plan.checkpoint is not None:
         # Megatron reads its tracker even if it is told which iteration to load.
         _in_save(assignment, partial(mend_tracker, save, plan.resume_step))
-        loop.load_checkpoint(plan.resume_step)
+        loads.load_checkpoint(plan.resume_step)
         folder = folder_of(save, plan.resume_step)
     elif _loads_from_save(assignment):
-        loop.load_as_at_job_start(plan.resume_step)
-
-    def load(call: Call) -> Any:
-        with diagnosed(folder):
-            return call()
-
-    loop.around_loads(load)
+        loads.load_as_at_job_start(plan.resume_step)
+    hooks.attach(loads)
 
 
 def check_load(assignment: Assignment, iteration: int) -> None:
@@ -86,7 +83,7 @@ def chosen_iteration(assignment: Assignment) -> int | None:
 
 def _loads_from_save(assignment: Assignment) -> bool:
     load, saves = assignment.config.megatron.load.folder, assignment.config.checkpoint
-    return bool(load and saves.is_on and os.path.realpath(load) == os.path.realpath(saves.location))
+    return bool(load and saves.is_on and is_same_folder(load, saves.location))
 
 
 def _in_save(assignment: Assignment, operation: Callable[[], T]) -> T:

@@ -25,7 +25,8 @@ from msgspec.structs import asdict
 
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.run_files.speed import speed_scalars
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, wrap
 from everstep.trainer.megatron_loop.logged_steps import LoggedSteps, Mark, Rows
 
 PATIENCE_SECONDS = 2.0
@@ -112,7 +113,7 @@ class Loggers:
                     record.note(offline_file=str(Path(run.settings.sync_file).absolute()))
             return run
 
-        around(wandb, "init", init)
+        hooks.replace(wandb, "init", wrap(wandb.init, init))
 
     def begin(self, iteration: int) -> None:
         """Make the TensorBoard and W&B logs end exactly at `iteration`, where training resumes."""

@@ -2,8 +2,9 @@
 
 Timing a whole forward pass would not work. Its collectives wait for other GPUs, so a slow GPU would
 make its neighbors look equally slow. Instead, CUDA events time a few calls without collectives
-(`adapter.attention`), spread over the step. The shortest time counts, because a GPU that has caught
-up with the host also spends time waiting for its next kernel. A background thread reads the events.
+(`adapter.steps.attention`), spread over the step. The shortest time counts, because a GPU that has
+caught up with the host also spends time waiting for its next kernel. A background thread reads the
+events.
 """
 
 from __future__ import annotations

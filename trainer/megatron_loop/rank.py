@@ -1,4 +1,4 @@
-"""The process of one rank, which runs the user's script as torchrun would, until the next restart.
+"""The process of a rank, with all that lasts as long as it does. `generation` has the rest.
 
 A rank never exits by itself. When it has finished or cannot continue, it reports that and waits for
 its worker to kill it. Its peers therefore see no broken connection, and any exit is a failure.
@@ -6,17 +6,13 @@ its worker to kill it. Its peers therefore see no broken connection, and any exi
 
 from __future__ import annotations
 
-import atexit
-import gc
 import sys
 import threading
-import time
 import traceback
 from multiprocessing.connection import Connection
 from typing import NoReturn
 
 import torch
-from setproctitle import setproctitle
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.retries import StorageUnreadable
@@ -30,153 +26,102 @@ from everstep.elastic.protocol.messages import (
     WorkerMessage,
 )
 from everstep.elastic.run_files.output import survive_stalled_output
-from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop import worlds
-from everstep.trainer.megatron_loop.adapter.bridge import library as bridge_library
-from everstep.trainer.megatron_loop.adapter.steps import (
-    arguments,
-    data_indexes,
-    hyperparameters,
-    phases,
-    workarounds,
-)
+from everstep.trainer.megatron_loop.adapter import features, hooks, library
+from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
-from everstep.trainer.megatron_loop.assignment import Assignment
-from everstep.trainer.megatron_loop.errors import Dismissed, GuestUnfit, Paused, is_lost_peer
-from everstep.trainer.megatron_loop.guest import GuestRank
-from everstep.trainer.megatron_loop.guest_exchange import GuestCheck, GuestExchange
-from everstep.trainer.megatron_loop.guest_rendezvous import GuestRendezvous
-from everstep.trainer.megatron_loop.reruns import Reruns
+from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
+from everstep.trainer.megatron_loop.errors import (
+    Dismissed,
+    GuestUnfit,
+    Paused,
+    describe,
+    is_lost_peer,
+)
+from everstep.trainer.megatron_loop.generation import Generation, prepare
 from everstep.trainer.megatron_loop.signals import outlive_managers_signals
 from everstep.trainer.megatron_loop.snapshots import WeightsNotFinite
-from everstep.trainer.megatron_loop.steps import Steps
-from everstep.trainer.megatron_loop.votes import Votes
 from everstep.trainer.megatron_loop.watch import Watch
-from everstep.trainer.script import snapshot as user_code
 from everstep.trainer.script.tracebacks import is_device_error, users_frames
 
-MOST_ERROR_CHARACTERS, MOST_FRAMES = 2000, 12
+MOST_FRAMES = 12
 
 
-def run_rank(connection: Connection, assignment: Assignment) -> NoReturn:
-    """Run the script. Only GPU and memory errors, which also end the worker, are raised."""
-    link = AgentLink(connection)
-    watch = Watch(assignment, link)
-    activity = Activity.AWAITING_PLAN
-    try:
-        _prepare(assignment)
-        (_run_guest if assignment.guest else _run_full_replica)(assignment, link, watch)
-    except Paused:
-        link.send(Quiesced(assignment.plan.generation, assignment.spec.member, None, False, 0.0))
-    except Dismissed:
-        # If the full replicas hang now, the health monitor must see that all ranks wait.
-        activity = Activity.AWAITING_STEP
-    except BaseException as error:
-        if is_device_error(error) or isinstance(error, InjectedFault):
-            raise
-        link.send(_report_of(error, assignment, watch.step))
-    sys.stdout.flush()
-    watch.show(activity)
+def run_rank(connection: Connection, gpu: Gpu, assignment: Assignment) -> NoReturn:
+    """Run the script for one plan, and wait to be killed. `connection` leads to the worker."""
+    rank = Rank(AgentLink(connection), gpu, assignment)
+    rank.run(assignment)
     while True:
         threading.Event().wait()
 
 
-def _prepare(assignment: Assignment) -> None:
-    setproctitle(
-        f"everstep {assignment.config.job} {assignment.spec.member} rank {assignment.rank}"
-    )
-    worlds.set_variables(assignment)
-    survive_stalled_output()
-    # The job's output follows the log, and a rank may be killed at any time.
-    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-    how = RESTARTS if assignment.snapshots.holders else STARTS
-    print(mark_of(assignment.rank, assignment.plan.generation, how))
-    outlive_managers_signals()
-    torch.cuda.set_device(assignment.gpu)
-    workarounds.install()
-    data_indexes.install()
-    arguments.install()
-    if assignment.config.megatron.bridge:
-        bridge_library.install()
-    hyperparameters.install(is_updated=assignment.snapshots.command is not None)
+class Rank:
+    """A process's GPU, heartbeats, link to the agent and patches of Megatron.
 
+    None of them depends on a plan. The `first` assignment only labels the first heartbeats.
+    """
 
-def _run_full_replica(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
-    spec, guests = assignment.spec, GuestCheck(assignment, link)
-    store = worlds.join(assignment)
-    if assignment.world_size != assignment.config.parallel.devices or assignment.plan.guests:
-        replicas = worlds.divide_global_batch(assignment)
-        if assignment.plan.guests:
-            rendezvous = GuestRendezvous(worlds.store_of_megatron(assignment), assignment)
-            guests = GuestExchange(assignment, link, rendezvous, replicas)
-    # Megatron measures --exit-duration-in-mins by the wall clock.
-    job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
-    phases.install(spec.token)
-    steps = Steps(assignment, link, watch, job_started, guests)
-    steps.votes = Votes(store, assignment.rank, assignment.world_size)
-    Reruns(assignment, link, watch, steps)
-    watch.install()
+    def __init__(self, link: AgentLink, gpu: Gpu, first: Assignment) -> None:
+        self._link, self._gpu = link, gpu.index
+        self._watch = Watch(gpu, first, link)
+        self._generation: Generation | None = None
+        self._is_listening, self._switching = False, threading.Lock()
 
-    def receive(message: Received) -> None:
-        watch.receive(message)
-        steps.receive(message)
+    def run(self, assignment: Assignment) -> None:
+        """Run the script as the rank of a plan, and report how it ended.
 
-    link.start(receive)
-    try:
-        _run_script(assignment)
-    except torch.OutOfMemoryError as error:
-        if not assignment.plan.guests:
-            raise
-        # The GPU is not to blame, and without the buffers for guests the job may fit.
-        raise GuestUnfit(f"a full replica that serves guests raised {_describe(error)}") from None
-    _exit_as_python_does()
-    steps.script_ended()
+        Only GPU and memory errors, which also end the worker, are raised.
+        """
+        activity, member = Activity.AWAITING_PLAN, assignment.spec.member
+        try:
+            self._switch_to(assignment).run()
+        except Paused:
+            self._link.send(Quiesced(assignment.plan.generation, member, None, False, 0.0))
+        except Dismissed:
+            # If the full replicas hang now, the health monitor must see that all ranks wait.
+            activity = Activity.AWAITING_STEP
+        except BaseException as error:
+            if is_device_error(error) or isinstance(error, InjectedFault):
+                raise
+            self._link.send(_report_of(error, assignment, self._watch.step))
+        sys.stdout.flush()
+        self._watch.show(activity)
 
+    def _switch_to(self, assignment: Assignment) -> Generation:
+        if self._generation is None:
+            self._set_up(is_bridge=assignment.config.megatron.bridge)
+        else:
+            self._generation.close()
+            self._watch.follow(assignment)
+        with self._switching:
+            self._generation = prepare(assignment, self._link, self._watch)
+            self._generation.activate(self._gpu)
+        if not self._is_listening:
+            # Until now, the agent's messages have waited in the socket.
+            self._link.start(self._receive)
+            self._is_listening = True
+        return self._generation
 
-def _run_guest(assignment: Assignment, link: AgentLink, watch: Watch) -> None:
-    # The store of the guest's world lives as long as this variable.
-    _store = worlds.join(assignment)
-    rendezvous = GuestRendezvous(worlds.store_of_megatron(assignment), assignment)
-    guest = GuestRank(assignment, link, watch, rendezvous, worlds.divide_global_batch(assignment))
-    watch.install()
-    link.start(watch.receive)
-    try:
-        _run_script(assignment)
-        raise RuntimeError("the script ended without training")
-    except (Exception, SystemExit) as error:
-        # The full replicas may be able to do what this guest cannot.
-        is_unfit = not guest.has_computed and not is_device_error(error)
-        if is_lost_peer(error) or isinstance(error, InjectedFault):
-            raise
-        if is_unfit or isinstance(error, torch.OutOfMemoryError):
-            traceback.print_exc()
-            raise GuestUnfit(
-                f"a guest at TP{assignment.degree} raised {_describe(error)}"
-            ) from None
-        raise
+    def _set_up(self, *, is_bridge: bool) -> None:
+        survive_stalled_output()
+        # The job's output follows the log, and a rank may be killed at any time.
+        sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+        outlive_managers_signals()
+        torch.cuda.set_device(self._gpu)
+        if is_bridge:
+            library.use(Bridge())
+        # This node may have another Megatron than the machine that read the script's flags.
+        for note in features.check():
+            print(f"everstep: {note}")
+        hooks.install(features.in_order())
 
-
-def _run_script(assignment: Assignment) -> None:
-    script = assignment.config.script.called
-    assert script is not None
-    sys.argv = [script.path, *script.arguments]
-    sys.path.insert(0, str(user_code.script_folder(script.path)))
-    try:
-        user_code.run_script(script.path)
-    except SystemExit as exit:
-        if exit.code:
-            raise
-
-
-def _exit_as_python_does() -> None:
-    """Wait for the GPU, and close files and loggers as the interpreter would at exit."""
-    torch.cuda.synchronize()
-    atexit._run_exitfuncs()
-    gc.collect()
-    sys.stdout.flush()
+    def _receive(self, message: Received) -> None:
+        assert self._generation is not None
+        self._watch.receive(message)
+        with self._switching:
+            self._generation.receive(message)
 
 
 def _report_of(error: BaseException, assignment: Assignment, step: int) -> WorkerMessage:
@@ -188,7 +133,7 @@ def _report_of(error: BaseException, assignment: Assignment, step: int) -> Worke
         return CheckpointRefused(generation, member, wanted, str(error), is_damaged=False)
     if isinstance(error, CheckpointUnusable):
         assert assignment.plan.checkpoint is not None
-        return CheckpointRefused(generation, member, assignment.plan.checkpoint, _describe(error))
+        return CheckpointRefused(generation, member, assignment.plan.checkpoint, describe(error))
     if (
         isinstance(error, SnapshotLost)
         and assignment.snapshots.folder
@@ -198,19 +143,11 @@ def _report_of(error: BaseException, assignment: Assignment, step: int) -> Worke
         on_disk = CheckpointId(
             assignment.snapshots.restore.step, assignment.snapshots.restore.generation
         )
-        return CheckpointRefused(generation, member, on_disk, _describe(error), Tier.LOCAL)
+        return CheckpointRefused(generation, member, on_disk, describe(error), Tier.LOCAL)
     frames = users_frames(error)
     if is_lost_peer(error):
-        return ConnectionLost(generation, member, _describe(error))
+        return ConnectionLost(generation, member, describe(error))
     lines = traceback.format_list(frames[-MOST_FRAMES:])
-    shown = "".join(["Traceback (most recent call last):\n", *lines, _describe(error)])
+    shown = "".join(["Traceback (most recent call last):\n", *lines, describe(error)])
     step = error.step if isinstance(error, WeightsNotFinite) else step
-    return ScriptRaised(generation, member, step, _describe(error), shown)
-
-
-def _describe(error: BaseException) -> str:
-    text = "".join(traceback.format_exception_only(error)).strip()
-    if len(text) > MOST_ERROR_CHARACTERS:
-        # torch's errors of checkpoints quote whole tracebacks, which end with the reason.
-        text = f"{text[: MOST_ERROR_CHARACTERS // 2]} ... {text[-MOST_ERROR_CHARACTERS // 2 :]}"
-    return text.encode(errors="replace").decode()
+    return ScriptRaised(generation, member, step, describe(error), shown)

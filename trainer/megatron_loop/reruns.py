@@ -17,6 +17,7 @@ from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding, RerunMachine
 from everstep.trainer.megatron_loop.assignment import Assignment
 
@@ -88,7 +89,7 @@ def verdict(
 class Reruns:
     """Reports the anomalies that Megatron's rerun state machine detects to the controller.
 
-    It implements `adapter.rerun.Judge`. Create it before the script runs.
+    It implements `adapter.reruns.machine.Judge`. Create it before the script runs.
     """
 
     def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch, steps: Steps) -> None:
@@ -96,7 +97,8 @@ class Reruns:
         plan = assignment.plan
         self._has_snapshot = assignment.snapshots.restore is not None
         is_recovery = self._has_snapshot or plan.checkpoint is not None
-        RerunMachine(self, is_recovery, plan.pending_rerun.step if plan.pending_rerun else None)
+        repeated = plan.pending_rerun.step if plan.pending_rerun else None
+        hooks.attach(RerunMachine(self, is_recovery, repeated))
 
     def step_checked(self, checked: Checked) -> None:
         """Report the anomaly of a step, if any. If Megatron would exit, this never returns."""

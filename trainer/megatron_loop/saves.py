@@ -20,7 +20,7 @@ from everstep.elastic.snapshots import files
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.formatting import duration
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
@@ -43,7 +43,7 @@ class Saves:
         assignment: Assignment,
         link: AgentLink,
         watch: Watch,
-        votes: Callable[[], Votes],
+        votes: Votes,
         retained: int | None = None,
     ) -> None:
         self._assignment, self._link, self._watch, self._votes = assignment, link, watch, votes
@@ -57,9 +57,8 @@ class Saves:
         self._deadline: float | None = None
         self._folder = SaveFolder(assignment.config.checkpoint.location)
         self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
-        SaveErrors(
-            self._agree, self._record_failure, partial(watch.during, Activity.SAVING), retained
-        )
+        writing = partial(watch.during, Activity.SAVING)
+        hooks.attach(SaveErrors(self._agree, self._record_failure, writing, retained))
 
     def begin(self, step: int) -> None:
         """Record that a save of `step` begins."""
@@ -109,7 +108,7 @@ class Saves:
         self._reporting.shutdown()
 
     def _agree(self, words: Collection[str]) -> frozenset[str]:
-        return self._votes().cast("save", words).result().words
+        return self._votes.cast("save", words).result().words
 
     def _track(self, step: int) -> None:
         """Write only the tracker, since another save would overwrite a complete checkpoint."""

@@ -55,7 +55,7 @@ class WeightsNotFinite(FloatingPointError):
 
 
 class LargeState(Protocol):
-    """The weights and optimizer state, provided by `adapter.optimizer_state.OptimizerState`."""
+    """The weights and optimizer state, provided by `OptimizerState`."""
 
     def addresses(self) -> list[int]:
         """Return the state tensors' addresses, a cheap way to detect a change in `regions`."""
@@ -202,6 +202,13 @@ class Snapshots:
         if self.are_on:
             # If the agent or its buddy node is gone, the next snapshot detects that.
             self._sender.submit(self._memory.release, committed)
+
+    def close(self) -> None:
+        """End the background threads, and unpin the buffers. The agent keeps the snapshots."""
+        self._is_awaited.set()
+        self._copier.shutdown()
+        self._sender.shutdown()
+        self._unpin()
 
     def _launch(self, number: int, updated: torch.cuda.Event) -> torch.cuda.Event:
         if (addresses := self._state.addresses()) != self._addresses or not self._size:

@@ -56,18 +56,24 @@ class Locator:
     Only the heartbeat thread takes stack snapshots.
     """
 
-    def __init__(self, assignment: Assignment) -> None:
-        self._assignment, self._identity = assignment, identity_of(assignment)
+    def __init__(self, gpu: int, heartbeat_seconds: float) -> None:
+        self._heartbeat_seconds = heartbeat_seconds
         self.stream: torch.cuda.Stream | None = None
         """The stream on which the rank computes. The training thread sets it."""
-        self._thread = ThreadPoolExecutor(1, "gpu-idle", torch.cuda.set_device, (assignment.gpu,))
+        self._thread = ThreadPoolExecutor(1, "gpu-idle", torch.cuda.set_device, (gpu,))
         self._drained: Future[None] | None = None
         self._asking, self._is_capturing = threading.Lock(), False
         around(torch.cuda.CUDAGraph, "capture_begin", self._begin_capture)
         around(torch.cuda.CUDAGraph, "capture_end", self._end_capture)
 
     def stack_snapshot(
-        self, step: int, *, is_rare: bool, is_reading: bool, has_lasted: bool
+        self,
+        identity: StackSnapshot,
+        step: int,
+        *,
+        is_rare: bool,
+        is_reading: bool,
+        has_lasted: bool,
     ) -> StackSnapshot:
         """Return the training thread's stack, and whether the thread waits for another rank.
 
@@ -86,7 +92,7 @@ class Locator:
             or not self._is_gpu_idle()
         )
         return replace(
-            self._identity,
+            identity,
             stack=tuple("/".join(frame.split("/")[-2:]) for frame in shown[:FRAMES]),
             begun=_collectives_begun() if has_lasted else {},
             is_rare=is_rare or self._is_capturing or any(map(_RARE.search, frames)),
@@ -98,7 +104,7 @@ class Locator:
         if self.stream is None:
             return True
         drained = self._drained = self._drained or self._thread.submit(self._drain, self.stream)
-        if wait([drained], self._assignment.spec.health.heartbeat_seconds / 4).not_done:
+        if wait([drained], self._heartbeat_seconds / 4).not_done:
             return False
         self._drained = None
         return True

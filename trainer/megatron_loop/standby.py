@@ -20,7 +20,7 @@ from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.run_files.output import survive_lost_output
 from everstep.trainer.megatron_loop.adapter.imports import import_training
-from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
 from everstep.trainer.megatron_loop.rank import run_rank
 from everstep.trainer.process.errors import recording_errors
 from everstep.trainer.script import code_changes, snapshot
@@ -31,7 +31,7 @@ class Standby:
     """The arguments of a process that imports Megatron in advance and later becomes a rank.
 
     `first_code` is the copy of the user's code that the job started with, and `files` encodes the
-    later changes to it. The process may restart its interpreter to load changed code. `assignment`
+    later changes to it. The process may restart its interpreter to load changed code. `start`
     then preserves the rank that it had already been given.
     """
 
@@ -40,7 +40,7 @@ class Standby:
     first_code: snapshot.Snapshot | None
     files: bytes
     is_bridge: bool
-    assignment: Assignment | None = None
+    start: tuple[Gpu, Assignment] | None = None
 
     def run(self, connection: Connection) -> NoReturn:
         """Wait to be assigned a rank, and run it. `connection` leads to the worker process."""
@@ -49,12 +49,12 @@ class Standby:
             if self.files:
                 self._use_code(connection)
             # A large plan does not fit into the socket, and the worker must not wait for it.
-            coming = ThreadPoolExecutor(1).submit(lambda: self.assignment or connection.recv())
+            coming = ThreadPoolExecutor(1).submit(lambda: self.start or connection.recv())
             import_training(bridge=self.is_bridge)
-            assignment: Assignment = coming.result()
+            gpu, assignment = start = coming.result()
             if (files := assignment.snapshots.changed_files) != self.files:
-                replace(self, files=files, assignment=assignment)._use_code(connection)
-            run_rank(connection, assignment)
+                replace(self, files=files, start=start)._use_code(connection)
+            run_rank(connection, gpu, assignment)
 
     def _use_code(self, connection: Connection) -> None:
         assert self.first_code is not None

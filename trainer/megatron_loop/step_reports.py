@@ -38,12 +38,12 @@ class StepReports:
         self._assignment, self._link = assignment, link
         self._waiting: dict[int, Future[StepDone]] = {}
         self._metrics: dict[int, StepMetrics] = {}
-        self._announced = -1
-        self._device, self.peak_memory = torch.device("cuda", assignment.gpu), 0
+        self._announced, gpu = -1, torch.cuda.current_device()
+        self._device, self.peak_memory = torch.device("cuda", gpu), 0
         self._valid_loss: Tensor | None = None
         self._valid_seconds = self._save_seconds = 0.0
         self._stream: torch.cuda.Stream | None = None
-        self._thread = ThreadPoolExecutor(1, "figures", torch.cuda.set_device, (assignment.gpu,))
+        self._thread = ThreadPoolExecutor(1, "figures", torch.cuda.set_device, (gpu,))
 
     @property
     def unreported(self) -> list[Future[StepDone]]:

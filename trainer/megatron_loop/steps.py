@@ -8,12 +8,12 @@ votes decide after which step all ranks save a checkpoint, exit, or pause for a 
 
 from __future__ import annotations
 
+import atexit
+import time
 from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
-from typing import Any
+from contextlib import ExitStack, contextmanager, suppress
 
-import torch
 from torch import Tensor
 
 from everstep.elastic.protocol.messages import (
@@ -30,14 +30,17 @@ from everstep.elastic.snapshots.client import SnapshotReader, SnapshotWriter
 from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
+from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
 from everstep.trainer.megatron_loop.adapter.mimo.loaders import ReplicaLoaders
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
-from everstep.trainer.megatron_loop.adapter.steps import loggers
-from everstep.trainer.megatron_loop.adapter.steps.finished_data import allow_finished_data
+from everstep.trainer.megatron_loop.adapter.steps.finished_data import (
+    FinishedData,
+)
+from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
 from everstep.trainer.megatron_loop.adapter.steps.loop import Logged, MegatronLoop
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.adapter.wrapping import around
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import Paused
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck
@@ -69,8 +72,8 @@ class Steps:
     """The hooks that run between Megatron's steps to take snapshots and save checkpoints.
 
     The hooks also run the votes in which the ranks agree on when to do so. Ranks of reduced-TP
-    replicas do not use this class. The class implements `adapter.loop.Listener`. Create it before
-    the script runs.
+    replicas do not use this class. The class implements `adapter.steps.loop.Listener`. Create it
+    before the script runs.
     """
 
     def __init__(
@@ -78,20 +81,25 @@ class Steps:
         assignment: Assignment,
         link: AgentLink,
         watch: Watch,
-        job_started: float,
+        votes: Votes,
         guests: GuestCheck,
     ) -> None:
         self._assignment, self._link, self._watch, self._guests = assignment, link, watch, guests
         self._loggers = Loggers(assignment.logs / "loggers")
         if assignment.rank == assignment.world_size - 1:
-            loggers.install(self._loggers)
+            hooks.attach(LoggerHooks(self._loggers))
+            atexit.register(self._loggers.close)
+        # Megatron measures --exit-duration-in-mins by the wall clock.
+        spec = assignment.spec
+        job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
         loop = BridgeLoop if assignment.config.megatron.bridge else MegatronLoop
         self._loop: BridgeLoop | MegatronLoop = loop(self, job_started)
         self._reports = StepReports(assignment, link)
         self._commits = Commits()
         self._state: TrainingState
         self._snapshots: Snapshots | None = None
-        self.votes: Votes
+        self._resources = ExitStack()
+        self.votes = votes
         self._vote: Future[Result] | None = None
         self._votes_cast = 0
         self.step_began = self._evaluation_began = 0.0
@@ -105,17 +113,12 @@ class Steps:
         self._interval = 1.0
         # The link's thread sets these two.
         self._save_request, self._wants_pause = assignment.save_request, False
-        self._saves = Saves(
-            assignment, link, watch, lambda: self.votes, chosen_iteration(assignment)
-        )
+        self._saves = Saves(assignment, link, watch, votes, chosen_iteration(assignment))
         self._owes_checkpoint = self._has_trained = self._is_retrying = False
         self._is_between_steps = False
-        library.current().around("checkpoint_and_decide_exit", self._decide_exit)
-        library.current().around("train", self._train)
-        if loop is MegatronLoop:
-            library.current().around("maybe_finalize_async_save", self._finalize_saves)
-        prepare_load(assignment, self._loop)
-        around(torch.cuda.CUDAGraph, "capture_begin", self._capture_graph)
+        self._can_read_state = True
+        hooks.attach(self._loop)
+        prepare_load(assignment)
         self._why_no_snapshots = assignment.config.megatron.without_snapshots
         if self._why_no_snapshots and assignment.rank == 0:
             self._report_no_snapshots(self._why_no_snapshots)
@@ -135,10 +138,12 @@ class Steps:
         self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD))
         self._watch.time_model(state.model)
         self._watch.show(Activity.RESHARD)
+        self._check_megatron()
         if assignment.snapshots.restore is None:
             self._check_host_memory()
         else:
             reader = SnapshotReader(assignment.snapshots, assignment.node, assignment.spec.token)
+            self._resources.callback(reader.close)
             restore = Restore(reader, assignment.rank, assignment.world_size)
             index = restore.index_at(state.position)
             state.load(*restore.values_of(index))
@@ -148,7 +153,7 @@ class Steps:
             self._reports.take_over(index.unreported)
             self._owes_checkpoint = index.owes_checkpoint
             if index.owes_checkpoint:
-                allow_finished_data(is_bridge=assignment.config.megatron.bridge)
+                hooks.attach(FinishedData())
         check_load(assignment, state.iteration)
         self._done = state.iteration - 1
         self._guests.state_loaded(state)
@@ -175,6 +180,8 @@ class Steps:
         self._snapshots = Snapshots(
             self._state.optimizer, memory, are_on=not self._why_no_snapshots
         )
+        self._resources.callback(memory.close)
+        self._resources.callback(self._snapshots.close)
         if assignment.snapshots.restore is not None:
             self._state.load_random_states()
             if assignment.snapshots.trial is None:
@@ -182,6 +189,16 @@ class Steps:
         self._guests.training_begins(self._loop.training_callback)
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
+
+    def _check_megatron(self) -> None:
+        """Do without snapshots if this node's Megatron lacks what they need."""
+        why = features.why_no_snapshots(has_fsdp=any(map(is_megatron_fsdp, self._state.model)))
+        self._can_read_state = not why
+        if why and self._assignment.snapshots.restore is not None:
+            raise RuntimeError(f"The snapshot cannot be loaded, because {why}. {features.REMEDY}.")
+        if why and not self._why_no_snapshots:
+            self._why_no_snapshots = why
+            self._report_no_snapshots(why)
 
     def _check_host_memory(self) -> None:
         if self._why_no_snapshots:
@@ -236,7 +253,7 @@ class Steps:
         """Report the `with` block as a checkpoint save, which has its own hang timeouts."""
         began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.SAVING):
-            if self._snapshots is not None:
+            if self._snapshots is not None and self._can_read_state:
                 # A checkpoint commits its step too, and would be loaded rather than a snapshot.
                 self._snapshots.check_weights(step)
             self._saves.begin(step)
@@ -362,8 +379,8 @@ class Steps:
             self._link.send(SnapshotInterval(generation, spec.member, step, interval))
         self._has_snapshot, self._interval = [], interval
 
-    def _capture_graph(self, call: Call) -> None:
-        """Run a CUDA graph capture after the background threads have stopped using the GPU.
+    def graph_capture_begins(self) -> None:
+        """Wait until the background threads have stopped using the GPU.
 
         A CUDA call from another thread would break the capture.
         """
@@ -371,7 +388,6 @@ class Steps:
             self._snapshots.wait_for_gpu()
             self._snapshots.before_update()
         self._reports.wait_for_gpu()
-        call()
 
     # Checkpoints, and the end.
 
@@ -380,25 +396,23 @@ class Steps:
             self._owes_checkpoint = False
             self._loop.save()
 
-    def _decide_exit(self, call: Call) -> Any:
-        if exits := call():
-            self._secure_last_save()
-        return exits
+    def loop_exits(self) -> None:
+        """Secure the checkpoint with which the job exits early."""
+        self._secure_last_save()
 
-    def _finalize_saves(self, call: Call) -> Any:
+    def saver_ends(self) -> None:
+        """Retry a failed save while the process that would write it still runs."""
         # At a change of the batch size, Megatron 0.21 saves and exits before the next step. This
-        # call is the first sign of that exit, and ends the process that a retry would write with.
-        if self._is_between_steps and call.arguments.get("terminate"):
+        # call is the first sign of that exit.
+        if self._is_between_steps:
             self._secure_last_save()
-        return call()
 
-    def _train(self, call: Call) -> Any:
-        result = call()
+    def training_ended(self) -> None:
+        """Secure the checkpoint of the last step."""
         # After a snapshot of the job's last step, no step has begun.
         self._save_if_owed()
         self._secure_last_save()
         self._has_trained = True
-        return result
 
     def _secure_last_save(self) -> None:
         """Wait for a save that no later one can make up for, and retry it if it has failed."""
@@ -456,3 +470,9 @@ class Steps:
         # The store ends with rank 0, which may be gone as soon as all have voted.
         with suppress(RuntimeError):
             self.votes.cast("leave").result()
+
+    def close(self) -> None:
+        """Flush the logs, and release the snapshot buffers and the connections to the agents."""
+        atexit.unregister(self._loggers.close)
+        self._loggers.close()
+        self._resources.close()

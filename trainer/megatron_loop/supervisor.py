@@ -53,7 +53,7 @@ from everstep.health.heartbeat import Activity, ActivityLog
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated
-from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
 from everstep.trainer.megatron_loop.children import Child, end_orphans, exit_like_child
 from everstep.trainer.megatron_loop.stand_in import StandIn
 from everstep.trainer.megatron_loop.standby import Standby
@@ -223,12 +223,12 @@ class Supervisor:
         self._rank, self._standby, self._is_rank_beating = rank, None, False
         self._stand_in = StandIn(self._spec.health.heartbeat_seconds)
         self._show(Activity.REBUILD, start.plan.generation)
-        kept = tuple(self._faults), self._save_request, self._lasting_faults
+        gpu = Gpu(self._gpu, tuple(self._faults), self._lasting_faults)
         assert start.plan.snapshots is not None
         config = updated(self._config, start.plan.snapshots.command)
-        assignment = Assignment(self._spec, config, start.plan, start.place, self._gpu, *kept)
+        assignment = Assignment(self._spec, config, start.plan, start.place, self._save_request)
         with suppress(OSError):
-            rank.connection.send(assignment)
+            rank.connection.send((gpu, assignment))
 
     def _fork_standby(self) -> Child:
         """Return the process that waits to become the next rank, and fork one if there is none."""

@@ -34,13 +34,11 @@ from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.hangs import StackSnapshot
 from everstep.health.heartbeat import Activity, ActivityLog, Heartbeat
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.steps import data_waits
+from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.steps.attention import around_core_attention
 from everstep.trainer.megatron_loop.adapter.steps.fault_points import FaultPoints
-from everstep.trainer.megatron_loop.adapter.steps.timeouts import DistributedTimeout
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
+from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
 from everstep.trainer.megatron_loop.faults import RankFaults
 from everstep.trainer.megatron_loop.host_copies import current_stream
 from everstep.trainer.megatron_loop.own_time import OwnTime
@@ -68,7 +66,7 @@ class RankLog(ActivityLog):
     def __init__(self, assignment: Assignment, patience: Callable[[], float] = float) -> None:
         member, now = assignment.spec.member, time.monotonic()
         super().__init__(member.device, member.incarnation, now)
-        self._named = identity_of(assignment)
+        self.identity = identity_of(assignment)
         self._patience, self._beating = patience, threading.Lock()
         self.reported_patience = 0.0
         self.reads_since: float | None = None
@@ -111,7 +109,7 @@ class RankLog(ActivityLog):
             # The training thread ends a long wait before it lowers the patience.
             patience = self.reported_patience = self._patience()
             beat = super().heartbeat(now)
-        beat = structs.replace(beat, stack_snapshot=self._named, patience_seconds=patience)
+        beat = structs.replace(beat, stack_snapshot=self.identity, patience_seconds=patience)
         if since is None:
             return beat
         reading = replace(beat.current, activity=Activity.DATA, own_seconds=max(0.0, now - since))
@@ -119,21 +117,16 @@ class RankLog(ActivityLog):
 
 
 class Watch:
-    """A rank's heartbeats, injected faults and profiles. Creating it starts the heartbeats."""
+    """A process's heartbeats, injected faults and profiles. Creating it starts the heartbeats."""
 
-    def __init__(self, assignment: Assignment, link: AgentLink) -> None:
+    def __init__(self, gpu: Gpu, assignment: Assignment, link: AgentLink) -> None:
         os.environ.update(ENVIRONMENT)
-        self._assignment, spec = assignment, assignment.spec
-        self._faults, self._own_time = RankFaults(assignment, link), OwnTime()
+        self._link, spec = link, assignment.spec
+        self._faults, self._own_time = RankFaults(gpu, assignment, link), OwnTime()
         self._profiler = Profiler(spec, link, has_gpu=True)
-        self._log, self._locator = RankLog(assignment, self._patience), Locator(assignment)
-        self._link, self._timeout = link, DistributedTimeout()
-        self._in_step_since: float | None = None
-        self.step = self._next_step = assignment.plan.resume_step
-        self._fault_points: FaultPoints
-        self._steps_begun = 0
-        self._activity = Activity.REBUILD
-        self.show(Activity.REBUILD)
+        self._log = RankLog(assignment, self._patience)
+        self._locator = Locator(gpu.index, spec.health.heartbeat_seconds)
+        self.follow(assignment)
         seconds = spec.health.heartbeat_seconds, spec.health.slow_user_code_seconds
         heartbeats = HeartbeatSender(spec.member, link, *seconds)
         heartbeats.log = self._log
@@ -143,13 +136,22 @@ class Watch:
         """Handle a message from the node's agent. This runs in the connection's thread."""
         self._faults.receive(message)
 
-    def install(self) -> None:
-        """Wrap Megatron's functions, after everstep's other wrappers."""
+    def follow(self, assignment: Assignment) -> None:
+        """Report as the rank of a new plan, which is starting."""
+        self._assignment, self._log.identity = assignment, identity_of(assignment)
+        self._faults.follow(assignment)
+        self._waits = Waits(self._log.reading, self._step_returned)
+        self._in_step_since: float | None = None
+        self.step = self._next_step = assignment.plan.resume_step
+        self._steps_begun = 0
+        self._activity = Activity.REBUILD
+        self.show(Activity.REBUILD)
+
+    def attach(self) -> None:
+        """Hook into Megatron for the current plan."""
         self._locator.stream = torch.cuda.current_stream()
-        data_waits.install(self._log.reading)
         self._fault_points = FaultPoints(self._faults, self.step)
-        self._timeout.install(is_bridge=self._assignment.config.megatron.bridge)
-        library.current().around("train_step", self._train_step)
+        hooks.attach(self._fault_points, self._waits)
 
     def with_faults(self, schedule: Callable[..., Any]) -> Callable[..., Any]:
         """Add fault injection to Megatron's forward-backward function, `schedule`.
@@ -209,19 +211,17 @@ class Watch:
         """
         return self._own_time.step_ends()
 
-    def _train_step(self, call: Call) -> Any:
-        result = call()
+    def _step_returned(self) -> None:
         self._log.note_progress()
         began, self._in_step_since = self._in_step_since, None
         # With very short steps, the extra heartbeats would outnumber the regular ones.
         if began and time.monotonic() - began >= self._assignment.spec.health.heartbeat_seconds:
             self._report_patience()
-        return result
 
     def _patience(self) -> float:
         """Return the time that the rank's current work may take, whatever earlier steps took."""
-        timeout = self._timeout
-        seconds = timeout.after_first_step if self._steps_begun > 1 else timeout.at_start
+        waits, is_later = self._waits, self._steps_begun > 1
+        seconds = waits.timeout_after_first_step if is_later else waits.timeout_at_start
         if self._activity is Activity.SAVING:
             return max(seconds, self._assignment.spec.health.progress_initial_seconds)
         is_idle = self._activity in (Activity.AWAITING_PLAN, Activity.AWAITING_STEP)
@@ -248,6 +248,7 @@ class Watch:
         awaits_step = self._activity is Activity.AWAITING_STEP
         has_lasted = not awaits_step and time.monotonic() - self._log.waits_since > least / 2
         found = self._locator.stack_snapshot(
+            self._log.identity,
             self.step,
             is_rare=is_saving,
             is_reading=self._log.reads_since is not None,

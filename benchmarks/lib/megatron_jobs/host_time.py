@@ -43,6 +43,8 @@ EVERSTEP: Final = f"{Path(everstep.trainer.__file__).parents[1]}/"
 WRAPPED: Final = {
     "train_step",
     "training_log",
+    "forward_step_calc_loss",
+    "backward_step",
     "checkpoint_and_decide_exit",
     "forward_backward_no_pipelining",
     "main.<locals>.forward_step",

@@ -113,15 +113,15 @@ def spoil_while_training(*files):
 
 def cut_checkpoint(iteration):
     """A file of this checkpoint in the folder `saved` loses its end before Megatron loads it."""
-    from everstep.trainer.megatron_loop.adapter.steps.loop import MegatronLoop
+    from everstep.trainer.megatron_loop.adapter.steps.loads import MegatronLoads
 
-    load = MegatronLoop.load_checkpoint
+    load = MegatronLoads.load_checkpoint
 
     def loading(loop, wanted):
         os.truncate(min(Path(f"saved/iter_{iteration:07}").glob("*.distcp")), 100)
         load(loop, wanted)
 
-    MegatronLoop.load_checkpoint = loading
+    MegatronLoads.load_checkpoint = loading
 
 
 def wait_for_updates(step):

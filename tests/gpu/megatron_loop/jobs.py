@@ -80,9 +80,9 @@ def run_job(
 
 def record_ranks(folder):
     """A patch: each rank whose script ends writes its results to `folder`/ranks-GENERATION."""
-    from everstep.trainer.megatron_loop import rank, steps
+    from everstep.trainer.megatron_loop import generation, steps
 
-    recorders, begin, end = [], steps.Steps.__init__, rank._exit_as_python_does
+    recorders, begin, end = [], steps.Steps.__init__, generation._exit_as_python_does
 
     def begin_recording(self, assignment, *more, **named):
         from tests.gpu.stock_megatron.recorder import Recorder
@@ -92,11 +92,11 @@ def record_ranks(folder):
 
     def write():
         end()
-        ((assignment, recorder),) = recorders
+        assignment, recorder = recorders[-1]
         (target := folder / f"ranks-{assignment.plan.generation}").mkdir(exist_ok=True)
         results.write_rank(target, assignment.rank, recorder.result())
 
-    steps.Steps.__init__, rank._exit_as_python_does = begin_recording, write
+    steps.Steps.__init__, generation._exit_as_python_does = begin_recording, write
 
 
 def kill(step, phase, replica=0, slot=0, stage=0, **more):

@@ -3,8 +3,10 @@
 import os
 import runpy
 import sys
+from importlib import import_module
 from pathlib import Path
 
+from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import padding as fewer_replicas_padding
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import world as fewer_replicas
 
@@ -13,7 +15,9 @@ if planted := os.environ.get("PADDING_COUNTS_IN"):
     assert hasattr(fewer_replicas_padding, planted)
     setattr(fewer_replicas_padding, planted, lambda step, call: call())
 
-fewer_replicas.install(int(sys.argv[1]))
+feature = import_module("everstep.trainer.megatron_loop.adapter.fewer_replicas.feature")
+hooks.install([feature.DUMMY_MICROBATCHES, feature.FEWER_REPLICAS])
+fewer_replicas.attach(int(sys.argv[1]))
 sys.argv = sys.argv[2:]
 sys.path.insert(0, str(Path(sys.argv[0]).parent))
 runpy.run_path(sys.argv[0], run_name="__main__")

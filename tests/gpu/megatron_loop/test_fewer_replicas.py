@@ -143,10 +143,10 @@ def test_padding_counts_in_no_auxiliary_loss_and_no_expert_bias(full_moe, tmp_pa
 @pytest.mark.parametrize(
     ("wrapper", "noticed"),
     [
-        ("_attach_loss", "gradient norm of step 1"),
-        ("_skip_padding", "router.expert_bias"),
-        ("_log_router_loss", "z_loss"),
-        ("_log_mtp_loss", "mtp_1 loss"),
+        ("attach_loss", "gradient norm of step 1"),
+        ("skip_padding", "router.expert_bias"),
+        ("log_router_loss", "z_loss"),
+        ("log_mtp_loss", "mtp_1 loss"),
     ],
 )
 def test_the_comparison_notices_padding_that_counts(full_moe, tmp_path, wrapper, noticed):
@@ -227,7 +227,7 @@ def test_recomputation_in_a_pipeline_knows_which_microbatch_is_padding(tmp_path)
     job = Job(f"{EXPERTS} {MTP} {PIPELINE} {RECOMPUTED}", **PAIRS)
     full = job.run_full(tmp_path / "full")
     assert_same_training(full, job.run_fewer(tmp_path / "fewer"))
-    planted = job.run_fewer(tmp_path / "planted", PADDING_COUNTS_IN="_backward")
+    planted = job.run_fewer(tmp_path / "planted", PADDING_COUNTS_IN="backward")
     assert "decoder.layers.0.mlp.router.weight" in differences(full, planted)
 
 
@@ -259,8 +259,10 @@ def save_checkpoint():
     print("saved:", get_args().world_size, get_args().data_parallel_size)
 
 training.save_checkpoint = save_checkpoint
-from everstep.trainer.megatron_loop.adapter import fewer_replicas
-fewer_replicas.install(64)
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import feature, world
+hooks.install([feature.FEWER_REPLICAS])
+world.attach(64)
 args = arguments.parse_and_validate_args()
 training.save_checkpoint()
 full = DistributedDataParallelConfig(overlap_grad_reduce=True)

@@ -85,7 +85,7 @@ def delay_a_read(seconds):
 
     from everstep.trainer.megatron_loop.watch import Watch
 
-    install = Watch.install
+    install = Watch.attach
 
     def install_over_a_slow_loader(watch):
         from megatron.core.rerun_state_machine import RerunDataIterator
@@ -101,7 +101,7 @@ def delay_a_read(seconds):
         RerunDataIterator.__next__ = slow_read
         install(watch)
 
-    Watch.install = install_over_a_slow_loader
+    Watch.attach = install_over_a_slow_loader
 
 
 @pytest.mark.chaos

@@ -45,10 +45,11 @@ def list_ports_and_change_a_vote(file):
     to the ballots without a signature."""
     from everstep.trainer.megatron_loop import worlds
 
-    launcher, plain_join = psutil.Process(), worlds.join
+    launcher, plain_join = psutil.Process(), worlds.World.__init__
 
-    def join(assignment):
-        store = plain_join(assignment)
+    def join(world, assignment):
+        plain_join(world, assignment)
+        store = world.store
         plain_append = store.append
 
         def append(name, value):
@@ -60,9 +61,8 @@ def list_ports_and_change_a_vote(file):
             plain_append(name, value)
 
         store.append = append
-        return store
 
-    worlds.join = join
+    worlds.World.__init__ = join
 
 
 def test_a_job_has_only_documented_ports_and_survives_a_changed_vote(stock, tmp_path):

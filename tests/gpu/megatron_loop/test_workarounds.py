@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from everstep.trainer.inspection.copies import in_forked_children
-from everstep.trainer.megatron_loop.adapter.steps import workarounds
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.steps.feature import WORKAROUNDS
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, run_stock
 from tests.gpu.stock_megatron.results import bit_differences
@@ -53,7 +54,7 @@ def test_helpers_of_data_sets_are_compiled_only_if_the_wheel_lacks_them(tmp_path
         utils.compile_helpers = lambda: calls.append("make")
         if kind != "wheel":
             utils.__file__ = str(tmp_path / "utils.py")
-        workarounds.install()
+        hooks.install(WORKAROUNDS)
         utils.compile_helpers()
         return calls
 

@@ -4,9 +4,10 @@ import runpy
 import sys
 from pathlib import Path
 
-from everstep.trainer.megatron_loop.adapter.steps import workarounds
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.steps.feature import WORKAROUNDS
 
-workarounds.install()
+hooks.install(WORKAROUNDS)
 sys.argv = sys.argv[1:]
 sys.path.insert(0, str(Path(sys.argv[0]).parent))
 runpy.run_path(sys.argv[0], run_name="__main__")

@@ -1,5 +1,5 @@
 """The adapter: the only code of Megatron's loop that imports Megatron or uses its private names.
 
-Each module lists the private names that it uses in `PRIVATE`, as ``module:name`` or
-``module:Class.name``. Before a job starts, `names.py` checks that the installed version has them.
+It is a list of features (`features.py`). Each has a folder, whose `feature.py` declares what it
+uses of Megatron. That declaration installs its hooks (`hooks.py`), and is the version check.
 """

@@ -20,8 +20,6 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.definition import FOR_GPUS
 from everstep.trainer.config.bridged import has_bridge
 
-PRIVATE = ("megatron.bridge.models.conversion.auto_bridge:AutoBridge._model_bridge",)
-
 _FAST_PATHS: Final = (
     *("cross_entropy_loss_fusion", "gradient_accumulation_fusion", "moe_grouped_gemm"),
     *("moe_permute_fusion", "moe_shared_expert_overlap"),

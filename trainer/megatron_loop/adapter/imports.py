@@ -5,7 +5,6 @@ import os
 from collections.abc import Iterable
 from importlib import import_module
 
-PRIVATE = ()
 TORCH = ("torch._dynamo", "torch.distributed.checkpoint")
 MEGATRON = ("megatron.training", "megatron.core.models.gpt")
 BRIDGE = ("megatron.bridge.training.pretrain", "megatron.bridge.training.gpt_step")

@@ -11,8 +11,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from importlib.util import find_spec
 
-PRIVATE: tuple[str, ...] = ()
-
 BLACKWELL = 10
 """The major compute capability of Blackwell GPUs."""
 

@@ -7,23 +7,16 @@ that wraps them in the same way for both goes through `current()`.
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Callable
-from importlib import import_module
 from typing import Any, ClassVar
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
-PRIVATE = (
-    "megatron.training.async_utils:is_empty_async_queue",
-    "megatron.training.async_utils:maybe_finalize_async_save",
-    "megatron.training.global_vars:_set_tensorboard_writer",
-)
 IN_CHECKPOINTING = ("ensure_directory_exists", "maybe_save_dataloader_state", "schedule_async_save")
 """The functions that both libraries call from their module `checkpointing`."""
 
 
 class Library:
-    """Access to Megatron-LM's training loop. `bridge_library.Bridge` adapts it to Bridge."""
+    """Access to Megatron-LM's training loop. `bridge.library.Bridge` adapts it to Bridge."""
 
     LOOP: ClassVar[str] = "megatron.training.training"
     ELSEWHERE: ClassVar[dict[str, str]] = {
@@ -31,10 +24,9 @@ class Library:
     }
     """The locations of the loop's functions that are not globals of the module `LOOP`."""
 
-    def around(self, name: str, wrapper: Callable[[Call], Any]) -> None:
-        """Wrap a function of the training loop. `name` is its name in Megatron-LM."""
-        module, _, name = self.ELSEWHERE.get(name, f"{self.LOOP}:{name}").partition(":")
-        around(import_module(module), name, wrapper)
+    def locate(self, name: str) -> str:
+        """Return ``module:name`` for a function of the loop, given its name in Megatron-LM."""
+        return self.ELSEWHERE.get(name, f"{self.LOOP}:{name}")
 
     def iteration(self, call: Call) -> int:
         """Return the number of completed iterations at the time of an intercepted Megatron call.
@@ -74,17 +66,6 @@ class Library:
         from megatron.training.async_utils import maybe_finalize_async_save
 
         maybe_finalize_async_save(blocking=True)
-
-    def on_tensorboard(self, follow: Callable[[Any], None]) -> None:
-        """Call `follow` with the TensorBoard writer as soon as the writer is created."""
-        from megatron.training import global_vars
-
-        def set_writer(call: Call) -> None:
-            call()
-            if (writer := global_vars.get_tensorboard_writer()) is not None:
-                follow(writer)
-
-        around(global_vars, "_set_tensorboard_writer", set_writer)
 
 
 _current = Library()

@@ -1,95 +1,73 @@
-"""Checks, before a job starts, that the installed Megatron has the names that the adapter uses.
+"""The notation in which features declare Megatron's names, and the check that they exist.
 
-An entry of `PRIVATE` is ``module:name`` or ``module:Class.name``. Where versions differ, the entry
-lists alternatives, ``module:old | module:new``, of which one must exist. An instance attribute
-exists if the class declares it or assigns it in its source.
+A name is ``module:function``, ``module:Class.method`` or ``module:Class.attribute``. Without a
+module, it is a function of the training loop, wherever Megatron-LM or Bridge has it (`library`).
+The parameters that everstep reads or sets follow in parentheses, and a final ``?`` marks a name
+that it can do without, as in ``megatron.training.training:train_step(config, iteration)?``.
 """
 
 from __future__ import annotations
 
-import ast
+import dis
 import inspect
-import re
 from contextlib import suppress
-from importlib import import_module
-from pathlib import Path
 from pkgutil import resolve_name
-from typing import Final
+from typing import NamedTuple
 
-from everstep.ntp.layout.model_metadata import ModelRefused
-
-OLDEST: Final = (0, 19)
-NEWEST_TESTED: Final = "0.21"
-BRIDGE, BRIDGE_TESTED = "megatron.bridge.", "0.8"
+from everstep.trainer.megatron_loop.adapter import library
 
 
-def check() -> None:
-    """Raise ModelRefused if Megatron is too old or lacks a function or attribute everstep uses."""
-    from megatron.core import package_info
+class Name(NamedTuple):
+    """A declared name, split into its parts."""
 
-    version = f"megatron-core {package_info.__version__} in {Path(package_info.__file__).parent}"
-    remedy = f"Use a version from {OLDEST[0]}.{OLDEST[1]} to {NEWEST_TESTED}"
-    if (package_info.MAJOR, package_info.MINOR) < OLDEST:
-        raise ModelRefused(
-            f"{version} is too old for Megatron's loop. {remedy}, which needs Python 3.12 or newer."
-        )
-    try:
-        import_module("megatron.training")
-    except ImportError as error:
-        raise ModelRefused(f"{version} cannot import megatron.training: {error}") from None
-    needed = (entry for entry in private_names() if not entry.startswith(BRIDGE))
-    if lacking := [entry for entry in needed if not exists(entry)]:
-        raise ModelRefused(
-            f"{version} lacks names that everstep needs for Megatron's loop: "
-            f"{', '.join(lacking)}. {remedy}, or a newer everstep."
-        )
+    module: str
+    path: str
+    parameters: tuple[str, ...]
+    is_optional: bool
 
+    @classmethod
+    def parse(cls, text: str) -> Name:
+        """Split a declaration, and look up its module if it names none."""
+        name, _, parameters = text.rstrip(")?").partition("(")
+        module, path = (name if ":" in name else library.current().locate(name)).split(":")
+        return cls(module, path, tuple(parameters.replace(",", " ").split()), text.endswith("?"))
 
-def check_bridge() -> None:
-    """Raise ModelRefused if Megatron Bridge lacks a function or attribute that everstep uses.
+    def place(self) -> tuple[object, str]:
+        """Return the module or class that has the name, and the name within it."""
+        owner, _, attribute = self.path.rpartition(".")
+        return resolve_name(f"{self.module}:{owner}"), attribute
 
-    This check is separate from `check`, so that only jobs that use Bridge import it.
-    """
-    from megatron.bridge import __version__
-
-    needed = (entry for entry in private_names() if entry.startswith(BRIDGE))
-    if lacking := [entry for entry in needed if not exists(entry)]:
-        raise ModelRefused(
-            f"megatron-bridge {__version__} lacks names that everstep needs for Megatron's loop: "
-            f"{', '.join(lacking)}. Use version {BRIDGE_TESTED}, or a newer everstep."
-        )
+    def missing(self) -> str:
+        """Return what the installed Megatron lacks of this name, or "" if it has all of it."""
+        spelled = f"{self.module}.{self.path}"
+        try:
+            owner, attribute = self.place()
+        except (ImportError, AttributeError):
+            return spelled
+        if not hasattr(owner, attribute):
+            return "" if isinstance(owner, type) and _instances_have(owner, attribute) else spelled
+        for parameter in self.parameters:
+            if parameter not in inspect.signature(getattr(owner, attribute)).parameters:
+                return f"the parameter {parameter} of {spelled}"
+        return ""
 
 
-def private_names() -> list[str]:
-    """Return the private Megatron names that the adapter's modules list in `PRIVATE`.
-
-    The lists are parsed from source, because importing the modules may fail.
-    """
-    entries: set[str] = set()
-    for file in Path(__file__).parent.rglob("*.py"):
-        for statement in ast.parse(file.read_bytes()).body:
-            match statement:
-                case ast.Assign([ast.Name("PRIVATE")], value) | ast.AnnAssign(
-                    ast.Name("PRIVATE"), _, ast.expr() as value
-                ):
-                    entries.update(ast.literal_eval(value))
-    return sorted(entries)
+def in_module(module: str, *paths: str) -> tuple[str, ...]:
+    """Return the declarations of several names in one module."""
+    return tuple(f"{module}:{path}" for path in paths)
 
 
-def exists(entry: str) -> bool:
-    """Return whether Megatron has any of the names in a ``module:old | module:new`` string."""
-    return any(_has(name.strip()) for name in entry.split("|"))
-
-
-def _has(name: str) -> bool:
-    with suppress(ImportError, AttributeError):
-        resolve_name(name)
-        return True
-    module, _, path = name.partition(":")
-    owner, _, attribute = path.rpartition(".")
-    with suppress(ImportError, AttributeError):
-        for base in inspect.getmro(resolve_name(f"{module}:{owner}")):
-            with suppress(OSError, TypeError):  # Built-in classes have no source.
-                if re.search(rf"(self\.|^ +){attribute}(:| =|,)", inspect.getsource(base), re.M):
-                    return True
+def _instances_have(kind: type, attribute: str) -> bool:
+    """Return whether a class annotates `attribute`, or one of its methods assigns it."""
+    for base in kind.__mro__:
+        # From Python 3.14 on, this evaluates annotations that may name undefined types.
+        with suppress(NameError):
+            if attribute in inspect.get_annotations(base):
+                return True
+        # Every rank runs this check, and parsing the source would delay a recovery.
+        for method in filter(inspect.isfunction, vars(base).values()):
+            code = getattr(inspect.unwrap(method), "__code__", method.__code__)
+            instructions = dis.get_instructions(code) if attribute in code.co_names else ()
+            if any((it.opname, it.argval) == ("STORE_ATTR", attribute) for it in instructions):
+                return True
     return False

@@ -12,7 +12,7 @@ import os
 import re
 import sys
 from argparse import ArgumentParser, Namespace
-from dataclasses import fields
+from dataclasses import dataclass, fields
 from functools import partial
 from importlib.util import find_spec
 from math import lcm
@@ -23,24 +23,16 @@ import torch
 
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.script import Script
+from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
-from everstep.trainer.megatron_loop.adapter.steps import arguments, workarounds
+from everstep.trainer.megatron_loop.adapter.names import in_module
+from everstep.trainer.megatron_loop.adapter.steps import arguments
+from everstep.trainer.megatron_loop.adapter.steps.feature import WORKAROUNDS
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.model.in_subprocess import refusal_for
 from everstep.trainer.script import snapshot
 from everstep.trainer.script.recipe import RUNNING, Called
 from everstep.trainer.script.tracebacks import users_traceback
-
-PRIVATE = (
-    "megatron.core.num_microbatches_calculator:reconfigure_num_microbatches_calculator",
-    "megatron.core.utils:_te_version",
-    "megatron.training.arguments:validate_args",
-    "megatron.training.global_vars:_GLOBAL_ARGS",
-    "megatron.training.global_vars:_set_one_logger",
-    "megatron.training.global_vars:_set_tensorboard_writer",
-    "megatron.training.global_vars:_set_wandb_writer",
-    "megatron.training.training:pretrain",
-)
 
 _LACKS_HERE: Final = re.compile(
     r"CUDA|NVIDIA driver|Transformer.?Engine|\bTE\b|\binstall|not available", re.IGNORECASE
@@ -61,10 +53,10 @@ def flags_of(script: Script, notes: list[str]) -> Namespace:
     sys.argv = [script.path, *script.arguments]
     sys.path.insert(0, str(snapshot.script_folder(script.path)))
     _simulate_gpu()
-    _intercept(script)
+    hooks.install((*WORKAROUNDS, READING))
+    hooks.attach(_Reader(script, notes))
+    around(ArgumentParser, "error", lambda call: sys.exit(call.arguments["message"]))
     bridge_config.intercept(partial(_set_world_size, script), notes)
-    workarounds.install()
-    arguments.install(notes)
     try:
         snapshot.run_script(script.path)
         problem = "ended without calling Megatron's pretrain. The script must call it."
@@ -144,29 +136,57 @@ def batch_sizes(args: Namespace) -> list[tuple[int, int]]:
     return sizes
 
 
-def _intercept(script: Script) -> None:
-    """Patch Megatron so that the script stops when it calls `pretrain`, and starts no loggers."""
-    from megatron import training
-    from megatron.training import arguments as parser
-    from megatron.training import global_vars
+@dataclass(frozen=True)
+class _Reader:
+    """The hooks that stop the script when it calls `pretrain`."""
 
-    signature = inspect.signature(training.pretrain)
+    script: Script
+    notes: list[str]
 
-    def pretrain(*given: Any, **named: Any) -> NoReturn:
-        raise _Pretrain(signature.bind(*given, **named).arguments.get("cfg_container"))
+    def parse(self, call: Call) -> Any:
+        self.notes.extend(arguments.switch_off(args := call()))
+        return args
 
-    def validate(call: Call) -> Any:
+    def validate(self, call: Call) -> Any:
         # A MIMO script validates its flags for the ranks of the language model alone.
         if call.arguments["args"].world_size == int(os.environ["WORLD_SIZE"]):
-            _set_world_size(script, call.arguments["args"])
+            _set_world_size(self.script, call.arguments["args"])
         return call()
 
-    training.pretrain = training.training.pretrain = pretrain
-    around(parser, "validate_args", validate)
-    around(ArgumentParser, "error", lambda call: sys.exit(call.arguments["message"]))
-    # Up to 0.20, parsing the flags starts these loggers, which would log an empty run.
-    for name in ("_set_tensorboard_writer", "_set_wandb_writer", "_set_one_logger"):
-        around(global_vars, name, lambda _: None)
+    def pretrain(self, call: Call) -> NoReturn:
+        from megatron.training import pretrain
+
+        given = inspect.signature(pretrain).bind(**call.arguments)
+        raise _Pretrain(given.arguments.get("cfg_container"))
+
+    def skip_logger(self, _: Call) -> None:
+        """Start no logger. Up to 0.20, parsing the flags would log an empty run."""
+
+
+READING: Final = hooks.Feature(
+    "reading the flags",
+    hooks={
+        _Reader: {
+            "megatron.training.arguments:parse_args": _Reader.parse,
+            "megatron.training.arguments:validate_args(args)": _Reader.validate,
+            "megatron.training:pretrain": _Reader.pretrain,
+            "megatron.training.training:pretrain": _Reader.pretrain,
+            "megatron.training.global_vars:_set_tensorboard_writer?": _Reader.skip_logger,
+            "megatron.training.global_vars:_set_wandb_writer?": _Reader.skip_logger,
+            "megatron.training.global_vars:_set_one_logger?": _Reader.skip_logger,
+        }
+    },
+    uses=(
+        *in_module(
+            "megatron.core.num_microbatches_calculator",
+            "get_current_global_batch_size",
+            "reconfigure_num_microbatches_calculator(step_batch_size_schedule, seq_length)",
+            "update_num_microbatches(consistency_check)",
+        ),
+        *in_module("megatron.core.utils", "PkgVersion", "_te_version?"),
+        *in_module("megatron.training.global_vars", "_GLOBAL_ARGS", "get_args"),
+    ),
+)
 
 
 def _set_world_size(script: Script, args: Namespace) -> None:

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import inspect
-from argparse import Namespace
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
-
-PRIVATE = ("megatron.training.arguments:validate_args",)
 
 
 class Call:
@@ -24,13 +21,12 @@ class Call:
         return self._function(*[named.pop(name) for name in self._positional], **named)
 
 
-def around(owner: object, name: str, wrapper: Callable[[Call], Any]) -> None:
-    """Replace `owner.name` with a function that passes each call to `wrapper`.
+def wrap(function: Callable[..., Any], wrapper: Callable[[Call], Any]) -> Callable[..., Any]:
+    """Return a function that passes each call of `function` to `wrapper`.
 
     The wrapper gets the arguments by name, because their order differs between versions of
-    Megatron. The wrapper that was added last is the outermost.
+    Megatron.
     """
-    function = getattr(owner, name)
     # `Signature.bind` would take a tenth of a millisecond, a dozen times in each step.
     parameters = inspect.signature(function).parameters.values()
     names = [p.name for p in parameters if p.kind <= p.POSITIONAL_OR_KEYWORD]
@@ -42,15 +38,12 @@ def around(owner: object, name: str, wrapper: Callable[[Call], Any]) -> None:
         arguments = dict(**dict(zip(positional, given, strict=True)), **named)
         return wrapper(Call(function, arguments, positional))
 
-    setattr(owner, name, wrapped)
+    return wrapped
 
 
-def edit_arguments(edit: Callable[[Namespace], None]) -> None:
-    """Make `edit` change the parsed flags before Megatron validates them and derives others."""
-    from megatron.training import arguments
+def around(owner: object, name: str, wrapper: Callable[[Call], Any]) -> None:
+    """Wrap a method of a single object, or a function of another library than Megatron.
 
-    def validate(call: Call) -> Any:
-        edit(call.arguments["args"])
-        return call()
-
-    around(arguments, "validate_args", validate)
+    Megatron's own functions and classes are patched by `hooks`.
+    """
+    setattr(owner, name, wrap(getattr(owner, name), wrapper))

@@ -151,6 +151,14 @@ def test_a_script_that_megatrons_loop_refuses_gets_eversteps_or_both_refusals(ma
         machine.loop()
 
 
+def test_a_name_that_megatron_lacks_never_changes_the_loop(machine, monkeypatch):
+    machine.refusals["megatron"] = "the installed Megatron lacks train_step"
+    with pytest.raises(ModelRefused, match="lacks train_step"):
+        machine.loop()
+    monkeypatch.setattr("everstep.trainer.launch.loop_choice.loop_of_run", lambda _: "everstep")
+    assert machine.loop() == "everstep"
+
+
 @pytest.mark.parametrize("is_wrapped", [False, True])
 def test_an_io_error_does_not_decide_the_loop(machine, is_wrapped):
     stale, wrapper = OSError(errno.ESTALE, "Stale file handle"), RuntimeError("no tokenizer")

@@ -1,6 +1,8 @@
-"""Only the adapter knows Megatron, and a Megatron that lacks what it touches is refused."""
+"""Only the adapter knows Megatron, and its features declare what they use of it."""
 
 import ast
+import inspect
+import re
 import sys
 from argparse import Namespace
 from pathlib import Path
@@ -9,7 +11,7 @@ from types import ModuleType
 import pytest
 
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.megatron_loop.adapter import names
+from everstep.trainer.megatron_loop.adapter import features, library, names
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 
 ADAPTER = Path(names.__file__).parent
@@ -21,7 +23,7 @@ class Optimizer:
     def __init__(self):
         self.assigned = 1
 
-    def method(self):
+    def method(self, first):
         pass
 
 
@@ -35,13 +37,23 @@ def imports_megatron(file):
 
 
 def test_only_the_adapter_imports_megatron():
-    assert imports_megatron(ADAPTER / "wrapping.py")
+    assert imports_megatron(ADAPTER / "library.py")
     files = ADAPTER.parent.rglob("*.py")
-    assert [file.name for file in files if file.parent != ADAPTER and imports_megatron(file)] == []
+    assert [
+        file.name for file in files if ADAPTER not in file.parents and imports_megatron(file)
+    ] == []
 
 
-def test_the_names_of_all_files_are_collected():
-    assert {*arguments.PRIVATE, "megatron.training.training:pretrain"} < {*names.private_names()}
+@pytest.mark.parametrize("kind", [library.Library, features.Bridge])
+def test_hooks_declare_the_parameters_that_they_use(monkeypatch, kind):
+    monkeypatch.setattr(library, "_current", kind())
+    tables = (table for it in features.in_order() for table in (it.permanent, *it.hooks.values()))
+    seen = set()
+    for text, hook in (entry for table in tables for entry in table.items()):
+        used = {*re.findall(r'(?:call\.arguments|given)\["(\w+)"\]', inspect.getsource(hook))}
+        assert used <= {"self", *names.Name.parse(text).parameters}, text
+        seen |= used
+    assert "forward_backward_func" in seen
 
 
 @pytest.mark.parametrize(
@@ -54,28 +66,37 @@ def test_the_names_of_all_files_are_collected():
         ("{0}:gone", False),
         ("{0}:Gone.method", False),
         ("{0}_gone:Optimizer", False),
-        ("{0}:Gone | {0}:Optimizer", True),
+        ("{0}:Optimizer.method(first)", True),
+        ("{0}:Optimizer.method(first, second)", False),
     ],
 )
 def test_whether_a_name_exists(entry, exists):
-    assert names.exists(entry.format(__name__)) is exists
+    assert (not names.Name.parse(entry.format(__name__)).missing()) is exists
 
 
-@pytest.mark.parametrize(
-    ("minor", "words"),
-    [
-        (18, "0.18.3 in .* is too old"),
-        (30, r"0.30.3 in .* lacks names .*: megatron.training:gone\. Use"),
-    ],
-)
-def test_another_version_is_named_with_what_it_lacks(monkeypatch, minor, words):
-    core, info = ModuleType("megatron.core"), Namespace(MAJOR=0, MINOR=minor, __file__=__file__)
-    info.__version__, core.package_info = f"0.{minor}.3", info
+@pytest.fixture
+def old_megatron(monkeypatch):
+    core = ModuleType("megatron.core")
+    core.package_info = Namespace(MAJOR=0, MINOR=18, __file__=__file__, __version__="0.18.3")
     monkeypatch.setitem(sys.modules, "megatron.core", core)
-    monkeypatch.setitem(sys.modules, "megatron.training", ModuleType("megatron.training"))
-    monkeypatch.setattr(names, "private_names", lambda: ["os:getpid", "megatron.training:gone"])
-    with pytest.raises(ModelRefused, match=words):
-        names.check()
+
+
+def test_an_old_version_is_refused(old_megatron):
+    with pytest.raises(ModelRefused, match=r"0.18.3 in .* is too old"):
+        features.check_version()
+
+
+def test_a_missing_name_refuses_the_job_only_if_every_job_needs_it(monkeypatch, old_megatron):
+    listed = [
+        features.Feature("flying", "The job walks.", uses=("os:getpid", "os:wing", "os:fin?"))
+    ]
+    monkeypatch.setattr(features, "in_order", lambda: listed)
+    assert features.check() == [
+        "Switched off flying, because the installed Megatron lacks os.wing. The job walks."
+    ]
+    listed.append(features.Feature("walking", uses=("os:leg",)))
+    with pytest.raises(ModelRefused, match=r"without walking, .* lacks os.leg. It is .*0.18.3"):
+        features.check()
 
 
 @pytest.mark.parametrize(("kind", "interval"), [("local", None), ("global", 5)])

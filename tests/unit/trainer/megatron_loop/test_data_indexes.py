@@ -16,7 +16,9 @@ from megatron.core.datasets.gpt_dataset import GPTDataset, GPTDatasetConfig
 from megatron.core.datasets.indexed_dataset import IndexedDatasetBuilder
 from megatron.core.datasets.masked_dataset import MaskedWordPieceDataset
 
+from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.steps import data_indexes
+from everstep.trainer.megatron_loop.adapter.steps.feature import DATA_INDEXES
 
 
 def build(folder: Path, cache: str) -> dict[str, bytes]:
@@ -55,7 +57,9 @@ def stock_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, by
         (MaskedWordPieceDataset, "_build_sample_index"),
     ):
         monkeypatch.setattr(owner, name, getattr(owner, name))
-    data_indexes.install()
+    monkeypatch.setattr(hooks, "_installed", set())
+    monkeypatch.setattr(hooks, "_patches", {})
+    hooks.install([DATA_INDEXES])
     return files
 
 

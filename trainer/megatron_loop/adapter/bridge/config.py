@@ -16,17 +16,16 @@ from types import SimpleNamespace
 from typing import Any, Final, NoReturn
 
 from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.megatron import LACKS
 from everstep.trainer.config.run import MOST_STEPS
-from everstep.trainer.megatron_loop.adapter import names
+from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
-PRIVATE = (
-    "megatron.bridge.training.pretrain:runtime_config_update",
-    "megatron.bridge.training.pretrain_megatron_mimo:megatron_mimo_runtime_config_update",
+VALIDATE: Final = "megatron.bridge.training.pretrain:runtime_config_update(cfg)"
+_VALIDATE_MIMO: Final = (
+    "megatron.bridge.training.pretrain_megatron_mimo:megatron_mimo_runtime_config_update"
 )
-
-PRETRAIN: Final = "megatron.bridge.training.pretrain"
 _SECTIONS: Final = ("rng", "dist", "optimizer", "ddp", "train", "validation", "checkpoint")
 """The sections of Bridge's ConfigContainer whose fields are read as Megatron flags. If several have
 the same field, the last one wins."""
@@ -57,7 +56,6 @@ def intercept(set_world_size: Callable[[Namespace], None], notes: list[str]) -> 
     """
 
     def read(call: Call) -> NoReturn:
-        names.check_bridge()
         config = call.arguments["cfg"]
         notes.extend(switch_off(config))
         before = flags_of(config)
@@ -76,8 +74,8 @@ def intercept(set_world_size: Callable[[Namespace], None], notes: list[str]) -> 
             "support. Train the MIMO model with Megatron-LM's pretrain."
         )
 
-    _wrap_once_imported(PRETRAIN, "runtime_config_update", read)
-    _wrap_once_imported(f"{PRETRAIN}_megatron_mimo", "megatron_mimo_runtime_config_update", refuse)
+    _wrap_once_imported(Name.parse(VALIDATE), read)
+    _wrap_once_imported(Name.parse(_VALIDATE_MIMO), refuse)
 
 
 def switch_off(config: Any) -> list[str]:
@@ -149,20 +147,25 @@ def _obstacles(config: Any) -> Iterator[str]:
         yield "without dataset.drop_last, the last batch depends on the number of replicas"
 
 
-def _wrap_once_imported(name: str, function: str, wrapper: Callable[[Call], Any]) -> None:
-    if name in sys.modules:
-        around(sys.modules[name], function, wrapper)
+def _wrap_once_imported(name: Name, wrapper: Callable[[Call], Any]) -> None:
+    def patch() -> None:
+        if missing := name.missing():
+            raise ModelRefused(f"everstep cannot read Bridge's config, because {LACKS} {missing}.")
+        around(*name.place(), wrapper)
+
+    if name.module in sys.modules:
+        patch()
         return
 
     def execute(call: Call) -> None:
         call()
-        around(call.arguments["module"], function, wrapper)
+        patch()
 
     def find(wanted: str, *_: Any) -> Any:
-        if wanted != name:
+        if wanted != name.module:
             return None
         sys.meta_path.remove(finder)
-        if spec := find_spec(name):
+        if spec := find_spec(wanted):
             around(spec.loader, "exec_module", execute)
         return spec
 

@@ -11,13 +11,9 @@ from unittest.mock import patch
 import torch
 from safetensors.torch import load_file, save_file
 
-from everstep.trainer.megatron_loop.adapter.steps import workarounds
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.steps.feature import WORKAROUNDS
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.bridge.peft.dora_layers:ParallelLinearDoRAAdapter.weight_magnitude",
-    "megatron.bridge.peft.lora:LoRA",
-)
 
 LORA: Final = ("megatron.bridge.peft.lora.LoRA", "megatron.bridge.peft.lora.VLMLoRA")
 DORA: Final = "megatron.bridge.peft.dora.DoRA"
@@ -33,7 +29,7 @@ def write_model(checkpoint: Path, base: str, out: Path) -> None:
     """
     from megatron.bridge import AutoBridge
 
-    workarounds.install()
+    hooks.install(WORKAROUNDS)
     AutoBridge.from_auto_config(str(checkpoint), base).export_ckpt(checkpoint, out, strict=True)
 
 
@@ -45,7 +41,7 @@ def write_adapters(checkpoint: Path, kind: str, base: str, out: Path) -> None:
     from megatron.bridge import AutoBridge
     from megatron.bridge.peft import lora
 
-    workarounds.install()
+    hooks.install(WORKAROUNDS)
     exporter = AutoBridge.from_hf_pretrained(base)
     around(exporter, "get_model_config", _without_apex)
     around(exporter, "to_megatron_provider", _without_apex)

@@ -13,54 +13,87 @@ from itertools import chain, islice, repeat
 from types import SimpleNamespace
 from typing import Any
 
+from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.library import bridge
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.bridge.data.batch_utils:prepare_finetuning_batch",
-    "megatron.bridge.data.loaders:build_pretraining_data_loader",
-    "megatron.bridge.data.samplers:"
-    "MegatronPretrainingBatchSampler._global_batch_size_on_this_data_parallel_rank",
-    "megatron.bridge.training.eval:get_data_distribution_group",
-    "megatron.bridge.training.eval:get_forward_backward_func",
-    "megatron.bridge.training.eval:prepare_finetuning_batch",
-    "megatron.bridge.training.train:_num_batches_read_on_skip",
-    "megatron.bridge.training.train:get_data_distribution_group",
-    "megatron.bridge.training.train:get_forward_backward_func",
-    "megatron.bridge.training.utils.flop_utils:resolve_global_flops_runtime_stats",
-)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 Batches = Iterator[list[int]]
 
 
-def install(full_world_size: int) -> Callable[[], Replicas]:
+def attach(full_world_size: int) -> Callable[[], Replicas]:
     """Make the script train on its actual WORLD_SIZE as it would on `full_world_size` ranks.
 
     Returns a function that tells which microbatches this rank runs. Call that function only after
     Bridge has created its process groups.
     """
-    from megatron.bridge.data import batch_utils, loaders
-    from megatron.bridge.training import config, pretrain, train
-    from megatron.bridge.training import eval as evaluation
-    from megatron.bridge.training.utils import flop_utils
+    hooks.attach(FullJob(full_world_size), Padding(_replicas))
+    return _replicas
 
-    def full_size(call: Call) -> Any:
-        call.arguments["world_size"] = full_world_size
+
+class FullJob:
+    """The hooks with which Bridge counts and reads samples as it would on `world_size` ranks."""
+
+    def __init__(self, world_size: int) -> None:
+        self._world_size = world_size
+
+    def data_parallel_size(self, call: Call) -> Any:
+        call.arguments["world_size"] = self._world_size
         return call()
 
-    around(config.ConfigContainer, "get_data_parallel_size", full_size)
-    around(pretrain, "runtime_config_update", _pin_bucket_size)
-    around(train, "get_data_distribution_group", _counted_group)
-    around(evaluation, "get_data_distribution_group", _counted_group)
-    around(flop_utils, "resolve_global_flops_runtime_stats", _count_flops)
-    around(loaders, "build_pretraining_data_loader", _build_loader)
-    around(batch_utils, "prepare_finetuning_batch", _split_batch)
-    around(evaluation, "prepare_finetuning_batch", _split_batch)
-    around(train, "_num_batches_read_on_skip", _batches_to_skip)
-    Padding(_replicas).install(train, evaluation)
-    return _replicas
+    def pin_bucket_size(self, call: Call) -> None:
+        """Fix the gradient bucket size at its default for the job's original data-parallel size.
+
+        Megatron's default grows with the number of replicas, and the distributed optimizer can only
+        load a checkpoint that has the same buckets.
+        """
+        call()
+        config = call.arguments["cfg"]
+        ddp, ranks = config.ddp, config.data_parallel_size * config.model.context_parallel_size
+        if ddp.overlap_grad_reduce and not (ddp.bucket_size or getattr(ddp, "num_buckets", None)):
+            ddp.bucket_size = max(40_000_000, 1_000_000 * ranks)
+
+    def counted_group(self, call: Call) -> Any:
+        """Make Bridge count samples with the job's original data-parallel size.
+
+        Bridge reads that size from the data-parallel group without context parallelism, so this
+        wrapper returns a stand-in for that group. The group with context parallelism is returned
+        unchanged, because Bridge sums losses in it.
+        """
+        if call.arguments.get("with_context_parallel"):
+            return call()
+        return SimpleNamespace(size=lambda: _replicas().full, real=call())
+
+    def count_flops(self, call: Call) -> Any:
+        """Count FLOPs from the tokens that the ranks computed, without dummy microbatches."""
+        from megatron.core.num_microbatches_calculator import get_num_microbatches
+
+        group = call.arguments["dp_group"].real
+        call.arguments.update(dp_group=group, data_parallel_size=group.size())
+        stats, replicas, count = call(), _replicas(), get_num_microbatches()
+        real = count * replicas.full / (replicas.padded_count(count) * replicas.remaining)
+        return replace(stats, **{name: round(n * real) for name, n in vars(stats).items() if n})
+
+    def split_batch(self, call: Call) -> Any:
+        given = call.arguments
+        given["num_microbatches"] = _replicas().padded_count(given["num_microbatches"])
+        return call()
+
+    def batches_to_skip(self, call: Call) -> Any:
+        count = call()
+        is_whole = call.arguments["cfg"].dataset.dataloader_type == "batch"
+        return count if is_whole or not count else _replicas().padded_count(count)
+
+    def build_loader(self, call: Call) -> Any:
+        given, replicas = call.arguments, _replicas()
+        given["data_parallel_size"] = replicas.full
+        if (loader := call()) is not None:
+            count = given["global_batch_size"] // (given["micro_batch_size"] * replicas.full)
+            dealt = DealtSampler(loader.batch_sampler, given["dataloader_type"], replicas, count)
+            # A DataLoader forbids this assignment to protect running iterators. It has none yet.
+            vars(loader)["batch_sampler"] = dealt
+        return loader
 
 
 def _replicas() -> Replicas:
@@ -72,65 +105,6 @@ def _replicas() -> Replicas:
         interleaved = config.model.microbatch_group_size_per_vp_stage or stages
     remaining, own = grid.get_data_parallel_world_size(), grid.get_data_parallel_rank()
     return Replicas(config.data_parallel_size, remaining, own, stages, interleaved)
-
-
-def _pin_bucket_size(call: Call) -> None:
-    """Fix the gradient bucket size at its default for the job's original data-parallel size.
-
-    Megatron's default grows with the number of replicas, and the distributed optimizer can only
-    load a checkpoint that has the same buckets.
-    """
-    call()
-    config = call.arguments["cfg"]
-    ddp, ranks = config.ddp, config.data_parallel_size * config.model.context_parallel_size
-    if ddp.overlap_grad_reduce and not (ddp.bucket_size or getattr(ddp, "num_buckets", None)):
-        ddp.bucket_size = max(40_000_000, 1_000_000 * ranks)
-
-
-def _counted_group(call: Call) -> Any:
-    """Make Bridge count samples with the job's original data-parallel size.
-
-    Bridge reads that size from the data-parallel group without context parallelism, so this wrapper
-    returns a stand-in for that group. The group with context parallelism is returned unchanged,
-    because Bridge sums losses in it.
-    """
-    if call.arguments.get("with_context_parallel"):
-        return call()
-    return SimpleNamespace(size=lambda: _replicas().full, real=call())
-
-
-def _count_flops(call: Call) -> Any:
-    """Count FLOPs from the tokens that the ranks have computed, excluding dummy microbatches."""
-    from megatron.core.num_microbatches_calculator import get_num_microbatches
-
-    group = call.arguments["dp_group"].real
-    call.arguments.update(dp_group=group, data_parallel_size=group.size())
-    stats, replicas, count = call(), _replicas(), get_num_microbatches()
-    real = count * replicas.full / (replicas.padded_count(count) * replicas.remaining)
-    return replace(stats, **{name: round(n * real) for name, n in vars(stats).items() if n})
-
-
-def _split_batch(call: Call) -> Any:
-    given = call.arguments
-    given["num_microbatches"] = _replicas().padded_count(given["num_microbatches"])
-    return call()
-
-
-def _batches_to_skip(call: Call) -> Any:
-    count = call()
-    is_whole = call.arguments["cfg"].dataset.dataloader_type == "batch"
-    return count if is_whole or not count else _replicas().padded_count(count)
-
-
-def _build_loader(call: Call) -> Any:
-    given, replicas = call.arguments, _replicas()
-    given["data_parallel_size"] = replicas.full
-    if (loader := call()) is not None:
-        count = given["global_batch_size"] // (given["micro_batch_size"] * replicas.full)
-        dealt = DealtSampler(loader.batch_sampler, given["dataloader_type"], replicas, count)
-        # A DataLoader forbids this assignment to protect running iterators. This one has none yet.
-        vars(loader)["batch_sampler"] = dealt
-    return loader
 
 
 class DealtSampler:

@@ -12,8 +12,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple, TypeVar
 
-PRIVATE: tuple[str, ...] = ()
-
 Microbatch = TypeVar("Microbatch")
 
 

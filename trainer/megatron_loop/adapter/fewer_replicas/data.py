@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from copy import deepcopy
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import repeat
 from typing import Any
@@ -11,48 +12,38 @@ from typing import Any
 import torch
 
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas, SampleOrder
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.core.num_microbatches_calculator:_GLOBAL_NUM_MICROBATCHES_CALCULATOR",
-    "megatron.training.datasets.data_samplers:MegatronPretrainingRandomSampler",
-    "megatron.training.datasets.data_samplers:MegatronPretrainingSampler",
-    "megatron.training.training:build_train_valid_test_data_loaders",
-    "megatron.training.training:dummy_train_step",
-    "megatron.training.training:get_num_microbatches",
-)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
-def install(replicas: Callable[[], Replicas], evaluation_count: Callable[[], int]) -> None:
-    """Replace the samplers of the data loaders that Megatron builds.
+@dataclass(frozen=True)
+class Loaders:
+    """The hooks that replace the samplers of the data loaders that Megatron builds."""
 
-    `evaluation_count` returns the microbatches per replica in an evaluation step, at the job's
-    original size.
-    """
-    from megatron.training import training
+    replicas: Callable[[], Replicas]
+    evaluation_count: Callable[[], int]
+    """The microbatches per replica in an evaluation step, at the job's original size."""
 
-    def build_loaders(call: Call) -> Any:
+    def build_loaders(self, call: Call) -> Any:
         train, validation, test = loaders = call()
         if train is not None:
-            _replace_sampler(train, replicas(), _training_counts)
+            _replace_sampler(train, self.replicas(), _training_counts)
         for loader in [*(validation or ()), test]:
             if loader is not None:
                 _replace_sampler(
-                    loader, replicas().evaluating, lambda _: repeat(evaluation_count())
+                    loader, self.replicas().evaluating, lambda _: repeat(self.evaluation_count())
                 )
         return loaders
 
-    def skip_iteration(call: Call) -> Any:
+    def skip_iteration(self, call: Call) -> Any:
         """Make --iterations-to-skip discard as many microbatches as this replica runs in a step."""
+        from megatron.training import training
+
         full_count = training.get_num_microbatches
-        training.get_num_microbatches = lambda: replicas().padded_count(full_count())
+        training.get_num_microbatches = lambda: self.replicas().padded_count(full_count())
         try:
             return call()
         finally:
             training.get_num_microbatches = full_count
-
-    around(training, "build_train_valid_test_data_loaders", build_loaders)
-    around(training, "dummy_train_step", skip_iteration)
 
 
 StepCounts = Callable[[SampleOrder], Iterator[int]]

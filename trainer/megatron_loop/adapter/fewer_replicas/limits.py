@@ -6,8 +6,6 @@ from argparse import Namespace
 from collections.abc import Iterator
 from typing import Any
 
-PRIVATE: tuple[str, ...] = ()
-
 _PACKS = "distributes sequences by the number of replicas"
 _SHARDS = "shards the model so that only the same number of replicas can load it"
 _PADDING = "would count the dummy microbatches that pad a step"

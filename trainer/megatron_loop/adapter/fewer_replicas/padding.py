@@ -11,30 +11,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
+from functools import partial, wraps
 from typing import Any
 
 import torch
 
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.core.pipeline_parallel.schedules:backward_step",
-    "megatron.core.pipeline_parallel.schedules:backward_step_multimodule",
-    "megatron.core.pipeline_parallel.schedules:forward_step_calc_loss",
-    "megatron.core.transformer.moe.moe_logging:MoEMetricsTracker.record",
-    "megatron.core.transformer.moe.moe_utils:MoEAuxLossAutoScaler.backward",
-    "megatron.core.transformer.moe.moe_utils:MoEAuxLossAutoScaler.forward",
-    "megatron.core.transformer.moe.router:TopKRouter._apply_expert_bias",
-    "megatron.core.transformer.multi_token_prediction:MTPLossAutoScaler.backward",
-    "megatron.core.transformer.multi_token_prediction:MTPLossAutoScaler.forward",
-    "megatron.core.transformer.multi_token_prediction:MTPLossLoggingHelper.save_metrics_to_tracker",
-    "megatron.training.global_vars:_GLOBAL_ARGS",
-    "megatron.training.training:get_forward_backward_func",
-    "megatron.training.training:update_seqlen_stats_from_cu_seqlens",
-    "megatron.training.utils:average_losses_across_data_parallel_group",
-)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 _MARK = "everstep_is_padding"
 """The attribute that marks the outputs of a dummy microbatch for its backward pass."""
@@ -74,43 +57,24 @@ class _Step:
 
 
 class Padding:
-    """The wrappers that add dummy microbatches to a step. They do nothing outside steps."""
+    """The hooks that add dummy microbatches to a step. They do nothing outside steps."""
 
     def __init__(self, replicas: Callable[[], Replicas]) -> None:
         self._replicas = replicas
         self._step: _Step | None = None
 
-    def install(self, *loops: object) -> None:
-        """Patch Megatron's forward-backward pass and loss logging to support dummy microbatches.
+    @staticmethod
+    def in_steps(hook: Callable[[_Step, Call], Any]) -> Callable[[Padding, Call], Any]:
+        """Turn a function of the current step into a hook that does nothing between steps."""
 
-        `loops` are the Python modules that call `get_forward_backward_func`. The default is
-        Megatron-LM's `training`.
-        """
-        from megatron.core.pipeline_parallel import schedules
-        from megatron.core.transformer import multi_token_prediction as mtp
-        from megatron.core.transformer.moe import moe_logging, moe_utils, router
-        from megatron.training import training, utils
+        @wraps(hook)
+        def method(self: Padding, call: Call) -> Any:
+            return hook(self._step, call) if self._step else call()
 
-        for loop in loops or (training,):
-            around(loop, "get_forward_backward_func", lambda get: partial(self._run_step, get()))
-        self._within_steps(schedules, "forward_step_calc_loss", _end_forward)
-        for name in "backward_step", "backward_step_multimodule":
-            self._within_steps(schedules, name, _backward)
-        for scaler in moe_utils.MoEAuxLossAutoScaler, mtp.MTPLossAutoScaler:
-            self._within_steps(scaler, "forward", _attach_loss)
-            self._within_steps(scaler, "backward", _auxiliary_gradient)
-        self._within_steps(router.TopKRouter, "_apply_expert_bias", _skip_padding)
-        self._within_steps(moe_logging.MoEMetricsTracker, "record", _log_router_loss)
-        self._within_steps(mtp.MTPLossLoggingHelper, "save_metrics_to_tracker", _log_mtp_loss)
-        if hasattr(mtp.MTPLossLoggingHelper, "save_kd_loss_to_tracker"):  # From 0.21 on.
-            self._within_steps(mtp.MTPLossLoggingHelper, "save_kd_loss_to_tracker", _skip_padding)
-        self._within_steps(training, "update_seqlen_stats_from_cu_seqlens", _skip_padding)
-        self._within_steps(utils, "average_losses_across_data_parallel_group", _average_losses)
+        return method
 
-    def _within_steps(
-        self, owner: object, name: str, wrapper: Callable[[_Step, Call], Any]
-    ) -> None:
-        around(owner, name, lambda call: wrapper(self._step, call) if self._step else call())
+    def schedule(self, call: Call) -> Any:
+        return partial(self._run_step, call())
 
     def _run_step(
         self,
@@ -158,7 +122,7 @@ def _padding_loss(loss_function: Callable[..., Any], output: Any, **named: Any) 
     if named.get("non_loss_data"):
         return loss_function(output, **named)
     *loss_and_tokens, report = loss_function(output, **named)
-    # Megatron sums pairs of a loss and its tokens. For single values, see `_average_losses`.
+    # Megatron sums pairs of a loss and its tokens. For single values, see `average_losses`.
     sums = [name for name, value in report.items() if name == "_samples_seen" or value.numel() == 2]
     return *(term * 0 for term in loss_and_tokens), report | {key: report[key] * 0 for key in sums}
 
@@ -180,7 +144,7 @@ def _weighted(report: dict[str, Any], weight: float) -> dict[str, Any]:
     return report | {name: torch.stack([it[0] * weight, it[1]]) for name, it in pairs.items()}
 
 
-def _end_forward(step: _Step, call: Call) -> Any:
+def end_forward(step: _Step, call: Call) -> Any:
     call.arguments["num_microbatches"] = step.full_count  # Megatron divides each loss by it.
     output, tokens = call()
     if step.is_padding:
@@ -188,7 +152,7 @@ def _end_forward(step: _Step, call: Call) -> Any:
     return output, tokens
 
 
-def _backward(step: _Step, call: Call) -> Any:
+def backward(step: _Step, call: Call) -> Any:
     step.is_padding = hasattr(_first_tensor(call.arguments["output_tensor"]), _MARK)
     return call()
 
@@ -209,13 +173,13 @@ def _correct_gradient(step: _Step, chunks: list[Any]) -> None:
             chunk.scale_gradients(ratio)
 
 
-def _attach_loss(step: _Step, call: Call) -> Any:
+def attach_loss(step: _Step, call: Call) -> Any:
     if step.is_padding:
         setattr(call.arguments["ctx"], _MARK, True)
     return call()
 
 
-def _auxiliary_gradient(_: _Step, call: Call) -> Any:
+def auxiliary_gradient(_: _Step, call: Call) -> Any:
     """Zero the gradient of an auxiliary loss if it belongs to a dummy microbatch.
 
     Zeroing the main loss does not affect that gradient. The microbatch is recognized by a mark on
@@ -226,26 +190,26 @@ def _auxiliary_gradient(_: _Step, call: Call) -> Any:
     return passed_on, gradient * 0 if hasattr(call.arguments["ctx"], _MARK) else gradient
 
 
-def _skip_padding(step: _Step, call: Call) -> Any:
+def skip_padding(step: _Step, call: Call) -> Any:
     return None if step.is_padding else call()
 
 
-def _log_router_loss(step: _Step, call: Call) -> Any:
+def log_router_loss(step: _Step, call: Call) -> Any:
     weight = 0 if step.is_padding else step.logged_ratio
     call.arguments["value"] = call.arguments["value"].detach().float() * weight
     return call()
 
 
-def _log_mtp_loss(step: _Step, call: Call) -> Any:
+def log_mtp_loss(step: _Step, call: Call) -> Any:
     # With the number of tokens, the logged loss is a quotient of sums and needs no correction.
     if call.arguments.get("num_tokens") is None:
         for name in "loss", "ce_loss":
             if (value := call.arguments.get(name)) is not None:
                 call.arguments[name] = value.detach().float() * step.logged_ratio
-    return _skip_padding(step, call)
+    return skip_padding(step, call)
 
 
-def _average_losses(step: _Step, call: Call) -> Any:
+def average_losses(step: _Step, call: Call) -> Any:
     """Weight the losses that scripts such as BERT's average over the replicas for each microbatch.
 
     Megatron logs the mean of those averages, which would include each replica's dummy microbatches.

@@ -5,7 +5,7 @@ A job that has grown beyond its initial size runs on more replicas in the same w
 Process groups, optimizer shards and checkpoints follow the actual world size. All code that counts
 samples sees the data-parallel size of the *full job*, which the script's flags describe. Batch
 sizes, the learning rate schedule and all counters are therefore those of the full job. The data
-loaders (fewer_replicas_data.py) and the schedule (fewer_replicas_padding.py) make up the
+loaders (data.py) and the schedule (padding.py) make up the
 difference.
 """
 
@@ -18,24 +18,19 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any
 
+from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Guests, Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.training.arguments:validate_args",
-    "megatron.training.config.container:PretrainConfigContainer",
-    "megatron.training.training:load_checkpoint",
-    "megatron.training.training:mpu",
-    "megatron.training.training:save_checkpoint",
-)
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 _SIZES = ("data_parallel_size", "batch_parallel_size")
 """The Megatron arguments that hold the data-parallel size by which samples are counted. Version
 0.19 has only the first."""
 
 
-def install(
+def attach(
     full_world_size: int, guests: Guests | None = None, degree: Fraction = Fraction(1)
 ) -> Callable[[], Replicas]:
     """Make the script train on its actual WORLD_SIZE as it would on `full_world_size` ranks.
@@ -47,26 +42,16 @@ def install(
     Megatron has created its process groups.
     """
     from megatron.core import parallel_state
-    from megatron.training import arguments, training
-    from megatron.training.config.container import PretrainConfigContainer
+    from megatron.training import training
 
-    from everstep.trainer.megatron_loop.adapter.fewer_replicas import data as fewer_replicas_data
-    from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
-
-    world = _World(full_world_size, int(os.environ["WORLD_SIZE"]), guests or Guests(), degree)
-    around(arguments, "validate_args", world.validate)
-    around(training, "save_checkpoint", world.with_real_sizes)
-    around(training, "load_checkpoint", world.with_real_sizes)
-    training.mpu = _FullParallelState(parallel_state, world)
-    if _has_run_config():
-        around(PretrainConfigContainer, "get_batch_parallel_size", lambda get: world.widen(get()))
-    fewer_replicas_data.install(world.replicas, world.evaluation_count)
-    Padding(world.replicas).install()
+    world = World(full_world_size, int(os.environ["WORLD_SIZE"]), guests or Guests(), degree)
+    hooks.attach(world, Loaders(world.replicas, world.evaluation_count), Padding(world.replicas))
+    hooks.replace(training, "mpu", _FullParallelState(parallel_state, world))
     return world.replicas
 
 
 @dataclass(frozen=True)
-class _World:
+class World:
     """The job's original world size (`full`) and this process's actual one (`real`).
 
     `guests` says how many microbatches the reduced-TP replicas run. `degree` is this replica's TP
@@ -80,6 +65,9 @@ class _World:
 
     def widen(self, replicas: int) -> int:
         return replicas * self.full * self.degree // self.real
+
+    def batch_parallel_size(self, call: Call) -> int:
+        return self.widen(call())
 
     def validate(self, call: Call) -> Any:
         """Validate the flags with the job's original world size, which determines batch sizes."""
@@ -137,7 +125,7 @@ class _FullParallelState:
     Megatron's training loop uses that size only to count the samples of a step.
     """
 
-    def __init__(self, parallel_state: Any, world: _World) -> None:
+    def __init__(self, parallel_state: Any, world: World) -> None:
         self._parallel_state, self._world = parallel_state, world
 
     def __getattr__(self, name: str) -> Any:

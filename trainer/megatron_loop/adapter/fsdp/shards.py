@@ -10,11 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-PRIVATE = (
-    "megatron.core.distributed.fsdp.src.megatron_fsdp.param_and_grad_buffer:"
-    "DataParallelBuffer._get_item_slice_in_shard",
-)
-
 
 class FsdpShard(NamedTuple):
     """A shard of the parameter `name`, stored in the DTensor `weight`."""

@@ -20,13 +20,6 @@ from torch import Tensor
 from everstep.elastic.planning.module_grids import BatchSegment, Bridge
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
-PRIVATE = (
-    "megatron.core.pipeline_parallel.bridge_communicator:BridgeCommunicator._batch_dim",
-    "megatron.core.pipeline_parallel.bridge_communicator:BridgeCommunicator._communicate_shapes",
-    "megatron.core.pipeline_parallel.bridge_communicator:"
-    "BridgeCommunicator._split_tensor_at_batch_dim",
-)
-
 _SPLIT_SIZES = "_mimo_bridge_split_sizes"
 """The attribute of a tensor that tells Megatron's bridge communicator between MIMO modules how many
 rows each peer gets."""

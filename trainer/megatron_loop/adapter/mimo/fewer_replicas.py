@@ -1,74 +1,50 @@
 """Runs a MIMO job on fewer replicas of some modules, if each module has its own GPUs.
 
-As in fewer_replicas.py, all code that counts samples sees the job's original size, and the language
-model pads its steps with dummy microbatches. The script gets smaller `HyperCommGrid`s
-(mimo_grids.py) and the original batches (mimo_loaders.py). Its encoders send the embeddings that
-the language model needs for each microbatch (mimo_bridges.py).
+As in `adapter.fewer_replicas`, all code that counts samples sees the job's original size, and the
+language model pads its steps with dummy microbatches. The script gets smaller `HyperCommGrid`s
+(grids.py) and the original batches (loaders.py). Its encoders send the embeddings that the language
+model needs for each microbatch (bridges.py).
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from math import gcd
 from typing import Any
 
 from everstep.elastic.planning.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
+from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import pin_bucket_size
 from everstep.trainer.megatron_loop.adapter.mimo import bridges as mimo_bridges
 from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
 from everstep.trainer.megatron_loop.adapter.mimo.loaders import DealtLoader
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.core.models.mimo.model.base:MimoModel._attach_modality_split_sizes",
-    "megatron.training.arguments:parse_args",
-    "megatron.training.arguments:validate_args",
-    "megatron.training.training:build_train_valid_test_datasets",
-    "megatron.training.training:get_forward_backward_func",
-    "megatron.training.training:train",
-)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
-def install(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[], Replicas]:
+def attach(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[], Replicas]:
     """Make a MIMO script train on the `kept` ranks as it would with all ranks of its `modules`.
 
     Call this before the script is imported. Returns a function that tells which microbatches this
     rank runs.
     """
-    from megatron.core.models.mimo import MimoModel
-    from megatron.training import training
 
     now, first = {}, 0
     for module, count in zip(modules, replicas_in(modules, kept), strict=True):
         now[module] = replace(module, first=first, replicas=count)
         first = now[module].ranks.stop
     grids = SmallerGrids({full.ranks: smaller.ranks for full, smaller in now.items()})
-    rank = _Rank(now, int(os.environ["RANK"]), grids)
-    _count_as_the_full_job(modules[-1].ranks.stop, rank.language)
-    around(training, "build_train_valid_test_datasets", rank.build_loaders)
-    around(MimoModel, "_attach_modality_split_sizes", partial(_note_sample_sizes, grids))
-    Padding(rank.replicas).install()
-    around(training, "get_forward_backward_func", lambda get: partial(rank.run_step, get()))
+    rank = MimoRank(now, int(os.environ["RANK"]), grids)
+    full = FullJob(modules[-1].ranks.stop, rank.language)
+    hooks.attach(grids, rank, full, Padding(rank.replicas))
     return rank.replicas
 
 
-def _note_sample_sizes(grids: SmallerGrids, call: Call) -> None:
-    """Run Megatron's check of image sizes as if the job still had all of its replicas.
-
-    Megatron rejects images of different sizes if the encoder has more replicas than the language
-    model. That can become true after the job loses replicas, but `UnevenFanIn` then handles such
-    images.
-    """
-    with grids.full_shapes():
-        call()
-
-
-class _Rank:
+class MimoRank:
     """This process's role in a MIMO job that runs on fewer replicas.
 
     `now` maps each module's original parallel layout to its current one.
@@ -117,7 +93,20 @@ class _Rank:
 
         return tuple(map(dealt, *built.values()))
 
-    def run_step(self, schedule: Callable[..., Any], **named: Any) -> Any:
+    def note_sample_sizes(self, call: Call) -> None:
+        """Run Megatron's check of image sizes as if the job still had all of its replicas.
+
+        Megatron rejects images of different sizes if the encoder has more replicas than the
+        language model. That can become true after the job loses replicas, but `UnevenFanIn` then
+        handles such images.
+        """
+        with self._grids.full_shapes():
+            call()
+
+    def schedule(self, call: Call) -> Any:
+        return partial(self._run_step, call())
+
+    def _run_step(self, schedule: Callable[..., Any], **named: Any) -> Any:
         """Run Megatron's forward-backward `schedule` for a MIMO job that has lost replicas.
 
         The number of microbatches is still the original one here. `Padding` adjusts it.
@@ -161,25 +150,28 @@ class _Rank:
         return sorted({batch % self._module.replicas for batch in batches})
 
 
-def _count_as_the_full_job(world_size: int, language: ModuleGrid) -> None:
-    from megatron.training import arguments, training
-    from megatron.training.config.container import PretrainConfigContainer
+@dataclass(frozen=True)
+class FullJob:
+    """The hooks with which Megatron counts samples as it would on `world_size` ranks."""
 
-    def parse(call: Call) -> Any:
+    world_size: int
+    language: ModuleGrid
+
+    def parse(self, call: Call) -> Any:
         """Parse the flags, and set `args.world_size` to the job's original world size.
 
         Megatron replaces it with the actual one when it initializes torch.distributed.
         """
         args = call()
-        args.world_size = world_size
+        args.world_size = self.world_size
         return args
 
-    def validate(call: Call) -> Any:
+    def validate(self, call: Call) -> Any:
         validated = call()
         pin_bucket_size(call.arguments["args"])
         return validated
 
-    def train(call: Call) -> Any:
+    def train(self, call: Call) -> Any:
         """Make Megatron's `train` count samples with the data-parallel size in its flags.
 
         `train` prefers the size of the language model's data-parallel group, which has shrunk. This
@@ -194,8 +186,5 @@ def _count_as_the_full_job(world_size: int, language: ModuleGrid) -> None:
         groups.has_language_model = once
         return call()
 
-    around(arguments, "parse_args", parse)
-    around(arguments, "validate_args", validate)
-    around(training, "train", train)
-    if hasattr(PretrainConfigContainer, "get_model_world_size"):  # From 0.21 on.
-        around(PretrainConfigContainer, "get_model_world_size", lambda _: len(language.ranks))
+    def model_world_size(self, _: Call) -> int:
+        return len(self.language.ranks)

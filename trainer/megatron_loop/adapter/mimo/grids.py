@@ -17,12 +17,7 @@ from unittest.mock import patch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.core.hyper_comm_grid:HyperCommGrid._pgs",
-    "megatron.core.hyper_comm_grid:HyperCommGrid.register_view",
-)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
 def replica_axis(names: Sequence[str]) -> int | None:
@@ -32,23 +27,19 @@ def replica_axis(names: Sequence[str]) -> int | None:
 
 
 class SmallerGrids:
-    """The wrappers that shrink a script's `HyperCommGrid`s. Create it before the script runs.
+    """The hooks that shrink a script's `HyperCommGrid`s.
 
     `ranks` maps each grid's original ranks to its current ranks. Other grids stay unchanged,
     because the script has derived them from the real world size.
     """
 
     def __init__(self, ranks: Mapping[range, range]) -> None:
-        from megatron.core.hyper_comm_grid import HyperCommGrid
 
         self._ranks, self._full_size = ranks, max(full.stop for full in ranks)
         self._twins: dict[Any, Any] = {}
         """For each smaller grid, the one that the script asked for. It has no process groups."""
         self._groups: dict[Any, Callable[[], list[list[int]]]] = {}
         """For each process group of this rank, all groups of its kind in the full job."""
-        around(HyperCommGrid, "__init__", self._build)
-        around(HyperCommGrid, "register_view", self._add_view)
-        around(HyperCommGrid, "create_pg", self._add_group)
 
     @contextmanager
     def full_shapes(self) -> Iterator[None]:
@@ -90,7 +81,7 @@ class SmallerGrids:
         ):
             yield
 
-    def _build(self, call: Call) -> None:
+    def build(self, call: Call) -> None:
         given = call.arguments
         grid, first = given["self"], given.get("rank_offset", 0)
         full = range(first, first + prod(given["shape"]))
@@ -103,7 +94,7 @@ class SmallerGrids:
         given.update(self=grid, rank_offset=now.start, shape=_shape_for(len(now), given))
         call()
 
-    def _add_view(self, call: Call) -> None:
+    def add_view(self, call: Call) -> None:
         given = call.arguments
         if (grid := given["self"]) in self._twins:
             given["self"] = self._twins[grid]
@@ -111,7 +102,7 @@ class SmallerGrids:
             given.update(self=grid, shape=_shape_for(grid.size, given))
         call()
 
-    def _add_group(self, call: Call) -> Any:
+    def add_group(self, call: Call) -> Any:
         group, given = call(), call.arguments
         if (twin := self._twins.get(given["self"])) and isinstance(group, dist.ProcessGroup):
             self._groups[group] = partial(twin.get_rank_enum, given["dims"], view=given.get("view"))

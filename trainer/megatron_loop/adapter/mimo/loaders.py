@@ -19,8 +19,6 @@ import torch.distributed as dist
 
 from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import ExternalLoaders
 
-PRIVATE = ("megatron.core.rerun_state_machine:RerunDataIterator.iterable",)
-
 AsReplica = Mapping[int, Callable[[], AbstractContextManager[None]]]
 """For some of the job's original replicas, a context manager in which this rank appears to belong
 to that replica."""

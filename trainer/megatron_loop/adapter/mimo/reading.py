@@ -13,18 +13,10 @@ from dataclasses import replace
 from math import lcm, prod
 from typing import Any, Final
 
-from torch.distributed import distributed_c10d
-
 from everstep.elastic.planning.module_grids import LANGUAGE, ModuleGrid
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import limits as fewer_replicas_limits
 from everstep.trainer.megatron_loop.adapter.mimo.grids import replica_axis
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.core.hyper_comm_grid:HyperCommGrid._views",
-    "megatron.core.pipeline_parallel.multimodule_communicator:"
-    "MultiModulePipelineCommunicator.module_to_grid_map",
-)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 _FLAGS: Final = {
     "mimo_encoder_prefetch": "runs the encoder within a single data loader",
@@ -33,24 +25,19 @@ _FLAGS: Final = {
 }
 _NO_OBSTACLES: Final = dict.fromkeys(("dataloader_type", "llm_dp", "mimo_llm_world_size"))
 """The Megatron arguments that keep other jobs from running on fewer replicas, but that
-mimo_fewer_replicas.py handles for MIMO jobs."""
+`mimo.fewer_replicas` handles for MIMO jobs."""
 
 
 class Grids:
     """A recorder of the `HyperCommGrid`s that a script builds. The list `all` collects them.
 
-    Create it before the script runs.
+    Attach it before the script runs.
     """
 
     def __init__(self) -> None:
-        from megatron.core.hyper_comm_grid import HyperCommGrid
-        from megatron.core.pipeline_parallel import multimodule_communicator
 
         self.all: list[Any] = []
         self._communicator: Any = None
-        around(HyperCommGrid, "__init__", self._note_grid)
-        around(multimodule_communicator.MultiModulePipelineCommunicator, "__init__", self._note)
-        around(distributed_c10d, "_new_group_with_tag", _without_nccl)
 
     @property
     def modules(self) -> list[ModuleGrid]:
@@ -112,16 +99,16 @@ class Grids:
             return {}
         return {f"encoder {n}": grid for n, grid in enumerate(grids[:-1])} | {LANGUAGE: grids[-1]}
 
-    def _note_grid(self, call: Call) -> None:
+    def note_grid(self, call: Call) -> None:
         call()
         self.all.append(call.arguments["self"])
 
-    def _note(self, call: Call) -> None:
+    def note_communicator(self, call: Call) -> None:
         self._communicator = call.arguments["self"]
         call()
 
 
-def _without_nccl(call: Call) -> Any:
+def without_nccl(call: Call) -> Any:
     """Create a process group with the fake backend, because a login node may lack NCCL."""
     call.arguments.update(backend="fake", backend_options=None)
     return call()

@@ -13,17 +13,14 @@ import torch
 from everstep.trainer.megatron_loop.adapter.mimo.loaders import ReplicaLoaders
 from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import OptimizerState, Owners
 
-PRIVATE = ("megatron.core.models.mimo.optimizer:MimoOptimizer._active_optimizers",)
-
 
 def has_grids(model: list[Any]) -> bool:
     """Return whether this is a MIMO model whose modules have their own `HyperCommGrid`s.
 
     A homogeneous MIMO model has none, and is wrapped as a whole like any other model.
     """
-    from megatron.core.models.mimo import MimoModel
-
-    return isinstance(model[0], MimoModel)
+    # Every job asks this, also with a Megatron that has no MIMO models.
+    return any(kind.__name__ == "MimoModel" for kind in type(model[0]).__mro__)
 
 
 def as_chain(optimizer: Any) -> Any:

@@ -19,12 +19,6 @@ from everstep.ntp.sync.guest_link import Held
 from everstep.trainer.megatron_loop.errors import GuestUnfit
 from everstep.trainer.megatron_loop.snapshot_layout import divide
 
-PRIVATE = (
-    "megatron.core.distributed.param_and_grad_buffer:_ParamAndGradBucket.offset",
-    "megatron.core.distributed.param_and_grad_buffer:_ParamAndGradBuffer.data_parallel_group",
-    "megatron.core.distributed.param_and_grad_buffer:_ParamAndGradBuffer.param_index_map",
-)
-
 
 class _Rows(NamedTuple):
     """A range of rows in this rank's shard of a parameter.

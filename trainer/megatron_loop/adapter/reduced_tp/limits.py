@@ -14,8 +14,6 @@ from typing import Any
 from everstep.ntp.layout.padding import Sizes, padded
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import given_flags, why_not
 
-PRIVATE: tuple[str, ...] = ()
-
 _QUANTIZED = "keeps weights in a form that cannot be resharded"
 _INTERLEAVED = "interleaves the columns of an MLP, which a guest would shard incorrectly"
 

@@ -14,17 +14,7 @@ from torch import Tensor
 
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress, counters
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.training.arguments:validate_args",
-    "megatron.training.training:dummy_train_step",
-    "megatron.training.training:get_forward_backward_func",
-    "megatron.training.training:get_megatron_optimizer",
-    "megatron.training.training:get_optimizer_param_scheduler",
-    "megatron.training.training:setup_model_and_optimizer",
-    "megatron.training.training:train",
-)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 _CHANGED: Final[dict[str, Any]] = {
     # Only the full replicas write checkpoints and logs.
@@ -59,7 +49,7 @@ _CHANGED: Final[dict[str, Any]] = {
     "moe_enable_deepep": False,
 }
 """The Megatron arguments that override the script's in a reduced-TP guest replica. Not every
-Megatron version has all of them. guest_limits.py lists the arguments that such a replica can
+Megatron version has all of them. `limits` lists the arguments that such a replica can
 neither support nor override."""
 _SEED_STRIDE: Final = 1_000_003
 """The distance between seeds, which exceeds all per-rank offsets that Megatron adds to a seed."""
@@ -78,20 +68,15 @@ class Listener(Protocol):
 class GuestLoop:
     """Patches Megatron's `pretrain` for a reduced-TP replica, which only computes gradients.
 
-    Create this object before the script runs. `wrap` is a decorator for Megatron's forward-backward
+    Attach this object before the script runs. `wrap` is a decorator for Megatron's forward-backward
     function.
     """
 
     def __init__(self, listener: Listener, wrap: Callable[[Any], Any]) -> None:
-        from megatron.training import arguments, training
+        from megatron.training import training
 
         self._listener, self._wrap, self._training = listener, wrap, training
         self._given: dict[str, Any] = {}
-        around(arguments, "validate_args", _change_arguments)
-        around(training, "get_megatron_optimizer", lambda _: None)
-        around(training, "get_optimizer_param_scheduler", self._without_scheduler)
-        around(training, "setup_model_and_optimizer", self._set_up)
-        around(training, "train", self._train)
 
     def advance_to(self, progress: Progress, guest: int) -> int:
         """Set the sample counters, data iterator and random seed for the step at `progress`.
@@ -151,7 +136,18 @@ class GuestLoop:
         counters().consumed_train_samples += batches.get_current_global_batch_size()
         return reports
 
-    def _without_scheduler(self, _: Call) -> None:
+    def change_arguments(self, call: Call) -> Any:
+        validated, args = call(), vars(call.arguments["args"])
+        args.update({name: value for name, value in _CHANGED.items() if name in args})
+        if args["moe_token_dispatcher_type"] == "flex":
+            # The flex dispatcher has kernels only for some numbers of ranks.
+            args["moe_token_dispatcher_type"] = "alltoall"
+        return validated
+
+    def without_optimizer(self, _: Call) -> None:
+        """Build no optimizer."""
+
+    def without_scheduler(self, _: Call) -> None:
         """Build no LR scheduler, but still convert --train-samples to iterations.
 
         Up to version 0.20, Megatron does that conversion when it builds the scheduler.
@@ -159,7 +155,7 @@ class GuestLoop:
         if hasattr(self._training, "update_train_iters"):
             self._training.update_train_iters(self._training.get_args())
 
-    def _set_up(self, call: Call) -> Any:
+    def set_up(self, call: Call) -> Any:
         built = call()
         with torch.no_grad():
             for parameter in (p for chunk in built[0] for p in chunk.parameters()):
@@ -167,7 +163,7 @@ class GuestLoop:
         set_progress(self._listener.model_built(built[0]))
         return built
 
-    def _train(self, call: Call) -> NoReturn:
+    def train(self, call: Call) -> NoReturn:
         from megatron.core.distributed import finalize_model_grads
 
         given = call.arguments
@@ -186,12 +182,3 @@ def set_progress(progress: Progress) -> None:
     vars(counters()).update(progress.counters)
     get_args().curr_iteration = progress.curr_iteration
     update_num_microbatches(counters().consumed_train_samples, consistency_check=False)
-
-
-def _change_arguments(call: Call) -> Any:
-    validated, args = call(), vars(call.arguments["args"])
-    args.update({name: value for name, value in _CHANGED.items() if name in args})
-    if args["moe_token_dispatcher_type"] == "flex":
-        # The flex dispatcher has kernels only for some numbers of ranks.
-        args["moe_token_dispatcher_type"] = "alltoall"
-    return validated

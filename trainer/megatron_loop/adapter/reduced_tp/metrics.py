@@ -17,11 +17,6 @@ from everstep.ntp.layout.guest_routes import Block, Box
 from everstep.ntp.sync.guest_link import Held
 from everstep.trainer.megatron_loop.errors import GuestUnfit
 
-PRIVATE = (
-    "megatron.core.transformer.moe.router:TopKRouter._maintain_float32_expert_bias",
-    "megatron.core.transformer.moe.router:TopKRouter.local_tokens_per_expert",
-    "megatron.training.training:_seqlen_stats_in_iteration",
-)
 MOST_REPORTED: Final = 256
 """The maximum number of values that a loss function may report."""
 

@@ -27,14 +27,8 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import (
     sizes_of,
     why_no_guests,
 )
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.errors import GuestUnfit
-
-PRIVATE = (
-    "megatron.core.models.gpt.gpt_model:GPTModel.compute_language_model_loss",
-    "megatron.core.transformer.moe.router:TopKRouter.forward",
-    "megatron.training.arguments:validate_args",
-)
 
 _KNOWN_LAYERS: Final = ("megatron.core.", "transformer_engine.", "torch.nn.")
 """The packages whose modules compute the same results when they are padded with zeros."""
@@ -91,29 +85,20 @@ def _flags_of(sizes: Sizes) -> dict[str, int | None]:
 
 
 class PaddedModel:
-    """The wrappers that pad a model's sizes so that it can be sharded at a reduced TP size.
+    """The hooks that pad a model's sizes so that it can be sharded at a reduced TP size.
 
     `degree` is that TP size, and `replicas` is the data-parallel size of the ranks that run at it.
     `vocabulary` returns the vocabulary size at the original TP size, including Megatron's own
-    padding. Create this object before the script runs.
+    padding. Attach this object before the script runs.
     """
 
     def __init__(self, degree: int, replicas: int, vocabulary: Callable[[], int]) -> None:
-        from megatron.core.models.gpt import GPTModel
-        from megatron.core.transformer.moe.router import TopKRouter
-        from megatron.training import arguments
 
         self._degree, self._replicas, self._get_vocabulary = degree, replicas, vocabulary
         self._full: Sizes
         self._own: Sizes
         self._args: Namespace
         self._vocabulary = 0
-        around(arguments, "validate_args", self._resize)
-        around(GPTModel, "__init__", self._build)
-        around(GPTModel, "forward", self._forward)
-        around(GPTModel, "compute_language_model_loss", self._loss)
-        around(TopKRouter, "__init__", self._build_router)
-        around(TopKRouter, "forward", self._route)
 
     @property
     def key_copies(self) -> int:
@@ -125,7 +110,7 @@ class PaddedModel:
         """The number of padding tokens in each sequence."""
         return self._own.sequence - self._full.sequence
 
-    def _resize(self, call: Call) -> Any:
+    def resize(self, call: Call) -> Any:
         """Switch to the padded model sizes, once Megatron has derived its defaults."""
         validated, args = call(), call.arguments["args"]
         # A job file may have been written for other flags, or for another version of Megatron.
@@ -145,13 +130,13 @@ class PaddedModel:
         vars(args).update({name: size for name, size in derived.items() if name in args})
         return validated
 
-    def _build(self, call: Call) -> None:
+    def build(self, call: Call) -> None:
         self._vocabulary = self._get_vocabulary()
         rows = padded_vocabulary(self._vocabulary, self._full.tensor, self._degree)
         call.arguments["vocab_size"] = rows
         call()
 
-    def _forward(self, call: Call) -> Any:
+    def forward(self, call: Call) -> Any:
         given, model = call.arguments, call.arguments["self"]
         added = self._pad_inputs(given) if self.added_tokens else 0
         output = call()
@@ -185,7 +170,7 @@ class PaddedModel:
             given["packed_seq_params"] = _with_last_document(packed, added)
         return added
 
-    def _loss(self, call: Call) -> Any:
+    def loss(self, call: Call) -> Any:
         call.arguments["logits"] = self._masked(call.arguments["self"], call.arguments["logits"])
         return call()
 
@@ -199,7 +184,7 @@ class PaddedModel:
         # Minus infinity would give NaN in a kernel whose block has nothing else.
         return logits.masked_fill(is_padding, torch.finfo(logits.dtype).min)
 
-    def _build_router(self, call: Call) -> None:
+    def build_router(self, call: Call) -> None:
         config = call.arguments["config"] = copy(call.arguments["config"])
         config.num_moe_experts = self._full.experts
         if self.added_tokens and config.moe_z_loss_coeff and not config.calculate_per_token_loss:
@@ -207,7 +192,7 @@ class PaddedModel:
             config.moe_z_loss_coeff *= self._real_tokens() * self._degree / self._full.sequence
         call()
 
-    def _route(self, call: Call) -> tuple[Tensor, Tensor]:
+    def route(self, call: Call) -> tuple[Tensor, Tensor]:
         hidden, given = call.arguments["input"], call.arguments.get("padding_mask")
         if self.added_tokens:
             is_padding = torch.arange(len(hidden), device=hidden.device) >= self._real_tokens()

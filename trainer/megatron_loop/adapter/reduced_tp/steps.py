@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from itertools import count
 from typing import Any, Protocol
 from unittest.mock import patch
@@ -11,9 +12,7 @@ from torch import Tensor
 
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = ("megatron.training.training:train_step",)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
 class Listener(Protocol):
@@ -39,28 +38,29 @@ class Listener(Protocol):
         """
 
 
-def install(listener: Listener, replicas: Callable[[], Replicas]) -> None:
-    """Patch Megatron's `train_step` to call the `listener`. Call this before the script runs."""
-    from megatron.training import training
+@dataclass(frozen=True)
+class StepsWithGuests:
+    """The hook that makes Megatron's `train_step` call the `listener`."""
 
-    def train_step(call: Call) -> Any:
+    listener: Listener
+    replicas: Callable[[], Replicas]
+
+    def train_step(self, call: Call) -> Any:
         schedule, config = call.arguments["forward_backward_func"], call.arguments["config"]
-        passes = _Passes(listener, replicas(), schedule, config)
+        passes = _Passes(self.listener, self.replicas(), schedule, config)
         call.arguments["forward_backward_func"] = passes.run
         return call()
 
-    around(training, "train_step", train_step)
 
+@dataclass(frozen=True)
+class Vocabulary:
+    """The hook that calls `tell` with the vocabulary size when the script builds its model."""
 
-def tell_vocabulary(tell: Callable[[int], None]) -> None:
-    """Call `tell` with the size of the vocabulary when the script builds its model."""
-    from megatron.core.models.gpt import GPTModel
+    tell: Callable[[int], None]
 
-    def build(call: Call) -> None:
-        tell(call.arguments["vocab_size"])
+    def build(self, call: Call) -> None:
+        self.tell(call.arguments["vocab_size"])
         call()
-
-    around(GPTModel, "__init__", build)
 
 
 class _Passes:

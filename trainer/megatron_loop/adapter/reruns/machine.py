@@ -12,25 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.core.rerun_state_machine:EXIT_CODE_RESUME_TO_DISAMBIGUATE",
-    "megatron.core.rerun_state_machine:RerunErrorInjector.error_injection_type",
-    "megatron.core.rerun_state_machine:RerunErrorInjector.injected_error_type",
-    "megatron.core.rerun_state_machine:RerunErrorInjector.maybe_inject",
-    "megatron.core.rerun_state_machine:RerunStateMachine.checkpoint_requested",
-    "megatron.core.rerun_state_machine:RerunStateMachine.failed_validation_call",
-    "megatron.core.rerun_state_machine:RerunStateMachine.first_iteration_complete",
-    "megatron.core.rerun_state_machine:RerunStateMachine.initial_result",
-    "megatron.core.rerun_state_machine:RerunStateMachine.large_value_counts",
-    "megatron.core.rerun_state_machine:RerunStateMachine.max_values",
-    "megatron.core.rerun_state_machine:RerunStateMachine.rerun_requested",
-    "megatron.core.rerun_state_machine:RerunStateMachine.should_checkpoint_and_exit",
-    "megatron.core.rerun_state_machine:RerunStateMachine.should_run_forward_backward",
-    "megatron.training.training:check_param_hashes_across_dp_replicas",
-    "megatron.training.training:train_step",
-)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
 class Finding(Enum):
@@ -74,7 +56,7 @@ class Judge(Protocol):
 
 
 class RerunMachine:
-    """The hooks into Megatron's rerun state machine. Create it before the script runs.
+    """The hooks into Megatron's rerun state machine.
 
     `is_recovery` says that the job has run before. `repeated` is a step that is being rerun to
     check its result.
@@ -87,26 +69,20 @@ class RerunMachine:
         self._megatron = megatron
         self._step: int | None = None
         self._runs = 0
-        library.current().around("train_step", self._train_step)
-        library.current().around("check_param_hashes_across_dp_replicas", self._check_weights)
-        around(megatron.RerunStateMachine, "should_run_forward_backward", self._count_run)
-        around(megatron.RerunStateMachine, "should_checkpoint_and_exit", self._decide_exit)
-        if repeated is not None:
-            around(megatron.RerunErrorInjector, "maybe_inject", self._inject)
 
-    def _train_step(self, call: Call) -> Any:
+    def train_step(self, call: Call) -> Any:
         if self._step is None and self._is_recovery:
             # Megatron checks nothing in the first step of a process, but the job is past its first.
             self._megatron.get_rerun_state_machine().first_iteration_complete = True
         self._step, self._runs = library.current().iteration(call), 0
         return call()
 
-    def _count_run(self, call: Call) -> Any:
+    def count_run(self, call: Call) -> Any:
         runs = call()
         self._runs += bool(runs)
         return runs
 
-    def _decide_exit(self, call: Call) -> Any:
+    def decide_exit(self, call: Call) -> Any:
         machine, megatron = call.arguments["self"], self._megatron
         if self._step is None or machine.get_mode() != megatron.RerunMode.VALIDATE_RESULTS:
             return call()
@@ -126,7 +102,7 @@ class RerunMachine:
         self._judge.step_checked(Checked(self._step, finding, rejected))
         return decided
 
-    def _check_weights(self, call: Call) -> Any:
+    def check_weights(self, call: Call) -> Any:
         are_same = call()
         # Before the first step, the weights are as they were loaded, and Megatron's error says so.
         if not are_same and self._step is not None:
@@ -134,7 +110,7 @@ class RerunMachine:
             self._judge.weights_differ(self._step, self._step // interval * interval)
         return are_same
 
-    def _inject(self, call: Call) -> Any:
+    def inject(self, call: Call) -> Any:
         """Keep --error-injection-rate from injecting a GPU error again when a step is rerun.
 
         The injector draws from a restored random state, so the error would follow the step to any
@@ -142,7 +118,7 @@ class RerunMachine:
         """
         injector, is_injected = call.arguments["self"], call()
         is_of_data = injector.error_injection_type == self._megatron.RerunDiagnostic.CORRECT_RESULT
-        if self._step != self._repeated or is_of_data:
+        if self._repeated is None or self._step != self._repeated or is_of_data:
             return is_injected
         injector.injected_error_type = None
         return False

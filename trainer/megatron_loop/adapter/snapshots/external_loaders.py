@@ -22,8 +22,6 @@ from torch import Tensor
 from everstep.trainer.megatron_loop.adapter.snapshots.plain_loaders import with_position
 from everstep.trainer.megatron_loop.plain_values import from_plain, to_plain
 
-PRIVATE = ("megatron.core.rerun_state_machine:RerunDataIterator.iterable",)
-
 READS_PER_STATE: Final = 64
 """The number of microbatches between two saves of a loader's state. It must exceed the number of
 loader workers, because Energon's state is wrong after a restore until each worker has delivered a

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-PRIVATE: tuple[str, ...] = ()
-
 
 def why_no_snapshots(args: Namespace) -> str:
     """Return the reason why the job cannot take in-memory snapshots, or "" if it can.

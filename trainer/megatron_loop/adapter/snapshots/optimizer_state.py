@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Protocol
 
 import torch
@@ -24,15 +25,6 @@ from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
 from everstep.trainer.megatron_loop.snapshot_layout import WEIGHT, Form, Region, divide
 from everstep.trainer.megatron_loop.state_entries import as_tensors, from_tensors
 
-PRIVATE = (
-    "megatron.core.optimizer.cpu_offloading.hybrid_optimizer:"
-    "HybridDeviceOptimizer._sync_sub_optimizers_state_to_hdo",
-    "megatron.core.optimizer.distrib_optimizer:DistributedOptimizer._get_model_param_range_map",
-    "megatron.core.optimizer.distrib_optimizer:"
-    "DistributedOptimizer._copy_main_params_to_model_params",
-    "megatron.core.optimizer.optimizer:"
-    "Float16OptimizerWithFloat16Params._copy_main_params_to_model_params",
-)
 OFFLOADED = "offloaded weight"
 CLIPPED = "clipped weight"
 SCALE = "scale of "
@@ -156,9 +148,16 @@ class OptimizerState:
         others: Sequence[tuple[Owners, Owners]] = (),
     ) -> None:
         self._chunks, self._optimizer = chunks, optimizer
-        owners = [(dense, experts), *others] if others else [(dense, experts)] * len(chunks)
-        self._shards = list(_shards(chunks, optimizer, owners))
-        self._trained = [shard for shard in self._shards if shard.optimizer is not None]
+        self._owners = [(dense, experts), *others] if others else [(dense, experts)] * len(chunks)
+
+    @cached_property
+    def _shards(self) -> list[_Shard]:
+        # A job whose Megatron lacks the names for this runs without snapshots, and never asks.
+        return list(_shards(self._chunks, self._optimizer, self._owners))
+
+    @cached_property
+    def _trained(self) -> list[_Shard]:
+        return [shard for shard in self._shards if shard.optimizer is not None]
 
     def addresses(self) -> list[int]:
         """Return the memory addresses of the weights and optimizer state tensors.

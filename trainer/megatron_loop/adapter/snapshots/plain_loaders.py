@@ -17,7 +17,6 @@ from torch.utils.data import BatchSampler, SequentialSampler
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 from xxhash import xxh3_64
 
-PRIVATE: tuple[str, ...] = ()
 _OPAQUE = "opaque"
 
 

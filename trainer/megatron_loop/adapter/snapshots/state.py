@@ -12,6 +12,7 @@ import os
 import random
 from collections.abc import Iterator, MutableMapping
 from dataclasses import fields
+from functools import cached_property
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -32,12 +33,6 @@ from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import (
 )
 from everstep.trainer.megatron_loop.restore import SnapshotMismatch
 
-PRIVATE = (
-    "megatron.core.optimizer.grad_scaler:DynamicGradScaler._growth_tracker",
-    "megatron.core.optimizer.grad_scaler:DynamicGradScaler._hysteresis_tracker",
-    "megatron.core.tensor_parallel.random:convert_cuda_rng_state",
-    "megatron.core.tensor_parallel.random:is_graph_safe_cuda_rng_tracker",
-)
 COUNTERS = (
     "consumed_train_samples",
     "skipped_train_samples",
@@ -99,7 +94,7 @@ class TrainingState:
             for number, chunk in enumerate(model)
             for name, module in chunk.named_modules()
         }
-        self._leaves, self._scheduler = list(leaves(mimo_state.as_chain(optimizer))), scheduler
+        self._scheduler = scheduler
         self._outermost, self._shapes = optimizer, _shapes_of(model)
         self._places: dict[str, _Place] | None = None
         self._with_extra_state: dict[str, nn.Module] = {}
@@ -211,6 +206,10 @@ class TrainingState:
                 for name, state in saved["tracker"].items()
             }
         )
+
+    @cached_property
+    def _leaves(self) -> list[Any]:
+        return list(leaves(mimo_state.as_chain(self._outermost)))
 
     @property
     def _groups(self) -> list[dict[str, Any]]:

@@ -9,9 +9,7 @@ from argparse import Namespace
 from collections.abc import Callable
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = ("megatron.training.arguments:parse_args",)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 _SWITCHED_OFF: Final[dict[str, dict[str, Any]]] = {
     "everstep detects failures and restarts the ranks": {
@@ -40,22 +38,13 @@ _LOCAL_CHECKPOINTS: Final[dict[str, Any]] = {
 }
 
 
-def install(notes: list[str] | None = None) -> None:
-    """Make Megatron's argument parser switch off the flags that conflict with everstep's recovery.
+def parse(call: Call) -> Any:
+    """Switch the flags off as they are parsed.
 
-    A message about those flags is appended to `notes`. Doing this at validation would be too late,
-    because scripts parse their flags once before that, to set up --inprocess-restart.
+    Validation would be too late, because scripts set up --inprocess-restart before it.
     """
-    from megatron.training import arguments
-
-    def parse(call: Call) -> Any:
-        args = call()
-        said = switch_off(args)
-        if notes is not None:
-            notes.extend(said)
-        return args
-
-    around(arguments, "parse_args", parse)
+    switch_off(args := call())
+    return args
 
 
 def _flag(name: str) -> str:

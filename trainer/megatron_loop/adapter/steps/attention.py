@@ -8,8 +8,6 @@ from typing import Any
 
 from torch import nn
 
-PRIVATE = ("megatron.core.transformer.dot_product_attention:DotProductAttention.forward",)
-
 _CLASSES = ("DotProductAttention", "TEDotProductAttention")
 """The attention classes that are timed. Other kinds of attention may communicate."""
 _SHARING = ("hybrid_context_parallel", "dynamic_context_parallel")

@@ -19,32 +19,13 @@ from typing import Any
 import numpy
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.core.datasets.blended_dataset:BlendedDataset._build_indices",
-    "megatron.core.datasets.gpt_dataset:GPTDataset._build_document_sample_shuffle_indices",
-    "megatron.core.datasets.masked_dataset:MaskedWordPieceDataset._build_sample_index",
-)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 INDEX = re.compile(r"([0-9a-f]{32})-.+_index\.npy(\.[0-9a-f]+\.partial)?")
 """The name of an index file, which begins with the MD5 digest of its data set's description."""
 
 
-def install() -> None:
-    """Make Megatron write its data index files atomically. Call this before the script runs."""
-    from megatron.core.datasets.blended_dataset import BlendedDataset
-    from megatron.core.datasets.gpt_dataset import GPTDataset
-    from megatron.core.datasets.masked_dataset import MaskedWordPieceDataset
-
-    # This also covers the data sets of forks, if they name their files as Megatron does.
-    around(numpy, "save", _save)
-    around(GPTDataset, "_build_document_sample_shuffle_indices", _build)
-    around(BlendedDataset, "_build_indices", _build)
-    around(MaskedWordPieceDataset, "_build_sample_index", _build)
-
-
-def _save(call: Call) -> None:
+def save(call: Call) -> None:
     given = call.arguments["file"]
     if not isinstance(given, str | Path) or not INDEX.fullmatch(Path(given).name):
         call()
@@ -65,7 +46,7 @@ def _save(call: Call) -> None:
         partial.unlink(missing_ok=True)
 
 
-def _build(call: Call) -> Any:
+def build(call: Call) -> Any:
     dataset = call.arguments["self"]
     config = dataset.config
     # With these options the user vouches for the cache, and Megatron builds nothing.

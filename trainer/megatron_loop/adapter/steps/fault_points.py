@@ -16,15 +16,6 @@ from everstep.elastic.faults.schema import FaultPhase, SaveMoment
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
-PRIVATE = (
-    "megatron.training.checkpointing:maybe_save_dataloader_state",
-    "megatron.training.training:checkpoint_and_decide_exit",
-    "megatron.training.training:evaluate",
-    "megatron.training.training:save_checkpoint",
-    "megatron.training.training:setup_model_and_optimizer",
-    "megatron.training.training:train_step",
-)
-
 
 class FaultInjector(Protocol):
     """The interface through which Megatron's loop triggers injected faults.
@@ -56,22 +47,12 @@ class FaultInjector(Protocol):
 
 
 class FaultPoints:
-    """The wrappers of Megatron's functions that fire faults.
-
-    Create them after everstep's other wrappers, so that a step's snapshot has started when a fault
-    fires at the end of the step.
-    """
+    """The hooks that fire injected faults."""
 
     def __init__(self, injector: FaultInjector, first_step: int) -> None:
         self._injector, self._step, self._run = injector, first_step, 0
         self._unfinalized: int | None = None
-        self._loop = loop = library.current()
-        loop.around("setup_model_and_optimizer", self._set_up)
-        loop.around("train_step", self._train_step)
-        loop.around("evaluate", self._evaluate)
-        loop.around("save_checkpoint", self._save)
-        loop.around("maybe_save_dataloader_state", self._before_tracker)
-        loop.around("checkpoint_and_decide_exit", self._end_step)
+        self._loop = library.current()
 
     def in_schedule(self, schedule: Callable[..., Any], step: int) -> Callable[..., Any]:
         """Wrap Megatron's forward-backward function to trigger the faults injected into `step`."""
@@ -81,11 +62,11 @@ class FaultPoints:
     def _fire(self, phase: FaultPhase) -> None:
         self._injector.fire(phase, self._step, max(1, self._run))
 
-    def _set_up(self, call: Call) -> Any:
+    def set_up(self, call: Call) -> Any:
         self._fire(FaultPhase.REBUILD)
         return call()
 
-    def _train_step(self, call: Call) -> Any:
+    def train_step(self, call: Call) -> Any:
         given = call.arguments
         passes = self.in_schedule(given["forward_backward_func"], self._loop.iteration(call))
         if self._injector.is_idle:
@@ -133,7 +114,7 @@ class FaultPoints:
         if vectors:
             vectors[len(vectors) // 2].register_hook(arrived)
 
-    def _evaluate(self, call: Call) -> Any:
+    def evaluate(self, call: Call) -> Any:
         forward = call.arguments["forward_step_func"]
 
         @wraps(forward)
@@ -144,7 +125,7 @@ class FaultPoints:
         call.arguments["forward_step_func"] = faulty
         return call()
 
-    def _save(self, call: Call) -> Any:
+    def save(self, call: Call) -> Any:
         self._unfinalized = self._loop.iteration(call) - 1
         self._fire_in_save(SaveMoment.STAGING)
         result = call()
@@ -153,12 +134,12 @@ class FaultPoints:
         self._fire_if_finalized()
         return result
 
-    def _before_tracker(self, call: Call) -> Any:
+    def before_tracker(self, call: Call) -> Any:
         if not self._loop.arguments().async_save:
             self._fire_in_save(SaveMoment.WRITING, SaveMoment.FINALIZING)
         return call()
 
-    def _end_step(self, call: Call) -> Any:
+    def end_step(self, call: Call) -> Any:
         should_exit = call()
         self._fire_if_finalized()
         self._fire(FaultPhase.VOTE)

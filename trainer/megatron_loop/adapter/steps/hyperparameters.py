@@ -10,51 +10,45 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.core.optimizer.optimizer:param_group_identifier_keys",
-    "megatron.core.optimizer_param_scheduler:OptimizerParamScheduler.load_state_dict",
-)
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 _SCHEDULE_KEYS: Final = ("max_lr", "min_lr", "start_wd", "end_wd")
 _OPTIMIZER_KEYS: Final = ("betas", "eps", "momentum")
 
 
-def install(*, is_updated: bool) -> None:
-    """Make --override-opt-param-scheduler apply a new learning rate and weight decay.
+class Hyperparameters:
+    """Makes --override-opt-param-scheduler apply a new learning rate and weight decay.
 
     A job that `everstep update` has changed behaves as if it had that flag, and also takes Adam's
     betas and epsilon from its command.
     """
-    from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 
-    keys = _SCHEDULE_KEYS + (_OPTIMIZER_KEYS if is_updated else ())
-    commanded: dict[int, list[dict[str, Any]]] = {}
+    def __init__(self, *, is_updated: bool) -> None:
+        self._is_updated = is_updated
+        self._keys = _SCHEDULE_KEYS + (_OPTIMIZER_KEYS if is_updated else ())
+        self._commanded: dict[int, list[dict[str, Any]]] = {}
 
-    def build(call: Call) -> None:
+    def build(self, call: Call) -> None:
         call()
         scheduler = call.arguments["self"]
-        if is_updated and not scheduler.use_checkpoint_opt_param_scheduler:
+        if self._is_updated and not scheduler.use_checkpoint_opt_param_scheduler:
             scheduler.override_opt_param_scheduler = True
-        if is_updated or scheduler.override_opt_param_scheduler:
-            _match_groups_without(keys)
+        if self._is_updated or scheduler.override_opt_param_scheduler:
+            _match_groups_without(self._keys)
         if scheduler.override_opt_param_scheduler:
-            commanded[id(scheduler)] = [
-                {key: group[key] for key in keys if key in group}
+            self._commanded[id(scheduler)] = [
+                {key: group[key] for key in self._keys if key in group}
                 for group in scheduler.optimizer.param_groups
             ]
 
-    def load(call: Call) -> None:
+    def load(self, call: Call) -> None:
         # Megatron loads the optimizer before its scheduler.
         scheduler = call.arguments["self"]
         groups = scheduler.optimizer.param_groups
-        for group, values in zip(groups, commanded.get(id(scheduler), ()), strict=False):
+        for group, values in zip(groups, self._commanded.get(id(scheduler), ()), strict=False):
             group.update(values)
         call()
-
-    around(OptimizerParamScheduler, "__init__", build)
-    around(OptimizerParamScheduler, "load_state_dict", load)
 
 
 def _match_groups_without(ignored: tuple[str, ...]) -> None:
@@ -69,4 +63,4 @@ def _match_groups_without(ignored: tuple[str, ...]) -> None:
     keys = optimizer.param_group_identifier_keys
     keys = tuple(f"no {key}" if key in ignored else key for key in keys)
     for module in optimizer, distrib_optimizer:
-        vars(module)["param_group_identifier_keys"] = keys
+        hooks.replace(module, "param_group_identifier_keys", keys)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 from contextlib import suppress
 from importlib import import_module
 from typing import Any
@@ -11,39 +10,37 @@ from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.loggers import Loggers
 
-PRIVATE = (
-    "megatron.training.training:checkpoint_and_decide_exit",
-    "megatron.training.training:save_checkpoint_and_time",
-    "megatron.training.training:train",
-)
 
+class LoggerHooks:
+    """The hooks that drive `loggers`. Attach them in the last rank only."""
 
-def install(loggers: Loggers) -> None:
-    """Wrap Megatron's functions to drive `loggers`. Call this in the last rank only.
+    def __init__(self, loggers: Loggers) -> None:
+        self._loggers = loggers
+        with suppress(ImportError):
+            loggers.follow_wandb(import_module("wandb"))
 
-    Call it before `MegatronLoop` is created. An iteration must be recorded as logged before its
-    snapshot is taken, and the wrapper that is added last is the outermost.
-    """
-    loop = library.current()
+    def set_writer(self, call: Call) -> None:
+        from megatron.training import global_vars
 
-    def train(call: Call) -> Any:
-        loggers.begin(loop.first_iteration())
+        call()
+        if (writer := global_vars.get_tensorboard_writer()) is not None:
+            self._loggers.follow_tensorboard(writer)
+
+    def set_up_bridge(self, call: Call) -> Any:
+        if (writer := call.arguments["state"].tensorboard_logger) is not None:
+            self._loggers.follow_tensorboard(writer)
         return call()
 
-    def save(call: Call) -> Any:
+    def train(self, call: Call) -> Any:
+        self._loggers.begin(library.current().first_iteration())
+        return call()
+
+    def save(self, call: Call) -> Any:
         # A checkpoint commits its iteration too.
-        loggers.mark(loop.iteration(call))
-        return loggers.once_written(call)
+        self._loggers.mark(library.current().iteration(call))
+        return self._loggers.once_written(call)
 
-    def end_step(call: Call) -> Any:
+    def end_step(self, call: Call) -> Any:
         exits = call()
-        loggers.mark(loop.iteration(call))
+        self._loggers.mark(library.current().iteration(call))
         return exits
-
-    loop.on_tensorboard(loggers.follow_tensorboard)
-    loop.around("train", train)
-    loop.around("save_checkpoint_and_time", save)
-    loop.around("checkpoint_and_decide_exit", end_step)
-    with suppress(ImportError):
-        loggers.follow_wandb(import_module("wandb"))
-    atexit.register(loggers.close)

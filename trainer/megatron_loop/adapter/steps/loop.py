@@ -7,38 +7,17 @@ from __future__ import annotations
 
 import inspect
 from abc import ABC, abstractmethod
-from argparse import Namespace
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from pathlib import Path
 from typing import Any, NamedTuple, Protocol
-from unittest.mock import patch
 
 from torch import Tensor
 
-from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import warn_of_checkpoint
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, counters
 from everstep.trainer.megatron_loop.adapter.steps.tokens import tokens_of
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, edit_arguments
-
-PRIVATE = (
-    "megatron.training.training:_TRAIN_START_TIME",
-    "megatron.training.training:build_train_valid_test_data_iterators",
-    "megatron.training.training:checkpoint_and_decide_exit",
-    "megatron.training.training:evaluate",
-    "megatron.training.training:load_checkpoint",
-    "megatron.training.training:maybe_finalize_async_save",
-    "megatron.training.training:num_floating_point_operations",
-    "megatron.training.training:save_checkpoint_and_time",
-    "megatron.training.training:setup_model_and_optimizer",
-    "megatron.training.training:train",
-    "megatron.training.training:train_step",
-    "megatron.training.training:training_log",
-    "megatron.training.checkpointing:_get_non_persistent_iteration",
-    "megatron.training.async_utils:maybe_finalize_async_save",
-)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
 class CheckpointUnusable(RuntimeError):
@@ -95,31 +74,21 @@ class Listener(Protocol):
     def step_ends(self, step: int, is_last: bool) -> bool:
         """Run at the very end of a step, and return whether Megatron should exit."""
 
+    def loop_exits(self) -> None:
+        """Run when the loop has decided to exit early."""
 
-def _hide_empty_save_from_modelopt(args: Namespace) -> None:
-    """Unset --load if it points to the --save directory and that has no checkpoint yet.
+    def saver_ends(self) -> None:
+        """Run before Megatron ends the process that writes asynchronous saves."""
 
-    ModelOpt rejects a --load directory that contains files but no checkpoint.
-    """
-    if getattr(args, "export_kd_teacher_load", None) or getattr(args, "modelopt_enabled", False):
-        is_own = args.load and args.save and Path(args.load).resolve() == Path(args.save).resolve()
-        if is_own and latest_iteration(args.load) is None:
-            args.load = None
+    def training_ended(self) -> None:
+        """Run when the loop has returned after its last step."""
 
-
-def _saves_only_progress(args: Namespace) -> bool:
-    """Return whether checkpoints omit the weights, as Megatron 0.20 and later do for frozen models.
-
-    A job that dumps logits is an example.
-    """
-    from megatron.training import checkpointing
-
-    is_frozen = getattr(args, "freeze_all_layers", False)
-    return is_frozen and hasattr(checkpointing, "read_frozen_resume_iteration")
+    def graph_capture_begins(self) -> None:
+        """Run before a CUDA graph is captured, which may happen at any time."""
 
 
 class TrainingLoop(ABC):
-    """The hooks common to Megatron-LM's and Bridge's loops. Create it before the script runs.
+    """The hooks common to Megatron-LM's and Bridge's loops.
 
     `job_started` is the wall-clock time from which --exit-duration-in-mins counts. `has_exited` is
     true if the loop ended before its last step.
@@ -130,12 +99,7 @@ class TrainingLoop(ABC):
         self._listener, self._job_started = listener, job_started
         self._state: TrainingState
         self._train_arguments: dict[str, Any] = {}
-        self._library = loop = library.current()
-        loop.around("build_train_valid_test_data_iterators", self._build_iterators)
-        loop.around("train", self._train)
-        loop.around("train_step", self._train_step)
-        loop.around("evaluate", self._evaluate)
-        loop.around("save_checkpoint_and_time", self._save)
+        self._library = library.current()
 
     @property
     def training_callback(self) -> str:
@@ -156,7 +120,7 @@ class TrainingLoop(ABC):
     def _is_finished(self) -> bool:
         """Return whether the job's last step is done."""
 
-    def _build_iterators(self, call: Call) -> Any:
+    def build_iterators(self, call: Call) -> Any:
         args, state = self._library.arguments(), self._state
         is_external = args.dataloader_type == "external"
         state.loaders.track(iterators := call(), is_external=is_external)
@@ -165,16 +129,18 @@ class TrainingLoop(ABC):
             warn_of_checkpoint(state.iteration)
         return iterators
 
-    def _train(self, call: Call) -> Any:
+    def train(self, call: Call) -> Any:
         self._train_arguments = dict(call.arguments)
         self._listener.training_begins()
         try:
-            return call()
+            result = call()
         except SystemExit:
             self.has_exited = not self._is_finished()
             raise
+        self._listener.training_ended()
+        return result
 
-    def _train_step(self, call: Call) -> Any:
+    def train_step(self, call: Call) -> Any:
         passes: Callable[..., Any] = call.arguments["forward_backward_func"]
 
         def run_passes(*given: Any, **named: Any) -> Any:
@@ -186,17 +152,27 @@ class TrainingLoop(ABC):
         self._listener.step_begins(self._library.iteration(call))
         return call()
 
-    def _evaluate(self, call: Call) -> Any:
+    def evaluate(self, call: Call) -> Any:
         with self._listener.evaluating():
             result = call()
         self._listener.evaluated(result[0] or {})
         return result
 
-    def _save(self, call: Call) -> Any:
+    def save_checkpoint(self, call: Call) -> Any:
         if call.arguments.get("non_persistent_ckpt"):
             return call()
         with self._listener.saving(self._library.iteration(call) - 1):
             return call()
+
+    def end_step(self, call: Call) -> bool:
+        step = self._state.iteration - 1
+        if exits := bool(call()) or self._listener.step_ends(step, self._is_finished()):
+            self._listener.loop_exits()
+        return exits
+
+    def capture_graph(self, call: Call) -> None:
+        self._listener.graph_capture_begins()
+        call()
 
 
 class MegatronLoop(TrainingLoop):
@@ -208,103 +184,6 @@ class MegatronLoop(TrainingLoop):
         super().__init__(listener, job_started)
         self._training, self._consumed = training, 0
         self._step_flops: float | None = None
-        edit_arguments(_hide_empty_save_from_modelopt)
-        around(training, "num_floating_point_operations", self._count_flops)
-        around(training, "setup_model_and_optimizer", self._set_up)
-        around(training, "training_log", self._log)
-        around(training, "checkpoint_and_decide_exit", self._end_step)
-
-    def around_loads(self, wrapper: Callable[[Call], Any]) -> None:
-        """Wrap the calls in which Megatron looks for a checkpoint and loads it."""
-        around(self._training, "load_checkpoint", wrapper)
-
-    def load_nothing(self) -> None:
-        """Make Megatron load no checkpoint, because the state comes from a snapshot."""
-
-        def edit(args: Namespace) -> None:
-            args.moe_use_upcycling = False
-            if args.rank == 0 and getattr(args, "fim_data", None):
-                print(
-                    "WARNING: With --fim-data, a snapshot lacks the data set's random state, as a "
-                    "checkpoint does. Different spans are filled after this recovery.",
-                    flush=True,
-                )
-
-        edit_arguments(edit)
-        around(self._training, "load_checkpoint", lambda _: (0, 0))
-
-    def load_checkpoint(self, iteration: int) -> None:
-        """Make Megatron load the full state of `iteration` from --save, whatever the flags say."""
-
-        def edit(args: Namespace) -> None:
-            if _saves_only_progress(args):
-                args.override_ckpt_iteration = iteration
-                return
-            args.load, args.ckpt_step = args.save, iteration
-            args.finetune = args.moe_use_upcycling = False
-            args.no_load_optim = args.no_load_rng = None
-            args.pretrained_checkpoint = args.override_ckpt_iteration = None
-
-        def load(call: Call) -> Any:
-            with self._without_non_persistent_checkpoints():
-                return call()
-
-        self._edit_own_loads(edit, load)
-
-    def load_as_at_job_start(self, iteration: int) -> None:
-        """Make Megatron load the checkpoint of `iteration`, from which the job first started.
-
-        If --load and --save are the same directory, Megatron would otherwise load a newer
-        checkpoint that the job has saved since.
-        """
-
-        def edit(args: Namespace) -> None:
-            from megatron.training.checkpointing import get_checkpoint_name
-
-            if args.finetune or args.ckpt_step or args.override_ckpt_iteration is not None:
-                return
-            if Path(get_checkpoint_name(args.load, iteration, return_base_dir=True)).is_dir():
-                args.ckpt_step = iteration
-            elif iteration == 0 and latest_iteration(args.load):
-                args.load = None
-
-        self._edit_own_loads(edit, lambda call: call())
-
-    def _edit_own_loads(
-        self, edit: Callable[[Namespace], None], load: Callable[[Call], Any]
-    ) -> None:
-        """Change how Megatron loads the job's own checkpoint, without affecting its other loads.
-
-        `edit` changes the flags, and `load` wraps `load_checkpoint`. Megatron later uses some of
-        the same flags to load a distillation teacher or the reference model of RL. Those loads must
-        see the flags as the user gave them.
-        """
-        given: dict[str, Any] = {}
-        edited: dict[str, Any] = {}
-
-        def note_and_edit(args: Namespace) -> None:
-            given.update(ckpt_step=args.ckpt_step, pretrained_checkpoint=args.pretrained_checkpoint)
-            edit(args)
-            edited.update({name: getattr(args, name) for name in given})
-
-        def load_own(call: Call) -> Any:
-            args = self._training.get_args()
-            if getattr(args, "perform_rl_step", False) and args.load is None:
-                return call()
-            vars(args).update(edited)
-            loaded = load(call)
-            vars(args).update(given)
-            return loaded
-
-        edit_arguments(note_and_edit)
-        around(self._training, "load_checkpoint", load_own)
-
-    @staticmethod
-    def _without_non_persistent_checkpoints() -> AbstractContextManager[Any]:
-        """Hide non-persistent checkpoints, which Megatron would prefer if they were newer."""
-        from megatron.training import checkpointing
-
-        return patch.object(checkpointing, "_get_non_persistent_iteration", lambda *_, **__: -1)
 
     def save(self) -> None:
         """Save a checkpoint, as --save-interval does. All ranks must call it."""
@@ -321,7 +200,7 @@ class MegatronLoop(TrainingLoop):
 
         maybe_finalize_async_save(blocking=True, terminate=True)
 
-    def _set_up(self, call: Call) -> Any:
+    def set_up(self, call: Call) -> Any:
         built = call()
         self._state = state = TrainingState(*built)
         state.iteration = counters().iteration
@@ -329,22 +208,22 @@ class MegatronLoop(TrainingLoop):
         self._listener.model_built(state)
         return built
 
-    def _train(self, call: Call) -> Any:
+    def keep_time_limit(self, call: Call) -> Any:
         # A restart does not reset the job's time limit.
         started = min(self._training._TRAIN_START_TIME, self._job_started)
         self._training._TRAIN_START_TIME = started
-        return super()._train(call)
+        return call()
 
-    def _train_step(self, call: Call) -> Any:
+    def count_samples(self, call: Call) -> Any:
         self._consumed = counters().consumed_train_samples
-        return super()._train_step(call)
+        return call()
 
-    def _count_flops(self, call: Call) -> Any:
+    def count_flops(self, call: Call) -> Any:
         """Record the FLOP count that Megatron computes for a step before it logs the step."""
         self._step_flops = float(flops := call())
         return flops
 
-    def _log(self, call: Call) -> Any:
+    def log(self, call: Call) -> Any:
         from megatron.training import get_args
 
         given, args = call.arguments, get_args()
@@ -365,11 +244,16 @@ class MegatronLoop(TrainingLoop):
         self._listener.step_logged(given["iteration"] - 1, logged)
         return call()
 
-    def _end_step(self, call: Call) -> bool:
+    def count_step(self, call: Call) -> Any:
         state = self._state
         state.iteration = call.arguments["iteration"]
         state.flops = call.arguments["num_floating_point_operations_so_far"]
-        return bool(call()) or self._listener.step_ends(state.iteration - 1, self._is_finished())
+        return call()
+
+    def finalize_saves(self, call: Call) -> Any:
+        if call.arguments.get("terminate"):
+            self._listener.saver_ends()
+        return call()
 
     def _is_finished(self) -> bool:
         from megatron.training import get_args

@@ -18,46 +18,34 @@ import torch.distributed as dist
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
 from everstep.elastic.run_files.lines import replace_file
 from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.core.datasets.blended_megatron_dataset_builder:BlendedMegatronDatasetBuilder.build",
-    "megatron.training.training:train",
-)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
 class BlendRepeated(RuntimeError):
     """Raised when a job is started at a phase transition with the previous phase's data."""
 
 
-def install(token: str) -> None:
-    """Check the blend before training begins. Call this before the `TrainingLoop` is created.
+class Phases:
+    """The hooks that check the blend. The job's `token` tells a recovery from a new launch."""
 
-    `token` is the job's token, which tells a recovery from a new launch.
-    """
-    from megatron.core.datasets.blended_megatron_dataset_builder import (
-        BlendedMegatronDatasetBuilder,
-    )
+    def __init__(self, token: str) -> None:
+        self._token, self._configs = token, list[Any]()
 
-    loop, configs = library.current(), list[Any]()
-
-    def build(call: Call) -> Any:
-        configs.append(call.arguments["self"].config)
+    def build(self, call: Call) -> Any:
+        self._configs.append(call.arguments["self"].config)
         return call()
 
-    def train(call: Call) -> Any:
-        args, launch = loop.arguments(), _digest(token)
+    def train(self, call: Call) -> Any:
+        loop = library.current()
+        args, launch = loop.arguments(), _digest(self._token)
         if (transitions := getattr(args, "phase_transition_iterations", None)) and args.save:
             # Any flag may select the data of a script that builds its own data sets.
-            blend = _digest([*map(_training_data, configs)] or sys.argv)
+            blend = _digest([*map(_training_data, self._configs)] or sys.argv)
             if (iteration := loop.first_iteration()) in transitions:
                 _check(_record_of(args.save, iteration), blend, launch, iteration)
             if dist.get_rank() == 0 and (ends := [end for end in transitions if end > iteration]):
                 _write(_record_of(args.save, min(ends)), blend, launch)
         return call()
-
-    around(BlendedMegatronDatasetBuilder, "build", build)
-    loop.around("train", train)
 
 
 def _training_data(config: Any) -> object:

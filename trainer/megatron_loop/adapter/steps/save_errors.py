@@ -12,30 +12,14 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
-from torch.distributed.checkpoint.filesystem import FileSystemWriter
-
 from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.joint_writes import Agree, JointWrite
 from everstep.trainer.megatron_loop.save_folder import atomic_trackers
 
-PRIVATE = (
-    "megatron.core.dist_checkpointing.strategies.fully_parallel:"
-    "FullyParallelSaveStrategyWrapper.apply_saving_parallelization",
-    "megatron.training.checkpointing:ensure_directory_exists",
-    "megatron.training.checkpointing:maybe_save_dataloader_state",
-    "megatron.training.checkpointing:schedule_async_save",
-    "megatron.training.training:compute_throughputs_and_append_to_progress_log",
-    "megatron.training.training:save_checkpoint",
-    "megatron.training.training:save_checkpoint_and_time",
-    "megatron.bridge.training.checkpointing:ensure_directory_exists",
-    "megatron.bridge.training.checkpointing:schedule_async_save",
-    "megatron.bridge.training.train:compute_throughputs_and_append_to_progress_log",
-)
-
 
 class SaveErrors:
-    """The wrappers that catch the storage errors of the training loop's saves.
+    """The hooks that catch the storage errors of the training loop's saves.
 
     All ranks call `failed` with the save's step and with the error that they saw, if any. The step
     is None if the loss is not a regular checkpoint, but a non-persistent one or the progress log.
@@ -50,33 +34,22 @@ class SaveErrors:
         writing: Callable[[], AbstractContextManager[None]],
         retained: int | None,
     ) -> None:
-        from megatron.core.dist_checkpointing.strategies import fully_parallel
 
         self._agree, self._failed, self._writing = agree, failed, writing
         self._trackers = partial(atomic_trackers, retained)
         self._write: JointWrite | None = None
         self._step: int | None = None
         self._is_loops_save = self._is_scheduled = False
-        self._library = loop = library.current()
-        loop.around("save_checkpoint_and_time", self._save_and_time)
-        loop.around("save_checkpoint", self._save)
-        loop.around("schedule_async_save", self._schedule)
-        loop.around("compute_throughputs_and_append_to_progress_log", self._log_progress)
-        # At these places, a write may be followed by a collective of only some ranks.
-        loop.around("ensure_directory_exists", self._make_directory)
-        around(FileSystemWriter, "prepare_local_plan", self._make_directory)
-        loop.around("maybe_save_dataloader_state", self._save_loader)
-        strategy = fully_parallel.FullyParallelSaveStrategyWrapper
-        around(strategy, "apply_saving_parallelization", self._after_meeting)
+        self._library = library.current()
 
-    def _save_and_time(self, call: Call) -> Any:
+    def save_and_time(self, call: Call) -> Any:
         self._is_loops_save = True
         try:
             return call()
         finally:
             self._is_loops_save = False
 
-    def _save(self, call: Call) -> None:
+    def save(self, call: Call) -> None:
         # Megatron also saves to convert a checkpoint, and nothing would repeat that save.
         if not self._is_loops_save:
             call()
@@ -92,7 +65,7 @@ class SaveErrors:
             # The strategy caches plans, and the ranks may have got differently far with them.
             (call.arguments.get("checkpointing_context") or {}).pop("save_strategy", None)
 
-    def _schedule(self, call: Call) -> None:
+    def schedule(self, call: Call) -> None:
         if self._write is None:
             call()
             return
@@ -108,7 +81,7 @@ class SaveErrors:
         call()
         self._is_scheduled = True
 
-    def _log_progress(self, call: Call) -> None:
+    def log_progress(self, call: Call) -> None:
         self._attempt(call, lambda: None)
 
     def _attempt(self, work: Callable[[], object], step: Callable[[], int | None]) -> bool:
@@ -124,15 +97,15 @@ class SaveErrors:
                 self._failed(step(), write.problem)
         return is_written
 
-    def _make_directory(self, call: Call) -> Any:
+    def make_directory(self, call: Call) -> Any:
         return self._write.defer(call, call.arguments.get("plan")) if self._write else call()
 
-    def _save_loader(self, call: Call) -> None:
-        self._after_meeting(call)
+    def save_loader(self, call: Call) -> None:
+        self.after_meeting(call)
         if self._write is not None:
             self._write.meet()
 
-    def _after_meeting(self, call: Call) -> Any:
+    def after_meeting(self, call: Call) -> Any:
         if self._write is not None:
             self._write.meet()
         return call()

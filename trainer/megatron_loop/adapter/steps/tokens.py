@@ -6,8 +6,6 @@ from argparse import Namespace
 from collections.abc import Sequence
 from typing import Any
 
-PRIVATE: tuple[str, ...] = ()
-
 
 def tokens_of(samples: int, packed: float | None, args: Namespace, model: Sequence[Any]) -> int:
     """Return the number of tokens in a step of `samples` samples.

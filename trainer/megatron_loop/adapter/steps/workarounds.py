@@ -9,27 +9,10 @@ from typing import Any
 
 import torch
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-
-PRIVATE = (
-    "megatron.core.distributed:DistributedDataParallel.remove_forward_pre_hook_handles",
-    "megatron.core.datasets.utils:compile_helpers",
-    "megatron.core.optimizer.distrib_optimizer:DistributedOptimizer.load_state_dict",
-    "megatron.core.optimizer.distrib_optimizer:DistributedOptimizer.state_dict",
-    "megatron.core.optimizer.distrib_optimizer:HAVE_APEX_OR_TE",
-    "megatron.core.safe_globals:SafeUnpickler._SAFE_CLASSES",
-)
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
-def install() -> None:
-    """Apply the workarounds for Megatron's bugs to this process, before the script runs."""
-    _find_dataset_helpers()
-    _allow_paths_in_checkpoints()
-    _load_into_torch_adam()
-    _switch_parameter_gather_only_once()
-
-
-def _find_dataset_helpers() -> None:
+def find_dataset_helpers() -> None:
     """Use the wheel's compiled C++ dataset helpers where possible, instead of running `make`.
 
     Megatron runs `make` at every start, and exits if that fails. A wheel has the compiled helpers
@@ -45,11 +28,14 @@ def _find_dataset_helpers() -> None:
         # The wheel comes last, so a module that was compiled in the checkout is preferred.
         datasets.__path__.append(str(wheel))
 
-    def compile_helpers(call: Call) -> None:
-        if wheel is None and (folder / "Makefile").exists():
-            call()
 
-    around(utils, "compile_helpers", compile_helpers)
+def compile_helpers(call: Call) -> None:
+    """Run `make` only in a checkout whose helpers differ from the wheel's."""
+    from megatron.core.datasets import utils
+
+    folder = Path(utils.__file__).parent
+    if _installed_helpers(folder) is None and (folder / "Makefile").exists():
+        call()
 
 
 def _installed_helpers(folder: Path) -> Path | None:
@@ -62,7 +48,7 @@ def _installed_helpers(folder: Path) -> Path | None:
     return None
 
 
-def _allow_paths_in_checkpoints() -> None:
+def allow_paths_in_checkpoints() -> None:
     """Let Megatron load its own checkpoints on Python 3.13.
 
     Megatron allows pathlib.PosixPath in a checkpoint's metadata, but Python 3.13 writes that class
@@ -75,56 +61,51 @@ def _allow_paths_in_checkpoints() -> None:
         reader._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
 
 
-def _load_into_torch_adam() -> None:
+def adam_state_dict(call: Call) -> Any:
     """Let the distributed optimizer load a checkpoint without Transformer Engine and Apex.
 
-    It then uses torch's Adam, and asks for Adam's step before Adam has any state. It would also
-    give all parameters the same step tensor, which Adam would increment once per parameter.
+    It then uses torch's Adam, and asks for Adam's step before Adam has any state.
     """
-    from megatron.core.optimizer import distrib_optimizer
+    adam = call.arguments["self"].optimizer
+    if _is_fallback_adam(adam) and not adam.state:
+        # This is what Adam would make in its first update.
+        for weight in (p for group in adam.param_groups for p in group["params"]):
+            adam.state[weight] = {
+                "step": torch.tensor(0.0),
+                "exp_avg": torch.zeros_like(weight),
+                "exp_avg_sq": torch.zeros_like(weight),
+            }
+    return call()
 
-    def state_dict(call: Call) -> Any:
-        adam = call.arguments["self"].optimizer
-        if isinstance(adam, torch.optim.Adam | torch.optim.AdamW) and not adam.state:
-            # This is what Adam would make in its first update.
-            for weight in (p for group in adam.param_groups for p in group["params"]):
-                adam.state[weight] = {
-                    "step": torch.tensor(0.0),
-                    "exp_avg": torch.zeros_like(weight),
-                    "exp_avg_sq": torch.zeros_like(weight),
-                }
-        return call()
 
-    def load_state_dict(call: Call) -> None:
+def load_adam(call: Call) -> None:
+    """Give each parameter its own step tensor, as torch's Adam increments it once for each."""
+    call()
+    if _is_fallback_adam(adam := call.arguments["self"].optimizer):
+        for group in adam.param_groups:
+            for state in (adam.state[p] for p in group["params"] if "step" in group):
+                state["step"] = torch.full_like(state["step"], group["step"])
+
+
+def _is_fallback_adam(adam: object) -> bool:
+    from megatron.core.optimizer.distrib_optimizer import HAVE_APEX_OR_TE
+
+    return not HAVE_APEX_OR_TE and isinstance(adam, torch.optim.Adam | torch.optim.AdamW)
+
+
+def enable_parameter_gather(call: Call) -> None:
+    """Enable the hooks of --overlap-param-gather, unless they are enabled."""
+    if not call.arguments["self"].remove_forward_pre_hook_handles:
         call()
-        adam = call.arguments["self"].optimizer
-        if isinstance(adam, torch.optim.Adam | torch.optim.AdamW):
-            for group in adam.param_groups:
-                for state in (adam.state[p] for p in group["params"] if "step" in group):
-                    state["step"] = torch.full_like(state["step"], group["step"])
-
-    if not distrib_optimizer.HAVE_APEX_OR_TE:
-        around(distrib_optimizer.DistributedOptimizer, "state_dict", state_dict)
-        around(distrib_optimizer.DistributedOptimizer, "load_state_dict", load_state_dict)
 
 
-def _switch_parameter_gather_only_once() -> None:
-    """Make enabling and disabling the hooks of --overlap-param-gather idempotent.
+def disable_parameter_gather(call: Call) -> None:
+    """Disable the hooks of --overlap-param-gather, if they are enabled.
 
-    Megatron installs the hooks after the first optimizer step of a process. If float16 overflows
-    until an evaluation or a save is due, Megatron raises when it removes them. Under everstep, any
-    step may be the first step of a process.
+    Megatron installs them after the first optimizer step of a process. If float16 overflows until
+    an evaluation or a save is due, it raises when it removes them. Under everstep, any step may be
+    the first step of a process.
     """
-    from megatron.core.distributed import DistributedDataParallel
-
-    def enable(call: Call) -> None:
-        if not call.arguments["self"].remove_forward_pre_hook_handles:
-            call()
-
-    def disable(call: Call) -> None:
-        # Without hooks no update has been made, so there is nothing to gather either.
-        if call.arguments["self"].remove_forward_pre_hook_handles:
-            call()
-
-    around(DistributedDataParallel, "enable_forward_pre_hook", enable)
-    around(DistributedDataParallel, "disable_forward_pre_hook", disable)
+    # Without hooks no update has been made, so there is nothing to gather either.
+    if call.arguments["self"].remove_forward_pre_hook_handles:
+        call()

@@ -1,0 +1,38 @@
+"""A fork that lacks some of Megatron's names loses the features that use them, and no more."""
+
+from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
+
+
+def remove_names():
+    """A patch: Megatron lacks a name each for MIMO, snapshots and reduced TP in the ranks."""
+    from everstep.trainer.megatron_loop.rank import Rank
+
+    run = Rank.run
+
+    def running(rank, assignment):
+        from megatron.core.hyper_comm_grid import HyperCommGrid
+        from megatron.core.tensor_parallel import random
+        from megatron.core.transformer.moe.router import TopKRouter
+
+        del HyperCommGrid.register_view, TopKRouter._maintain_float32_expert_bias
+        del random.is_graph_safe_cuda_rng_tracker
+        run(rank, assignment)
+
+    Rank.run = running
+
+
+def test_a_job_recovers_from_a_checkpoint_if_snapshots_lack_a_name(stock, tmp_path):
+    flags = SMALL, TUNED, LOCAL_LAYERS
+    job = run_job(
+        tmp_path,
+        *flags,
+        "--save saved --save-interval 3",
+        gpus=3,
+        spares=1,
+        faults=[kill(5, "backward")],
+        patches=[remove_names],
+    )
+    assert job.entries("plan")[-1]["state_source"] == "checkpoint", job.run.output
+    assert "lacks megatron.core.tensor_parallel.random.is_graph_safe" in str(job.run.journal)
+    check_same_bits(job, stock(*flags, ranks=2))

@@ -1,0 +1,108 @@
+"""What everstep uses of Megatron Bridge, besides the functions that `library` locates."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from everstep.trainer.megatron_loop.adapter.bridge.config import VALIDATE
+from everstep.trainer.megatron_loop.adapter.bridge.fewer_replicas import FullJob
+from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, silence_errors
+from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads, load_base_model
+from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import NEEDS_ALL_GPUS
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.names import in_module
+from everstep.trainer.megatron_loop.adapter.steps import workarounds
+from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
+from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
+from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
+
+_DATA = "megatron.bridge.data"
+_TRAINING = "megatron.bridge.training"
+_SAMPLER = f"{_DATA}.samplers:MegatronPretrainingSampler"
+_SETUP = f"{_TRAINING}.setup"
+
+BRIDGE: Final = Feature(
+    "following Megatron Bridge's loop",
+    permanent={
+        # A failed or paused rank keeps its connections, or its peers would report failures too.
+        f"{_TRAINING}.pretrain:_cleanup_after_pretrain_failure": lambda _: None,
+        f"{_TRAINING}.initialize:compile_helpers": workarounds.compile_helpers,
+        f"{_SETUP}:_load_checkpoint_from_path(model)": load_base_model,
+    },
+    hooks={
+        Bridge: {VALIDATE: Bridge.validate, f"{_TRAINING}.pretrain:setup(state)": Bridge.set_up},
+        BridgeLoop: {
+            f"{_SETUP}:create_checkpoint_manager": BridgeLoop.create_manager,
+            f"{_SETUP}:setup_optimizer": BridgeLoop.set_up_optimizer,
+            # This is Bridge's first call after it has loaded a checkpoint, or would have.
+            f"{_SETUP}:_update_model_config_funcs(model, optimizer)": BridgeLoop.model_built,
+            "train(model, optimizer, scheduler, train_data_iterator, pg_collection)": (
+                BridgeLoop.keep_time_limit
+            ),
+            "train_step(optimizer)": BridgeLoop.keep_metrics,
+            "evaluate": BridgeLoop.log_step_first,
+            "save_checkpoint_and_time": BridgeLoop.log_step_first,
+            "checkpoint_and_decide_exit": BridgeLoop.count_step,
+        },
+        BridgeLoads: {
+            VALIDATE: BridgeLoads.validate,
+            f"{_SETUP}:create_checkpoint_manager": BridgeLoads.create_manager,
+            f"{_SETUP}:_should_load_checkpoint": BridgeLoads.should_load,
+            f"{_SETUP}:_load_checkpoint_from_path": BridgeLoads.load,
+            f"{_SETUP}:maybe_load_dataloader_state": BridgeLoads.restore_data_loader,
+        },
+        FinishedData: {
+            f"{_SAMPLER}.__init__(total_samples, consumed_samples)": FinishedData.create_sampler
+        },
+        LoggerHooks: {f"{_TRAINING}.pretrain:setup(state)": LoggerHooks.set_up_bridge},
+        Waits: {VALIDATE: Waits.read_bridge_config},
+    },
+    uses=(
+        f"{_TRAINING}.pretrain:logger",
+        *in_module(
+            f"{_TRAINING}.checkpointing",
+            "is_empty_async_queue",
+            "maybe_finalize_async_save(blocking)",
+        ),
+    ),
+    set_up=silence_errors,
+)
+
+BRIDGE_FEWER_REPLICAS: Final = Feature(
+    "running Bridge on fewer replicas",
+    without=NEEDS_ALL_GPUS,
+    hooks={
+        FullJob: {
+            VALIDATE: FullJob.pin_bucket_size,
+            f"{_TRAINING}.config:ConfigContainer.get_data_parallel_size(world_size)": (
+                FullJob.data_parallel_size
+            ),
+            f"{_TRAINING}.train:get_data_distribution_group": FullJob.counted_group,
+            f"{_TRAINING}.eval:get_data_distribution_group": FullJob.counted_group,
+            f"{_TRAINING}.utils.flop_utils:resolve_global_flops_runtime_stats"
+            "(dp_group, data_parallel_size)": FullJob.count_flops,
+            f"{_DATA}.loaders:build_pretraining_data_loader(data_parallel_size, "
+            "global_batch_size, micro_batch_size, dataloader_type)": FullJob.build_loader,
+            f"{_DATA}.batch_utils:prepare_finetuning_batch(num_microbatches)": FullJob.split_batch,
+            f"{_TRAINING}.eval:prepare_finetuning_batch(num_microbatches)": FullJob.split_batch,
+            f"{_TRAINING}.train:_num_batches_read_on_skip(cfg)": FullJob.batches_to_skip,
+        },
+        Padding: {f"{_TRAINING}.eval:get_forward_backward_func": Padding.schedule},
+    },
+    uses=in_module(
+        f"{_DATA}.samplers",
+        "MegatronPretrainingBatchSampler._global_batch_size_on_this_data_parallel_rank",
+    ),
+)
+
+BRIDGE_EXPORT: Final = Feature(
+    "exporting through Bridge",
+    without="The job trains, but `everstep export` may fail.",
+    uses=(
+        "megatron.bridge.models.conversion.auto_bridge:AutoBridge._model_bridge",
+        "megatron.bridge.peft.dora_layers:ParallelLinearDoRAAdapter.weight_magnitude",
+        "megatron.bridge.peft.lora:LoRA",
+    ),
+)

@@ -1,0 +1,93 @@
+"""Makes Megatron Bridge load the checkpoint that a plan names, or none."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
+from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import IS_RELOADED
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+
+
+class BridgeLoads:
+    """The hooks around Bridge's loads, each of which runs in the context `guard`.
+
+    The script's config decides what is loaded, unless one of the `load_` methods is called.
+    """
+
+    def __init__(self, guard: Callable[[], AbstractContextManager[None]]) -> None:
+        self._guard = guard
+        self._edit: Callable[[Any], None] = lambda _: None
+        self._should_load: bool | None = None
+
+    def validate(self, call: Call) -> None:
+        self._edit(call.arguments["cfg"])
+        call()
+
+    def create_manager(self, call: Call) -> Any:
+        around(manager := call(), "load", self.load)
+        return manager
+
+    def should_load(self, call: Call) -> Any:
+        return self.load(call) if self._should_load is None else self._should_load
+
+    def restore_data_loader(self, call: Call) -> Any:
+        return None if self._should_load is False else self.load(call)
+
+    def load(self, call: Call) -> Any:
+        with self._guard():
+            return call()
+
+    def load_nothing(self) -> None:
+        """Make Bridge load nothing except a PEFT base model, because a snapshot has the state."""
+
+        self._should_load = False
+
+    def load_checkpoint(self, iteration: int) -> None:
+        """Make Bridge load the full state of `iteration` from checkpoint.save."""
+
+        def edit(config: Any) -> None:
+            checkpoint = config.checkpoint
+            checkpoint.load, checkpoint.ckpt_step = checkpoint.save, iteration
+            checkpoint.finetune = checkpoint.load_main_params_from_ckpt = False
+            checkpoint.load_optim = checkpoint.load_rng = True
+
+        self._edit = edit
+        # Bridge would start from scratch if it did not see its tracker files.
+        self._should_load = True
+
+    def load_as_at_job_start(self, iteration: int) -> None:
+        """Make Bridge load the checkpoint of `iteration`, from which the job first started.
+
+        If checkpoint.load and checkpoint.save are the same directory, Bridge would otherwise load a
+        newer checkpoint that the job has saved since.
+        """
+
+        def edit(config: Any) -> None:
+            checkpoint = config.checkpoint
+            if checkpoint.ckpt_step or (checkpoint.finetune and config.peft is None):
+                return
+            if Path(checkpoint.load, f"iter_{iteration:07}").is_dir():
+                checkpoint.ckpt_step = iteration
+            elif iteration == 0 and latest_iteration(checkpoint.load):
+                checkpoint.load = None
+
+        self._edit = edit
+
+
+def load_base_model(call: Call) -> Any:
+    """Load the base model, and mark the parameters that the load writes to.
+
+    With PEFT, Bridge reads checkpoint.pretrained_checkpoint at every start, so snapshots can omit
+    those frozen parameters. The checkpoint may lack some of the model's parameters.
+    """
+    parameters = [p for chunk in call.arguments["model"] for p in chunk.parameters()]
+    versions = [p._version for p in parameters]
+    loaded = call()
+    for parameter, version in zip(parameters, versions, strict=True):
+        if parameter._version != version:
+            setattr(parameter, IS_RELOADED, True)
+    return loaded

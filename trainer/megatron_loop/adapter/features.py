@@ -1,0 +1,111 @@
+"""The adapter's features in the order of their hooks, and the check of the installed Megatron.
+
+A feature whose names Megatron lacks is switched off. If no job can run without it, the job is
+refused, and never moved to everstep's own loop.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.bridge import feature as bridge
+from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
+    DUMMY_MICROBATCHES,
+    FEWER_REPLICAS,
+)
+from everstep.trainer.megatron_loop.adapter.fsdp.feature import FSDP_SNAPSHOTS
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO, MIMO_FEWER_REPLICAS
+from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
+from everstep.trainer.megatron_loop.adapter.reruns.feature import RERUNS
+from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
+from everstep.trainer.megatron_loop.adapter.steps import feature as steps
+
+OLDEST: Final = (0, 19)
+REMEDY: Final = "Use megatron-core 0.19 to 0.21 (with Megatron Bridge 0.8, if any)"
+
+
+def in_order() -> tuple[Feature, ...]:
+    """Return the features for this process's library. Each one's hooks wrap those before it."""
+    if isinstance(library.current(), Bridge):
+        layouts, loop = [bridge.BRIDGE_FEWER_REPLICAS], [bridge.BRIDGE, bridge.BRIDGE_EXPORT]
+    else:
+        layouts, loop = [FEWER_REPLICAS, MIMO, MIMO_FEWER_REPLICAS, REDUCED_TP], [steps.MEGATRON_LM]
+    return (
+        *steps.WORKAROUNDS,
+        steps.DATA_INDEXES,
+        # These hide the lost GPUs, so that all later hooks see the batch of the full job.
+        DUMMY_MICROBATCHES,
+        *layouts,
+        steps.STEPS,
+        # The library's own hooks update the counters that those of STEPS report.
+        *loop,
+        steps.SAVE_ERRORS,
+        SNAPSHOTS,
+        FSDP_SNAPSHOTS,
+        RERUNS,
+        # A fault at the end of a step fires once its snapshot has begun, and is watched in turn.
+        steps.FAULT_INJECTION,
+        steps.HANG_DETECTION,
+        steps.STRAGGLER_DETECTION,
+    )
+
+
+def check_version() -> None:
+    """Raise ModelRefused if Megatron is too old, or has no training loop."""
+    from megatron.core import package_info
+
+    if (package_info.MAJOR, package_info.MINOR) < OLDEST:
+        raise ModelRefused(
+            f"{_installed()} is too old for Megatron's loop. {REMEDY}, which needs Python 3.12 or "
+            "newer."
+        )
+    try:
+        import_module("megatron.training")
+    except ImportError as error:
+        raise ModelRefused(f"{_installed()} cannot import megatron.training: {error}") from None
+
+
+def check() -> list[str]:
+    """Return a note for each feature that is off. Raises ModelRefused if every job needs it."""
+    off = {feature: why for feature in in_order() if (why := feature.why_off())}
+    require(*(feature for feature in off if not feature.without))
+    return [f"Switched off {it.name}, because {why}. {it.without}" for it, why in off.items()]
+
+
+def require(*features: Feature) -> None:
+    """Raise ModelRefused if Megatron lacks a name for one of these features."""
+    for feature in features:
+        if why := feature.why_off():
+            raise ModelRefused(
+                f"The job cannot run without {feature.name}, but {why}. It is {_installed()}. "
+                f"{REMEDY}, restore that name in your fork, or upgrade everstep."
+            )
+
+
+def why_no_snapshots(*, has_fsdp: bool) -> str:
+    """Return what Megatron lacks for the job's snapshots, or ""."""
+    return SNAPSHOTS.why_off() or (FSDP_SNAPSHOTS.why_off() if has_fsdp else "")
+
+
+def why_not_fewer(*, is_mimo: bool = False) -> str:
+    """Return what Megatron lacks to run the job on fewer replicas, or ""."""
+    own = bridge.BRIDGE_FEWER_REPLICAS if isinstance(library.current(), Bridge) else FEWER_REPLICAS
+    needed = DUMMY_MICROBATCHES, own, *[MIMO_FEWER_REPLICAS] * is_mimo
+    return next(filter(None, map(Feature.why_off, needed)), "")
+
+
+def why_no_guests() -> str:
+    """Return what Megatron lacks to run a replica at reduced TP, or ""."""
+    return why_not_fewer() or REDUCED_TP.why_off()
+
+
+def _installed() -> str:
+    from megatron.core import package_info
+
+    return f"megatron-core {package_info.__version__} in {Path(package_info.__file__).parent}"

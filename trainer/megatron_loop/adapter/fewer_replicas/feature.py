@@ -1,0 +1,84 @@
+"""What everstep uses of Megatron to train on the same samples with fewer replicas."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import padding
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import World
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.names import in_module
+from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
+
+_MOE = "megatron.core.transformer.moe"
+_MTP = "megatron.core.transformer.multi_token_prediction"
+_SCHEDULES = "megatron.core.pipeline_parallel.schedules"
+CONTAINER: Final = "megatron.training.config.container:PretrainConfigContainer"
+NEEDS_ALL_GPUS: Final = "The job needs a spare for each GPU that it loses."
+
+_IN_STEPS = {
+    f"{_SCHEDULES}:forward_step_calc_loss(num_microbatches)": padding.end_forward,
+    f"{_SCHEDULES}:backward_step(output_tensor)": padding.backward,
+    f"{_SCHEDULES}:backward_step_multimodule(output_tensor)?": padding.backward,
+    f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.forward(ctx)": padding.attach_loss,
+    f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.backward(ctx)": padding.auxiliary_gradient,
+    f"{_MOE}.router:TopKRouter._apply_expert_bias": padding.skip_padding,
+    f"{_MOE}.moe_logging:MoEMetricsTracker.record(value)": padding.log_router_loss,
+    f"{_MTP}:MTPLossAutoScaler.forward(ctx)": padding.attach_loss,
+    f"{_MTP}:MTPLossAutoScaler.backward(ctx)": padding.auxiliary_gradient,
+    f"{_MTP}:MTPLossLoggingHelper.save_metrics_to_tracker": padding.log_mtp_loss,
+    f"{_MTP}:MTPLossLoggingHelper.save_kd_loss_to_tracker?": padding.skip_padding,  # From 0.21 on.
+    "megatron.training.training:update_seqlen_stats_from_cu_seqlens": padding.skip_padding,
+    "megatron.training.utils:average_losses_across_data_parallel_group(losses)": (
+        padding.average_losses
+    ),
+}
+
+DUMMY_MICROBATCHES: Final = Feature(
+    "dummy microbatches",
+    without=NEEDS_ALL_GPUS,
+    hooks={
+        Padding: {
+            "get_forward_backward_func": Padding.schedule,
+            **{name: Padding.in_steps(hook) for name, hook in _IN_STEPS.items()},
+        }
+    },
+    uses=("megatron.core.utils:get_model_config", "megatron.training.global_vars:_GLOBAL_ARGS"),
+)
+
+FEWER_REPLICAS: Final = Feature(
+    "running on fewer replicas",
+    without=NEEDS_ALL_GPUS,
+    hooks={
+        World: {
+            VALIDATE: World.validate,
+            "save_checkpoint": World.with_real_sizes,
+            "load_checkpoint": World.with_real_sizes,
+            f"{CONTAINER}.get_batch_parallel_size?": World.batch_parallel_size,  # From 0.21 on.
+        },
+        Loaders: {
+            "build_train_valid_test_data_loaders": Loaders.build_loaders,
+            "dummy_train_step": Loaders.skip_iteration,
+        },
+    },
+    uses=(
+        CONTAINER,
+        "get_num_microbatches",
+        "mpu",
+        "megatron.core.num_microbatches_calculator:_GLOBAL_NUM_MICROBATCHES_CALCULATOR",
+        *in_module(
+            "megatron.core.parallel_state",
+            "get_data_parallel_rank",
+            "get_data_parallel_world_size",
+            "get_pipeline_model_parallel_world_size",
+            "get_virtual_pipeline_model_parallel_world_size",
+        ),
+        *in_module(
+            "megatron.training.datasets.data_samplers",
+            "MegatronPretrainingRandomSampler",
+            "MegatronPretrainingSampler",
+        ),
+    ),
+)

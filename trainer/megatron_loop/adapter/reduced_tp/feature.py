@@ -1,0 +1,54 @@
+"""What everstep uses of Megatron to keep a replica running at reduced TP, as a guest."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.names import in_module
+from everstep.trainer.megatron_loop.adapter.reduced_tp.loop import GuestLoop
+from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
+from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import StepsWithGuests, Vocabulary
+from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
+
+_GPT = "megatron.core.models.gpt:GPTModel"
+_ROUTER = "megatron.core.transformer.moe.router:TopKRouter"
+
+REDUCED_TP: Final = Feature(
+    "reduced TP",
+    without="A replica that loses a GPU is dropped, unless there is a spare.",
+    hooks={
+        # In the full replicas.
+        StepsWithGuests: {"train_step(forward_backward_func, config)": StepsWithGuests.train_step},
+        Vocabulary: {f"{_GPT}.__init__(vocab_size)": Vocabulary.build},
+        # In a guest.
+        PaddedModel: {
+            VALIDATE: PaddedModel.resize,
+            f"{_GPT}.__init__(vocab_size)": PaddedModel.build,
+            f"{_GPT}.forward(input_ids, attention_mask, labels, loss_mask)": PaddedModel.forward,
+            f"{_GPT}.compute_language_model_loss(logits)": PaddedModel.loss,
+            f"{_ROUTER}.__init__(config)": PaddedModel.build_router,
+            f"{_ROUTER}.forward(input, padding_mask)": PaddedModel.route,
+        },
+        GuestLoop: {
+            VALIDATE: GuestLoop.change_arguments,
+            "get_megatron_optimizer": GuestLoop.without_optimizer,
+            "get_optimizer_param_scheduler": GuestLoop.without_scheduler,
+            "setup_model_and_optimizer": GuestLoop.set_up,
+            "train(config, model, forward_step_func, train_data_iterator)": GuestLoop.train,
+        },
+    },
+    uses=(
+        "_seqlen_stats_in_iteration",
+        f"{_ROUTER}._maintain_float32_expert_bias",
+        f"{_ROUTER}.local_tokens_per_expert",
+        "megatron.core.distributed:finalize_model_grads",
+        "megatron.core.tensor_parallel:model_parallel_cuda_manual_seed",
+        *in_module(
+            "megatron.core.distributed.param_and_grad_buffer",
+            "_ParamAndGradBucket.offset",
+            "_ParamAndGradBuffer.data_parallel_group",
+            "_ParamAndGradBuffer.param_index_map",
+        ),
+    ),
+)

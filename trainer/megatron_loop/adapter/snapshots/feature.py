@@ -1,0 +1,51 @@
+"""What everstep uses of Megatron to copy the training state, and to restore it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.names import in_module
+
+SNAPSHOTS: Final = Feature(
+    "in-memory snapshots",
+    without="A recovery loads the newest checkpoint.",
+    uses=(
+        *in_module(
+            "megatron.core.num_microbatches_calculator",
+            "get_current_global_batch_size",
+            "update_num_microbatches(consumed_samples)",
+        ),
+        *in_module(
+            "megatron.core.optimizer.cpu_offloading.hybrid_optimizer",
+            "HybridDeviceOptimizer._sync_sub_optimizers_state_to_hdo",
+        ),
+        *in_module(
+            "megatron.core.optimizer.distrib_optimizer",
+            "DistributedOptimizer._copy_main_params_to_model_params",
+            "DistributedOptimizer._get_model_param_range_map",
+            "DistributedOptimizer.model_param_group_index_map",
+        ),
+        *in_module(
+            "megatron.core.optimizer.grad_scaler",
+            "DynamicGradScaler._growth_tracker",
+            "DynamicGradScaler._hysteresis_tracker",
+        ),
+        *in_module(
+            "megatron.core.optimizer.optimizer",
+            "Float16OptimizerWithFloat16Params._copy_main_params_to_model_params",
+        ),
+        *in_module(
+            "megatron.core.rerun_state_machine",
+            "RerunStateMachine.large_value_counts",
+            "RerunStateMachine.max_values",
+            "get_rerun_state_machine",
+        ),
+        *in_module(
+            "megatron.core.tensor_parallel.random",
+            "convert_cuda_rng_state(to_graphable)",
+            "get_cuda_rng_tracker",
+            "is_graph_safe_cuda_rng_tracker",
+        ),
+    ),
+)

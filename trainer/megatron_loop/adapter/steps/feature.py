@@ -1,0 +1,215 @@
+"""What everstep uses of Megatron to follow its steps, saves and loads.
+
+Within a feature, the hooks of a later class wrap those of an earlier one.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.names import in_module
+from everstep.trainer.megatron_loop.adapter.steps import arguments, data_indexes, workarounds
+from everstep.trainer.megatron_loop.adapter.steps.fault_points import FaultPoints
+from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
+from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
+from everstep.trainer.megatron_loop.adapter.steps.loads import MegatronLoads
+from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
+from everstep.trainer.megatron_loop.adapter.steps.loop import MegatronLoop, TrainingLoop
+from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
+from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
+from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
+
+_DATASETS = "megatron.core.datasets"
+_BUILDER = f"{_DATASETS}.blended_megatron_dataset_builder:BlendedMegatronDatasetBuilder"
+_DDP = "megatron.core.distributed:DistributedDataParallel"
+_ITERATOR = "megatron.core.rerun_state_machine:RerunDataIterator"
+_OPTIMIZER = "megatron.core.optimizer.distrib_optimizer"
+_SAMPLER = "megatron.training.datasets.data_samplers:MegatronPretrainingSampler"
+_SCHEDULER = "megatron.core.optimizer_param_scheduler:OptimizerParamScheduler"
+_STRATEGY = (
+    "megatron.core.dist_checkpointing.strategies.fully_parallel:FullyParallelSaveStrategyWrapper"
+)
+_WRITER = "torch.distributed.checkpoint.filesystem:FileSystemWriter"
+VALIDATE: Final = "megatron.training.arguments:validate_args(args)"
+
+STEPS: Final = Feature(
+    "following the steps",
+    permanent={"megatron.training.arguments:parse_args": arguments.parse},
+    hooks={
+        Hyperparameters: {
+            f"{_SCHEDULER}.__init__": Hyperparameters.build,
+            f"{_SCHEDULER}.load_state_dict": Hyperparameters.load,
+        },
+        Phases: {f"{_BUILDER}.build": Phases.build, "train": Phases.train},
+        # An iteration must be recorded as logged before `TrainingLoop` has its snapshot taken.
+        LoggerHooks: {
+            "train": LoggerHooks.train,
+            "save_checkpoint_and_time": LoggerHooks.save,
+            "checkpoint_and_decide_exit": LoggerHooks.end_step,
+        },
+        TrainingLoop: {
+            "build_train_valid_test_data_iterators": TrainingLoop.build_iterators,
+            "train": TrainingLoop.train,
+            "train_step(forward_backward_func)": TrainingLoop.train_step,
+            "evaluate": TrainingLoop.evaluate,
+            "save_checkpoint_and_time": TrainingLoop.save_checkpoint,
+            "checkpoint_and_decide_exit": TrainingLoop.end_step,
+            "torch.cuda:CUDAGraph.capture_begin": TrainingLoop.capture_graph,
+        },
+    },
+    uses=(
+        f"{_ITERATOR}.iterable",
+        "megatron.core.optimizer.optimizer:param_group_identifier_keys",
+        "megatron.core.utils:unwrap_model",
+        *in_module(
+            "megatron.core.parallel_state",
+            "get_context_parallel_rank",
+            "get_data_parallel_group(with_context_parallel)",
+            "get_expert_data_parallel_group",
+            "get_expert_model_parallel_rank",
+            "get_expert_tensor_parallel_rank",
+            "get_pipeline_model_parallel_rank",
+            "get_tensor_model_parallel_rank",
+            "model_parallel_is_initialized",
+        ),
+    ),
+)
+
+MEGATRON_LM: Final = Feature(
+    "following Megatron-LM's loop",
+    hooks={
+        MegatronLoop: {
+            "setup_model_and_optimizer": MegatronLoop.set_up,
+            "train": MegatronLoop.keep_time_limit,
+            "train_step(iteration)": MegatronLoop.count_samples,
+            "num_floating_point_operations?": MegatronLoop.count_flops,
+            "training_log(iteration, loss_dict, grad_norm, skipped_iter, learning_rate, "
+            "loss_scale)": MegatronLoop.log,
+            "checkpoint_and_decide_exit(iteration, num_floating_point_operations_so_far)": (
+                MegatronLoop.count_step
+            ),
+            "maybe_finalize_async_save(terminate)": MegatronLoop.finalize_saves,
+        },
+        MegatronLoads: {VALIDATE: MegatronLoads.validate, "load_checkpoint": MegatronLoads.load},
+        FinishedData: {
+            f"{_SAMPLER}.__init__(total_samples, consumed_samples)": FinishedData.create_sampler
+        },
+        LoggerHooks: {
+            "megatron.training.global_vars:_set_tensorboard_writer": LoggerHooks.set_writer
+        },
+        Waits: {VALIDATE: Waits.read_flags},
+    },
+    uses=(
+        "_TRAIN_START_TIME",
+        "save_checkpoint(iteration)",
+        "save_checkpoint_and_time(iteration)",
+        "megatron.training:get_args",
+        "megatron.training.global_vars:get_tensorboard_writer",
+        *in_module(
+            "megatron.training.async_utils",
+            "is_empty_async_queue",
+            "maybe_finalize_async_save(blocking, terminate)",
+        ),
+        *in_module(
+            "megatron.training.checkpointing",
+            "_get_non_persistent_iteration",
+            "get_checkpoint_name(return_base_dir)",
+        ),
+    ),
+)
+
+SAVE_ERRORS: Final = Feature(
+    "surviving failed saves",
+    without="A failed save restarts the ranks.",
+    hooks={
+        SaveErrors: {
+            "save_checkpoint_and_time": SaveErrors.save_and_time,
+            "save_checkpoint": SaveErrors.save,
+            "schedule_async_save(async_request)": SaveErrors.schedule,
+            "compute_throughputs_and_append_to_progress_log": SaveErrors.log_progress,
+            # At these places, a write may be followed by a collective of only some ranks.
+            "ensure_directory_exists": SaveErrors.make_directory,
+            f"{_WRITER}.prepare_local_plan": SaveErrors.make_directory,
+            "maybe_save_dataloader_state": SaveErrors.save_loader,
+            f"{_STRATEGY}.apply_saving_parallelization": SaveErrors.after_meeting,
+        }
+    },
+)
+
+FAULT_INJECTION: Final = Feature(
+    "fault injection",
+    without="Injected faults do not fire within steps.",
+    hooks={
+        FaultPoints: {
+            "setup_model_and_optimizer": FaultPoints.set_up,
+            "train_step(forward_backward_func, optimizer)": FaultPoints.train_step,
+            "evaluate(forward_step_func)": FaultPoints.evaluate,
+            "save_checkpoint": FaultPoints.save,
+            "maybe_save_dataloader_state": FaultPoints.before_tracker,
+            "checkpoint_and_decide_exit": FaultPoints.end_step,
+        }
+    },
+)
+
+HANG_DETECTION: Final = Feature(
+    "hang detection",
+    hooks={Waits: {f"{_ITERATOR}.__next__": Waits.read_microbatch, "train_step": Waits.train_step}},
+)
+
+STRAGGLER_DETECTION: Final = Feature(
+    "straggler detection",
+    without="Slow GPUs may go unnoticed.",
+    uses=("megatron.core.transformer.dot_product_attention:DotProductAttention.forward",),
+)
+
+DATA_INDEXES: Final = Feature(
+    "atomic data indexes",
+    without="If rank 0 dies while it writes a data index, delete that file.",
+    permanent={
+        # This also covers the data sets of forks, if they name their files as Megatron does.
+        "numpy:save(file)": data_indexes.save,
+        **dict.fromkeys(
+            (
+                f"{_DATASETS}.blended_dataset:BlendedDataset._build_indices",
+                f"{_DATASETS}.gpt_dataset:GPTDataset._build_document_sample_shuffle_indices",
+                f"{_DATASETS}.masked_dataset:MaskedWordPieceDataset._build_sample_index?",
+            ),
+            data_indexes.build,
+        ),
+    },
+)
+
+_AS_STOCK = "Megatron behaves as under torchrun."
+WORKAROUNDS: Final = (
+    Feature(
+        "the workaround for data set helpers",
+        _AS_STOCK,
+        permanent={f"{_DATASETS}.utils:compile_helpers": workarounds.compile_helpers},
+        set_up=workarounds.find_dataset_helpers,
+    ),
+    Feature(
+        "the workaround for Python 3.13",
+        _AS_STOCK,
+        uses=("megatron.core.safe_globals:SafeUnpickler._SAFE_CLASSES",),
+        set_up=workarounds.allow_paths_in_checkpoints,
+    ),
+    Feature(
+        "the workaround for torch's Adam",
+        _AS_STOCK,
+        permanent={
+            f"{_OPTIMIZER}:DistributedOptimizer.state_dict": workarounds.adam_state_dict,
+            f"{_OPTIMIZER}:DistributedOptimizer.load_state_dict": workarounds.load_adam,
+        },
+        uses=(f"{_OPTIMIZER}:HAVE_APEX_OR_TE",),
+    ),
+    Feature(
+        "the workaround for --overlap-param-gather",
+        _AS_STOCK,
+        permanent={
+            f"{_DDP}.enable_forward_pre_hook": workarounds.enable_parameter_gather,
+            f"{_DDP}.disable_forward_pre_hook": workarounds.disable_parameter_gather,
+        },
+        uses=(f"{_DDP}.remove_forward_pre_hook_handles",),
+    ),
+)

@@ -1,0 +1,167 @@
+"""What a rank has for as long as one plan lasts: its world, batch split, votes and snapshots.
+
+`prepare` only opens connections, so it does not disturb a generation that still trains. `activate`
+sets the environment and hooks into Megatron, `run` runs the script, and `close` takes the hooks out
+again. Megatron's own globals and process groups are not reset, so workers start a new process for
+each plan.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import sys
+import traceback
+from abc import ABC, abstractmethod
+from contextlib import ExitStack
+
+import torch
+from setproctitle import setproctitle
+
+from everstep.elastic.faults.in_worker import InjectedFault
+from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
+from everstep.elastic.worker.link import AgentLink, Received
+from everstep.trainer.megatron_loop.adapter import features, hooks, library
+from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
+from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
+from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.errors import GuestUnfit, describe, is_lost_peer
+from everstep.trainer.megatron_loop.guest import GuestRank
+from everstep.trainer.megatron_loop.guest_exchange import GuestCheck, GuestExchange
+from everstep.trainer.megatron_loop.guest_rendezvous import GuestRendezvous
+from everstep.trainer.megatron_loop.reruns import Reruns
+from everstep.trainer.megatron_loop.steps import Steps
+from everstep.trainer.megatron_loop.votes import Votes
+from everstep.trainer.megatron_loop.watch import Watch
+from everstep.trainer.megatron_loop.worlds import World, divide_global_batch
+from everstep.trainer.script import snapshot as user_code
+from everstep.trainer.script.tracebacks import is_device_error
+
+
+def prepare(assignment: Assignment, link: AgentLink, watch: Watch) -> Generation:
+    """Connect to the other ranks of a plan, and return this rank's part in it."""
+    return (_InGuest if assignment.guest else _InFullReplica)(assignment, link, watch)
+
+
+class Generation(ABC):
+    """A rank's part in one plan. `link` and `watch` belong to the process."""
+
+    def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch) -> None:
+        self._assignment, self._link, self._watch = assignment, link, watch
+        self._world, self._resources = World(assignment), ExitStack()
+        self._resources.callback(self._world.close)
+
+    def activate(self, gpu: int) -> None:
+        """Make this process the plan's rank. Any earlier generation must be closed."""
+        assignment, rank = self._assignment, self._assignment.rank
+        setproctitle(f"everstep {assignment.config.job} {assignment.spec.member} rank {rank}")
+        how = RESTARTS if assignment.snapshots.holders else STARTS
+        print(mark_of(rank, assignment.plan.generation, how))
+        self._world.set_variables(gpu)
+        self._resources.callback(hooks.detach_all)
+        is_updated = assignment.snapshots.command is not None
+        hooks.attach(library.current(), Hyperparameters(is_updated=is_updated))
+        self._attach()
+        self._watch.attach()
+
+    @abstractmethod
+    def run(self) -> None:
+        """Run the script, until it ends or the ranks pause."""
+
+    @abstractmethod
+    def receive(self, message: Received) -> None:
+        """Handle a message from the node's agent. This runs in the connection's thread."""
+
+    def close(self) -> None:
+        """Release all that belongs to the plan, once all of its ranks have stopped."""
+        self._resources.close()
+
+    @abstractmethod
+    def _attach(self) -> None:
+        """Attach the hooks for this rank's role."""
+
+    def _meet_guests(self) -> GuestRendezvous:
+        if why := features.why_no_guests():
+            raise GuestUnfit(why)
+        rendezvous = GuestRendezvous(self._world.store_for_guests(), self._assignment)
+        self._resources.callback(rendezvous.close)
+        return rendezvous
+
+
+class _InFullReplica(Generation):
+    """A rank of a replica at full TP, which has optimizer state and takes snapshots."""
+
+    def _attach(self) -> None:
+        assignment, link, watch = self._assignment, self._link, self._watch
+        guests = GuestCheck(assignment, link)
+        if assignment.plan.guests:
+            rendezvous = self._meet_guests()
+            guests = GuestExchange(assignment, link, rendezvous, divide_global_batch(assignment))
+        elif assignment.world_size != assignment.config.parallel.devices:
+            divide_global_batch(assignment)
+        hooks.attach(Phases(assignment.spec.token))
+        votes = Votes(self._world.store, assignment.rank, assignment.world_size)
+        self._steps = Steps(assignment, link, watch, votes, guests)
+        self._resources.callback(self._steps.close)
+        Reruns(assignment, link, watch, self._steps)
+
+    def run(self) -> None:
+        try:
+            _run_script(self._assignment)
+        except torch.OutOfMemoryError as error:
+            if not self._assignment.plan.guests:
+                raise
+            # The GPU is not to blame, and without the buffers for guests the job may fit.
+            why = f"a full replica that serves guests raised {describe(error)}"
+            raise GuestUnfit(why) from None
+        _exit_as_python_does()
+        self._steps.script_ended()
+
+    def receive(self, message: Received) -> None:
+        self._steps.receive(message)
+
+
+class _InGuest(Generation):
+    """A rank of a replica at reduced TP, which only computes gradients."""
+
+    def _attach(self) -> None:
+        rendezvous, replicas = self._meet_guests(), divide_global_batch(self._assignment)
+        self._guest = GuestRank(self._assignment, self._link, self._watch, rendezvous, replicas)
+
+    def run(self) -> None:
+        try:
+            _run_script(self._assignment)
+            raise RuntimeError("the script ended without training")
+        except (Exception, SystemExit) as error:
+            # The full replicas may be able to do what this guest cannot.
+            is_unfit = not self._guest.has_computed and not is_device_error(error)
+            if is_lost_peer(error) or isinstance(error, InjectedFault):
+                raise
+            if is_unfit or isinstance(error, torch.OutOfMemoryError):
+                traceback.print_exc()
+                why = f"a guest at TP{self._assignment.degree} raised {describe(error)}"
+                raise GuestUnfit(why) from None
+            raise
+
+    def receive(self, message: Received) -> None:
+        """Do nothing, because a guest takes its orders from rank 0."""
+
+
+def _run_script(assignment: Assignment) -> None:
+    script = assignment.config.script.called
+    assert script is not None
+    sys.argv = [script.path, *script.arguments]
+    sys.path.insert(0, str(user_code.script_folder(script.path)))
+    try:
+        user_code.run_script(script.path)
+    except SystemExit as exit:
+        if exit.code:
+            raise
+
+
+def _exit_as_python_does() -> None:
+    """Wait for the GPU, and close files and loggers as the interpreter would at exit."""
+    torch.cuda.synchronize()
+    atexit._run_exitfuncs()
+    gc.collect()
+    sys.stdout.flush()
