@@ -2,7 +2,7 @@
 
 import sys
 from contextlib import ExitStack
-from types import SimpleNamespace
+from types import ModuleType
 
 import pytest
 
@@ -26,10 +26,9 @@ def fork(monkeypatch):
     for name, value in fresh.items():
         monkeypatch.setattr(hooks, name, value)
     layer = type("Layer", (), {"forward": lambda self: "forward"})
-    monkeypatch.setitem(
-        sys.modules, "fork", SimpleNamespace(step=lambda: "step", Layer=layer, size=8)
-    )
-    return sys.modules["fork"]
+    monkeypatch.setitem(sys.modules, "fork", module := ModuleType("fork"))
+    vars(module).update(step=lambda: "step", Layer=layer, size=8)
+    return module
 
 
 def feature(kind, name="fork:step", **more):
