@@ -44,6 +44,9 @@ def _read(script: Script) -> Flags:
     before, notes = set(sys.modules), list[str]()
     features.check_version()
     features.require(reading.READING)
+    # Like a rank, look at Megatron before the script changes it. What is needed is known later.
+    for feature in features.in_order():
+        feature.why_off()
     hooks.install([FINDING_GRIDS])
     hooks.attach(grids := Grids())
     args = reading.flags_of(script, notes)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import dis
 import inspect
 from contextlib import suppress
+from functools import cache
 from pkgutil import resolve_name
 from typing import NamedTuple
 
@@ -38,18 +39,28 @@ class Name(NamedTuple):
         return resolve_name(f"{self.module}:{owner}"), attribute
 
     def missing(self) -> str:
-        """Return what the installed Megatron lacks of this name, or "" if it has all of it."""
-        spelled = f"{self.module}.{self.path}"
-        try:
-            owner, attribute = self.place()
-        except (ImportError, AttributeError):
-            return spelled
-        if not hasattr(owner, attribute):
-            return "" if isinstance(owner, type) and _instances_have(owner, attribute) else spelled
-        for parameter in self.parameters:
-            if parameter not in inspect.signature(getattr(owner, attribute)).parameters:
-                return f"the parameter {parameter} of {spelled}"
+        """Return what the installed Megatron lacks of this name, or "" if it has all of it.
+
+        The first answer holds, since a script may later put its own wrapper around the hooks.
+        """
+        return _missing(self)
+
+
+@cache
+def _missing(name: Name) -> str:
+    spelled = f"{name.module}.{name.path}"
+    try:
+        owner, attribute = name.place()
+    except (ImportError, AttributeError):
+        return spelled
+    if not hasattr(owner, attribute):
+        return "" if isinstance(owner, type) and _instances_have(owner, attribute) else spelled
+    if not name.parameters:
         return ""
+    found = inspect.signature(getattr(owner, attribute)).parameters
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in found.values()):
+        return ""
+    return next((f"the parameter {p} of {spelled}" for p in name.parameters if p not in found), "")
 
 
 def in_module(module: str, *paths: str) -> tuple[str, ...]:
