@@ -4,6 +4,7 @@ import os
 import pickle
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.megatron_loop.disturbances import wait_for_growth
@@ -17,6 +18,7 @@ JOB = f"{FLAGS} {SHARDED} --tensor-model-parallel-size 2 --train-iters 10 --eval
 def keep_paused_ranks():
     """A patch: the ranks of a plan with guests survive it, and get the next plan in a file."""
     from everstep.elastic.worker.restarts import RankEnded
+    from everstep.trainer.megatron_loop import generation
     from everstep.trainer.megatron_loop.assignment import Assignment
     from everstep.trainer.megatron_loop.rank import Rank
     from everstep.trainer.megatron_loop.supervisor import Supervisor
@@ -52,6 +54,14 @@ def keep_paused_ranks():
             torch.distributed.destroy_process_group()
             run(rank, pickle.loads(file.read_bytes()))
 
+    def running_script(assignment, run_script=generation._run_script):
+        from megatron.training import training
+
+        # The script wraps this function each time that it runs.
+        with patch.object(training, "train", training.train):
+            run_script(assignment)
+
+    generation._run_script = running_script
     Supervisor._kill, Supervisor._start_rank, Rank.run = ending, starting, running
 
 
