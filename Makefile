@@ -28,7 +28,9 @@ REQUIREMENTS := $(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 STAMP := $(VENV)/.everstep-$(TORCH)-$(REQUIREMENTS)
 KUBE_STAMP := $(VENV)/.kube-$(REQUIREMENTS)
 CONDA_STAMP := $(CONDA)/.python-$(CONDA_PYTHON)-torch-$(CONDA_TORCH)-megatron-$(NEWEST_MEGATRON)
-COMMIT_STAMP := $(CONDA)/.commit-$(shell git rev-parse --short HEAD 2>/dev/null)
+# Suites inherit this, so that a new commit does not reinstall everstep under running tests.
+export TESTED_COMMIT := $(or $(TESTED_COMMIT),$(shell git rev-parse --short HEAD 2>/dev/null))
+COMMIT_STAMP := $(CONDA)/.commit-$(TESTED_COMMIT)
 
 # Megatron's loop runs in .venv with this directory on PYTHONPATH.
 MEGATRON := $(VENV)/packages/megatron
@@ -121,6 +123,7 @@ chaos: setup-all conda-setup $(CONDA)/packages/loaders $(CONDA)/packages/nvrx te
 	EVERSTEP_SEARCH=20 $(PYTEST) -n auto -m hypothesis
 	$(PYTEST) -m chaos tests/integration/processes
 	$(PYTEST) -n 2 --dist loadfile -m chaos tests --ignore tests/integration/processes
+	$(call conda-pytest) $(MEGATRON_RECOVERY_TESTS)
 	$(call conda-pytest) -m chaos $(ENGINE_TESTS) tests/gpu/megatron_loop
 	$(call conda-pytest,$(OLDEST)) -m chaos tests/gpu/megatron_loop/test_muon.py tests/gpu/megatron_loop/test_reference_model.py
 	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos tests/gpu/megatron_loop/test_asynchronous_saves.py
