@@ -93,6 +93,7 @@ class _InFullReplica(Generation):
 
     def _attach(self) -> None:
         assignment, link, watch = self._assignment, self._link, self._watch
+        self._check_same_features()
         guests = GuestCheck(assignment, link)
         if assignment.plan.guests:
             rendezvous = self._meet_guests()
@@ -104,6 +105,17 @@ class _InFullReplica(Generation):
         self._steps = Steps(assignment, link, watch, votes, guests)
         self._resources.callback(self._steps.close)
         Reruns(assignment, link, watch, self._steps)
+
+    def _check_same_features(self) -> None:
+        """Raise if this rank would skip votes that rank 0 casts, or the other way round."""
+        store, own = self._world.store, features.joint_features()
+        if self._assignment.rank == 0:
+            store.set("features", own.encode())
+        elif own != (first := store.get("features").decode()):
+            raise RuntimeError(
+                f"This node's Megatron supports other features ({own}) than rank 0's ({first}). "
+                "Install the same Megatron on all nodes."
+            )
 
     def run(self) -> None:
         try:

@@ -1,10 +1,14 @@
 """A fork that lacks some of Megatron's names loses the features that use them, and no more."""
 
+from functools import partial
+
+import pytest
+
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
 
-def remove_names():
+def remove_names(but_in=None):
     """A patch: Megatron lacks a name each for MIMO, snapshots and reduced TP in the ranks."""
     from everstep.trainer.megatron_loop.rank import Rank
 
@@ -16,7 +20,8 @@ def remove_names():
         from megatron.core.transformer.moe.router import TopKRouter
 
         del HyperCommGrid.register_view, TopKRouter._maintain_float32_expert_bias
-        del random.is_graph_safe_cuda_rng_tracker
+        if assignment.rank != but_in:
+            del random.is_graph_safe_cuda_rng_tracker
         run(rank, assignment)
 
     Rank.run = running
@@ -36,3 +41,10 @@ def test_a_job_recovers_from_a_checkpoint_if_snapshots_lack_a_name(stock, tmp_pa
     assert job.entries("plan")[-1]["state_source"] == "checkpoint", job.run.output
     assert "lacks megatron.core.tensor_parallel.random.is_graph_safe" in str(job.run.journal)
     check_same_bits(job, stock(*flags, ranks=2))
+
+
+@pytest.mark.chaos
+def test_ranks_whose_megatrons_have_different_features_do_not_train(tmp_path):
+    job = run_job(tmp_path, SMALL, LOCAL_LAYERS, patches=[partial(remove_names, but_in=0)])
+    assert "Install the same Megatron on all nodes" in job.run.output
+    assert job.run.summary["outcome"] != "completed"

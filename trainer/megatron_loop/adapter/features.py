@@ -88,6 +88,12 @@ def require(*features: Feature) -> None:
             )
 
 
+def joint_features() -> str:
+    """Name the features that are on, of those in which all ranks must take part."""
+    joint = steps.SAVE_ERRORS, SNAPSHOTS, RERUNS
+    return ", ".join(feature.name for feature in joint if not feature.why_off()) or "none"
+
+
 def why_no_snapshots(*, has_fsdp: bool) -> str:
     """Return what Megatron lacks for the job's snapshots, or ""."""
     return SNAPSHOTS.why_off() or (FSDP_SNAPSHOTS.why_off() if has_fsdp else "")

@@ -51,7 +51,7 @@ def _missing(name: Name) -> str:
     spelled = f"{name.module}.{name.path}"
     try:
         owner, attribute = name.place()
-    except (ImportError, AttributeError):
+    except Exception:  # A broken module must not stop the jobs that never import it.
         return spelled
     if not hasattr(owner, attribute):
         return "" if isinstance(owner, type) and _instances_have(owner, attribute) else spelled

@@ -11,6 +11,7 @@ import inspect
 import os
 import re
 import sys
+import traceback
 from argparse import ArgumentParser, Namespace
 from dataclasses import dataclass, fields
 from functools import partial
@@ -72,6 +73,10 @@ def flags_of(script: Script, notes: list[str]) -> Namespace:
         problem = f"exited before training began: {exit.code or 0}"
         raise refusal_for(exit, f"{script.path} {problem}") from None
     except Exception as error:
+        is_ours = traceback.extract_tb(error.__traceback__)[-1].filename == __file__
+        if is_ours and isinstance(error, AttributeError):
+            # Megatron lacks a flag that a hook reads, which is no fault of the script.
+            raise
         is_missing = isinstance(error, ImportError) or _LACKS_HERE.search(str(error))
         if is_missing and global_vars._GLOBAL_ARGS is not None:
             said = " ".join(str(error).split())

@@ -67,6 +67,7 @@ FEWER_REPLICAS: Final = Feature(
         CONTAINER,
         "get_num_microbatches",
         "mpu",
+        "megatron.training.global_vars:get_run_config?",  # From 0.21 on.
         "megatron.core.num_microbatches_calculator:_GLOBAL_NUM_MICROBATCHES_CALCULATOR",
         *in_module(
             "megatron.core.parallel_state",

@@ -40,6 +40,7 @@ REDUCED_TP: Final = Feature(
     },
     uses=(
         "_seqlen_stats_in_iteration",
+        "update_train_iters?",  # Up to 0.20.
         f"{_ROUTER}._maintain_float32_expert_bias",
         f"{_ROUTER}.local_tokens_per_expert",
         "megatron.core.distributed:finalize_model_grads",

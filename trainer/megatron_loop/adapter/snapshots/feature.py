@@ -9,7 +9,7 @@ from everstep.trainer.megatron_loop.adapter.names import in_module
 
 SNAPSHOTS: Final = Feature(
     "in-memory snapshots",
-    without="A recovery loads the newest checkpoint.",
+    without="A recovery loads the newest checkpoint, whose weights are not checked for NaN.",
     uses=(
         *in_module(
             "megatron.core.num_microbatches_calculator",

@@ -41,7 +41,7 @@ STEPS: Final = Feature(
             f"{_SCHEDULER}.__init__": Hyperparameters.build,
             f"{_SCHEDULER}.load_state_dict": Hyperparameters.load,
         },
-        Phases: {f"{_BUILDER}.build": Phases.build, "train": Phases.train},
+        Phases: {f"{_BUILDER}.build?": Phases.build, "train": Phases.train},
         # An iteration must be recorded as logged before `TrainingLoop` has its snapshot taken.
         LoggerHooks: {
             "train": LoggerHooks.train,
@@ -121,13 +121,16 @@ MEGATRON_LM: Final = Feature(
 
 SAVE_ERRORS: Final = Feature(
     "surviving failed saves",
-    without="A failed save restarts the ranks.",
+    without=(
+        "A failed save restarts the ranks, and Megatron's retention may delete the checkpoint "
+        "that --ckpt-step names."
+    ),
     hooks={
         SaveErrors: {
             "save_checkpoint_and_time": SaveErrors.save_and_time,
             "save_checkpoint": SaveErrors.save,
             "schedule_async_save(async_request)": SaveErrors.schedule,
-            "compute_throughputs_and_append_to_progress_log": SaveErrors.log_progress,
+            "compute_throughputs_and_append_to_progress_log?": SaveErrors.log_progress,
             # At these places, a write may be followed by a collective of only some ranks.
             "ensure_directory_exists": SaveErrors.make_directory,
             f"{_WRITER}.prepare_local_plan": SaveErrors.make_directory,
