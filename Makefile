@@ -110,7 +110,7 @@ $(WHEELS)/unpacked:
 # Two suites run at a time, so that one computes while the other imports or waits for a lease to
 # expire. With more, jobs would miss their deadlines on two cores. The short suites come last, so
 # that both cores are busy until the end.
-test-all: setup-all conda-setup ## Run the tests that `make test` leaves out (40 minutes, needs micromamba)
+test-all: setup-all conda-setup ## Run the tests that `make test` leaves out (most of an hour, needs micromamba)
 	@$(PYTHON) -m tests.suites --jobs 2 --background test-kubernetes --background test-planted-bugs \
 		test-megatron-loop test-services test-jobs test-slurm test-rest test-engine test-gloo test-cuda \
 		test-weights test-scripts test-gpu-check test-oldest-megatron test-installed test-newest-torch
