@@ -31,6 +31,10 @@ class GuestUnfit(BaseException):
     """Raised when the job cannot have reduced-TP guest replicas. The message gives the reason."""
 
 
+class StateChanged(BaseException):
+    """Raised when the state before the first step is not the one that a snapshot restored."""
+
+
 def describe(error: BaseException) -> str:
     """Return an exception's type and message, shortened for a report to the controller."""
     text = "".join(traceback.format_exception_only(error)).strip()
