@@ -145,10 +145,14 @@ class ModuleConfig(Settings):
 class MegatronConfig(Settings):
     """The settings of a job on Megatron's loop (docs/fault-tolerance.md).
 
-    You may set `snapshots`, `damaged_replicas` and `network_gbps`. `everstep megatron` derives the
-    others from the script's flags.
+    You may set `protection`, `snapshots`, `damaged_replicas` and `network_gbps`. `everstep
+    megatron` derives the others from the script's flags.
     """
 
+    protection: Literal["auto", "restarts", "trusted"] = "auto"
+    """How everstep chooses the level of protection (docs/forks.md). With `auto`, a sign of trouble
+    or a failed check lowers the level, and with `trusted` it only causes a warning. With
+    `restarts`, everstep neither reads nor hooks the script, and only restarts it."""
     snapshots: bool = True
     """Copy the training state to host memory after every step. Without these snapshots, a recovery
     loads Megatron's newest checkpoint, and a planned restart saves a checkpoint first.
@@ -187,6 +191,9 @@ class MegatronConfig(Settings):
     modules: tuple[ModuleConfig, ...] = Field(default=(), max_length=100)
     """Modules of a multimodal (MIMO) model that have their own GPUs, in rank order. In all other
     settings, each GPU of such a job counts as one replica (docs/workloads.md)."""
+    why_no_hooks: Text | None = None
+    """Reason why everstep cannot follow the script's steps, or null if it can. With a reason, the
+    command runs untouched, and is restarted after a failure."""
     why_not_fewer: Text | None = None
     """Reason why the job cannot run on fewer replicas, or null if it can. `everstep megatron`
     derives it from the script's flags."""
@@ -209,4 +216,10 @@ class MegatronConfig(Settings):
 
         The text is worded as part of a sentence.
         """
-        return (self.why_no_snapshots or "") if self.snapshots else "megatron.snapshots is false"
+        why = self.why_no_snapshots if self.snapshots else "megatron.snapshots is false"
+        return self.why_no_hooks or why or ""
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether signs of trouble and failed checks only cause warnings."""
+        return self.protection == "trusted"

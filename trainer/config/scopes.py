@@ -172,6 +172,11 @@ _OTHERS: Final = {
     "parallel.min_replicas": Scope(Kind.BOTH),
     "parallel.max_replicas": Scope(Kind.BOTH),
     "parallel.*": Scope(Kind.EVERSTEP),
+    **dict.fromkeys(
+        ("script.module", "script.wrapper", "script.is_program", "script.numa_binding"),
+        Scope(Kind.MEGATRON),
+    ),
+    "megatron.protection": Scope(Kind.MEGATRON),
     "megatron.snapshots": Scope(Kind.MEGATRON),
     "megatron.damaged_replicas": Scope(Kind.MEGATRON),
     "megatron.network_gbps": Scope(Kind.MEGATRON),

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Final, Literal
+from dataclasses import dataclass, fields
+from typing import Any, Final, Literal
 
 from pydantic import Field
 
@@ -12,25 +12,52 @@ from everstep.elastic.config.cluster import MOST_DEVICES
 
 SCRIPT_MODEL: Final = "__main__:model"
 """The model.provider of a job whose script builds the model."""
+NumaBinding = Literal["node", "socket", "exclusive", "core-complex"]
 
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A training script's path and arguments, and the world size to validate the arguments for."""
+    """The command of a rank, and the world size to validate it for. See `ScriptConfig`."""
 
     path: str
     arguments: tuple[str, ...]
     world_size: int
+    module: str | None = None
+    wrapper: tuple[str, ...] = ()
+    is_program: bool = False
+    numa_binding: NumaBinding | None = None
+
+    def command(self, python: str) -> tuple[str, ...]:
+        """Return the command line that torchrun would start with the interpreter `python`."""
+        if self.is_program:
+            return self.path, *self.arguments
+        target = ("-m", self.module) if self.module else (self.path,)
+        return *self.wrapper, python, "-u", *target, *self.arguments
+
+    def settings(self) -> dict[str, Any]:
+        """Return the `script` section of a job file, without the options that were not given."""
+        values = ((field, getattr(self, field.name)) for field in fields(self))
+        return {field.name: value for field, value in values if value != field.default}
 
 
 class ScriptConfig(Settings):
     """The training script. `everstep megatron --dry-run` writes this section (docs/loops.md)."""
 
     path: Text | None = None
-    """Python file that calls Megatron's `pretrain` or `everstep.train`. The path must be the same
+    """The script's Python file or, with script.is_program, the program. The path must be the same
     on every node."""
     arguments: tuple[str, ...] = ()
     """Command-line arguments of the script."""
+    module: Text | None = None
+    """Name of the module to run, as with `torchrun -m`. script.path is then its file."""
+    wrapper: tuple[str, ...] = ()
+    """Command that starts Python for each rank, such as `[numactl, --membind=0]`. These are the
+    words between `--no-python` and `python`."""
+    is_program: bool = False
+    """Whether script.path is any other program, as with `torchrun --no-python`. everstep can only
+    restart it (docs/forks.md)."""
+    numa_binding: NumaBinding | None = None
+    """How each rank is bound to the CPUs near its GPU, as with `torchrun --numa-binding`."""
     world_size: int = Field(default=0, ge=0, le=MOST_DEVICES)
     """World size for which the script's arguments are validated. 0 means the size of one replica.
     """
@@ -50,4 +77,5 @@ class ScriptConfig(Settings):
     @property
     def called(self) -> Script | None:
         """The script with its command line, or None if the job has no script."""
-        return Script(self.path, self.arguments, self.world_size) if self.path else None
+        values = {field.name: getattr(self, field.name) for field in fields(Script)}
+        return Script(**values) if self.path else None

@@ -75,7 +75,7 @@ def job_of(script: Script, nodes: int, found: Read) -> Read:
     everstep's own training loop.
     """
     settings: dict[str, Any] = {"job": job_name(script.path), "script": {}} | found.settings
-    settings["script"] = msgspec.to_builtins(script) | settings["script"]
+    settings["script"] = script.settings() | settings["script"]
     settings.setdefault("data", {})["kind"] = "script"
     if script.world_size:
         cluster = {"nodes": nodes, "devices_per_node": script.world_size // nodes}

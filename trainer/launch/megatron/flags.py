@@ -52,7 +52,7 @@ def job_settings(script: Script, flags: Flags, health: dict[str, Any]) -> dict[s
     return {
         "job": job_name(script.path),
         **found,
-        "script": msgspec.to_builtins(script) | found["script"] | {"loop": "megatron"},
+        "script": script.settings() | found["script"] | {"loop": "megatron"},
         "model": {"provider": SCRIPT_MODEL},
         "data": {"kind": "script"},
         "checkpoint": found["checkpoint"] | CHECKPOINT,
