@@ -145,6 +145,8 @@ class Snapshots:
 
     def take(self, step: int, slot: int, small: SmallState) -> None:
         """Start a snapshot of the current state in the background."""
+        if self.problem:
+            return
         copies = HostCopies(small.tensors, self._small_stream)
         updated = current_stream().record_event()
         self._is_awaited.clear()
@@ -183,6 +185,8 @@ class Snapshots:
         """
         if not self.are_on:
             return True
+        if self.problem:
+            return False
         try:
             return self._sent[step].done() and self._sent[step].result() is None
         except StateUnsupported as error:

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 
+import torch
 from torch import Tensor
 
 from everstep.elastic.protocol.messages import (
@@ -117,6 +118,8 @@ class Steps:
         self._owes_checkpoint = self._has_trained = self._is_retrying = False
         self._is_between_steps = False
         self._can_read_state = True
+        self._objection = ""
+        """The reason for which this rank votes against snapshots."""
         hooks.attach(self._loop)
         prepare_load(assignment)
         self._why_no_snapshots = assignment.config.megatron.without_snapshots
@@ -130,6 +133,19 @@ class Steps:
         elif isinstance(message, Quiesce):
             self._wants_pause = True
 
+    def do_without_snapshots(self, why: str) -> None:
+        """Recover from checkpoints from now on. Any rank may call this alone, and at any time.
+
+        This rank takes no more snapshots, and the others stop after the next vote. `why` is a
+        clause that fits after "because".
+        """
+        if self._objection or self._why_no_snapshots:
+            return
+        self._objection = why
+        self._report_no_snapshots(why)
+        if self._snapshots is not None:
+            self._snapshots.problem = why
+
     # The start.
 
     def model_built(self, state: TrainingState) -> None:
@@ -139,6 +155,8 @@ class Steps:
         self._watch.time_model(state.model)
         self._watch.show(Activity.RESHARD)
         self._check_megatron()
+        # Megatron 0.14 and 0.15 fill DDP's buffers on a stream for which nothing waits.
+        torch.cuda.synchronize()
         if assignment.snapshots.restore is None:
             self._check_host_memory()
         else:
@@ -180,6 +198,7 @@ class Steps:
         self._snapshots = Snapshots(
             self._state.optimizer, memory, are_on=not self._why_no_snapshots
         )
+        self._snapshots.problem = self._objection
         self._resources.callback(memory.close)
         self._resources.callback(self._snapshots.close)
         if assignment.snapshots.restore is not None:

@@ -18,7 +18,7 @@ SNAPSHOTS: Final = Feature(
         ),
         *in_module(
             "megatron.core.optimizer.cpu_offloading.hybrid_optimizer",
-            "HybridDeviceOptimizer._sync_sub_optimizers_state_to_hdo",
+            "HybridDeviceOptimizer._sync_sub_optimizers_state_to_hdo?",
         ),
         *in_module(
             "megatron.core.optimizer.distrib_optimizer",
@@ -37,15 +37,10 @@ SNAPSHOTS: Final = Feature(
         ),
         *in_module(
             "megatron.core.rerun_state_machine",
-            "RerunStateMachine.large_value_counts",
-            "RerunStateMachine.max_values",
+            "RerunStateMachine.large_value_counts?",
+            "RerunStateMachine.max_values?",
             "get_rerun_state_machine",
         ),
-        *in_module(
-            "megatron.core.tensor_parallel.random",
-            "convert_cuda_rng_state(to_graphable)",
-            "get_cuda_rng_tracker",
-            "is_graph_safe_cuda_rng_tracker",
-        ),
+        "megatron.core.tensor_parallel.random:get_cuda_rng_tracker",
     ),
 )

@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import copy
 import os
-import random
 from collections.abc import Iterator, MutableMapping
 from dataclasses import fields
 from functools import cached_property
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from xxhash import xxh3_64_hexdigest
@@ -30,6 +28,10 @@ from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import (
     OptimizerState,
     Owners,
     leaves,
+)
+from everstep.trainer.megatron_loop.adapter.snapshots.random_states import (
+    load_random_states,
+    random_states,
 )
 from everstep.trainer.megatron_loop.restore import SnapshotMismatch
 
@@ -146,7 +148,7 @@ class TrainingState:
             "offloaded steps": [max(_steps(groups), default=0) for groups in self._inner_groups],
             "loss scalers": [{key: vars(s)[key] for key in TRACKERS} for s in self._scalers],
             "extra state": copy.deepcopy(extra) | self._fp8_recipes,
-            "random": _random_states(),
+            "random": random_states(),
             "spikes": spike_history(),
             "loaders": self.loaders.positions(),
         }
@@ -191,21 +193,7 @@ class TrainingState:
 
     def load_random_states(self) -> None:
         """Restore the random states. Call this last, as building data loaders may draw numbers."""
-        from megatron.core.tensor_parallel import random as megatron
-
-        saved, tracker = self._random, megatron.get_cuda_rng_tracker()
-        random.setstate(saved["python"])
-        kind, keys, *rest = saved["numpy"]
-        np.random.set_state((kind, keys.numpy().astype(np.uint32), *rest))
-        torch.set_rng_state(saved["torch"])
-        torch.cuda.set_rng_state(saved["cuda"])
-        as_generator = megatron.is_graph_safe_cuda_rng_tracker(tracker)
-        tracker.set_states(
-            {
-                name: megatron.convert_cuda_rng_state(state, to_graphable=as_generator)
-                for name, state in saved["tracker"].items()
-            }
-        )
+        load_random_states(self._random)
 
     @cached_property
     def _leaves(self) -> list[Any]:
@@ -342,20 +330,6 @@ def _delayed_scaling(module: nn.Module) -> Iterator[tuple[str, Any]]:
         scaling = vars(module).get("fp8_meta", {}).get(direction)
         if hasattr(scaling, "amax_history"):
             yield direction, scaling
-
-
-def _random_states() -> dict[str, Any]:
-    from megatron.core.tensor_parallel import random as megatron
-
-    kind, keys, *rest = np.random.get_state()
-    tracked = megatron.get_cuda_rng_tracker().get_states()
-    return {
-        "python": random.getstate(),
-        "numpy": (kind, torch.from_numpy(np.asarray(keys, np.int64)), *rest),
-        "torch": torch.get_rng_state(),
-        "cuda": torch.cuda.default_generators[torch.cuda.current_device()].get_state(),
-        "tracker": {name: megatron.convert_cuda_rng_state(rng) for name, rng in tracked.items()},
-    }
 
 
 def _steps(groups: list[dict[str, Any]]) -> Iterator[int]:

@@ -76,7 +76,8 @@ class MegatronLoads:
         def edit(args: Namespace) -> None:
             from megatron.training.checkpointing import get_checkpoint_name
 
-            if args.finetune or args.ckpt_step or args.override_ckpt_iteration is not None:
+            override = getattr(args, "override_ckpt_iteration", None)
+            if args.finetune or args.ckpt_step or override is not None:
                 return
             if Path(get_checkpoint_name(args.load, iteration, return_base_dir=True)).is_dir():
                 args.ckpt_step = iteration

@@ -1,0 +1,47 @@
+"""The states of the random number generators that Megatron keeps in a checkpoint."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+
+def random_states() -> dict[str, Any]:
+    """Return the states of this rank's generators. This does not wait for the GPU."""
+    from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
+
+    kind, keys, *rest = np.random.get_state()
+    tracked = get_cuda_rng_tracker().get_states()
+    return {
+        "python": random.getstate(),
+        "numpy": (kind, torch.from_numpy(np.asarray(keys, np.int64)), *rest),
+        "torch": torch.get_rng_state(),
+        "cuda": torch.cuda.default_generators[torch.cuda.current_device()].get_state(),
+        "tracker": {
+            name: rng if isinstance(rng, Tensor) else rng.get_state()
+            for name, rng in tracked.items()
+        },
+    }
+
+
+def load_random_states(saved: dict[str, Any]) -> None:
+    """Restore the result of `random_states`."""
+    from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
+
+    random.setstate(saved["python"])
+    kind, keys, *rest = saved["numpy"]
+    np.random.set_state((kind, keys.numpy().astype(np.uint32), *rest))
+    torch.set_rng_state(saved["torch"])
+    torch.cuda.set_rng_state(saved["cuda"])
+    tracker, states = get_cuda_rng_tracker(), dict(saved["tracker"])
+    live = tracker.get_states()
+    # A tracker for CUDA graphs holds generators, which a captured graph may already refer to.
+    if generators := [rng for rng in live.values() if not isinstance(rng, Tensor)]:
+        for name, state in saved["tracker"].items():
+            states[name] = live[name] if name in live else generators[0].clone_state()
+            states[name].set_state(state)
+    tracker.set_states(states)
