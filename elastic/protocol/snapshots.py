@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from everstep.elastic.protocol.recovery_checks import Check, StepResult, Verdict
 from everstep.elastic.protocol.updates import Update
 
 NO_NODE = -1
@@ -46,6 +47,8 @@ class HeldSnapshot(msgspec.Struct, frozen=True, array_like=True):
     snapshot: SnapshotId
     world_size: int
     ranks: tuple[int, ...]
+    results: tuple[StepResult, ...] = ()
+    """The results of the snapshot's last steps, if the node has the shard of the last rank."""
 
 
 class Guest(msgspec.Struct, frozen=True, array_like=True):
@@ -95,6 +98,10 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     trial: Update | None = None
     """A new `everstep update` that this plan tries out. If no step is committed with it, the next
     plan returns to `update`."""
+    check: Check | None = None
+    """The check of this recovery, if it is the first of its kind."""
+    verdicts: tuple[Verdict, ...] = ()
+    """What earlier checks have found since the job was started."""
 
     @property
     def command(self) -> Update | None:

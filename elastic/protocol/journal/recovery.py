@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from msgspec import UNSET, Struct, UnsetType, field
 
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.recovery_checks import RecoveryKind
 
 
 class QuiesceEntry(JournalEntry, frozen=True, kw_only=True, tag="quiesce"):
@@ -239,6 +240,35 @@ class GuestsRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="guests_re
     """The worker that reported the problem, or null."""
     reason: str
     """The reason why reduced-TP guest replicas cannot run."""
+
+
+class RecoveryCheckedEntry(JournalEntry, frozen=True, kw_only=True, tag="recovery_checked"):
+    """A recovery on Megatron's loop was checked, usually by repeating a step with a known result.
+
+    The job does not use a kind of recovery whose latest outcome is `mismatch`, until it is started
+    again.
+    """
+
+    identified_by = ("generation", "kind")
+
+    generation: int
+    """The recovery generation that made the check."""
+    kind: str
+    """The kind of recovery: `reduced_tp`, `fewer_replicas`, `same_layout` or `checkpoint`."""
+    outcome: str
+    """`verified`, `not_verified` (the job is random or nondeterministic), `postponed` (there was
+    nothing to compare), `retried` (the result differs, and is computed once more), `mismatch`, or
+    `old_result_suspect` (the failing GPU may have computed the known result wrongly)."""
+    reason: str
+    """What was compared, or why nothing could be."""
+
+    def __str__(self) -> str:
+        finding = {
+            "verified": "is verified",
+            "retried": "is tried again",
+            "mismatch": "failed its check, and is not used again",
+        }.get(self.outcome, "is not verified")
+        return f"the recovery {RecoveryKind(self.kind).phrase} {finding}: {self.reason}"
 
 
 class ReplacementAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="replacement_awaited"):

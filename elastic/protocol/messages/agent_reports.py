@@ -14,6 +14,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
     GuestsRefused,
     PhaseDone,
     Quiesced,
+    RecoveryChecked,
     RecoveryPhase,
     SaveReport,
     ScriptEnded,
@@ -233,6 +234,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     finalized: Finalized | None = None
     """On Megatron's loop, the worker's latest checkpoint."""
     guests_refused: GuestsRefused | None = None
+    checked: RecoveryChecked | None = None
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=True):

@@ -10,6 +10,7 @@ import msgspec
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.recovery_checks import StepResult, Verdict
 from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import UpdateChecked
@@ -117,6 +118,10 @@ class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
     def update_skipped(self) -> bool:
         """Whether the optimizer update was skipped because loss or gradients were not finite."""
         return not math.isfinite(self.grad_norm)
+
+    def as_result(self, step: int) -> StepResult:
+        """Return the values by which a recovery that repeats this step is checked."""
+        return StepResult(step, self.loss, self.grad_norm, self.tokens)
 
 
 class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
@@ -255,7 +260,20 @@ class GuestsRefused(msgspec.Struct, frozen=True, tag="GuestsRefused", array_like
     reason: str
 
 
-ScriptReport = ScriptEnded | ScriptRaised | SnapshotInterval | GuestsRefused | UpdateChecked
+class RecoveryChecked(msgspec.Struct, frozen=True, tag="RecoveryChecked", array_like=True):
+    """A report of whether the recovery of plan `generation` trains as the job did before.
+
+    The first verdict is on this recovery, and any others withdraw earlier mismatches.
+    """
+
+    generation: int
+    member: Member
+    verdicts: tuple[Verdict, ...]
+
+
+ScriptReport = (
+    RecoveryChecked | ScriptEnded | ScriptRaised | SnapshotInterval | GuestsRefused | UpdateChecked
+)
 """The reports that only workers on Megatron's loop send."""
 
 

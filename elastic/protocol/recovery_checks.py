@@ -1,0 +1,85 @@
+"""The values with which a recovery on Megatron's loop proves that it trains as before.
+
+A plan asks for a `Check`, the ranks answer with a `Verdict`, and every later plan carries the
+verdicts, so that a new leader knows them. `elastic.planning.megatron.verdicts` has the rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import StrEnum
+
+import msgspec
+
+
+class RecoveryKind(StrEnum):
+    """The ways to continue after a failure, each safer than the one before it."""
+
+    REDUCED_TP = "reduced_tp"
+    FEWER_REPLICAS = "fewer_replicas"
+    SAME_LAYOUT = "same_layout"
+    CHECKPOINT = "checkpoint"
+
+    @property
+    def phrase(self) -> str:
+        """The words that follow "the recovery" in a message."""
+        return {
+            RecoveryKind.REDUCED_TP: "at reduced TP",
+            RecoveryKind.FEWER_REPLICAS: "on fewer replicas",
+            RecoveryKind.SAME_LAYOUT: "from a snapshot",
+            RecoveryKind.CHECKPOINT: "from a checkpoint",
+        }[self]
+
+
+class Outcome(StrEnum):
+    """What a check has found. Only a mismatch rules out a kind of recovery."""
+
+    VERIFIED = "verified"
+    NOT_VERIFIED = "not_verified"
+    """The job is random or nondeterministic, so another check would prove nothing either."""
+    POSTPONED = "postponed"
+    """There was nothing to compare, so the next recovery of this kind is checked."""
+    RETRIED = "retried"
+    """The result differs, and new ranks try again to see whether the job is deterministic."""
+    MISMATCH = "mismatch"
+    OLD_RESULT_SUSPECT = "old_result_suspect"
+    """Two kinds of recovery agree with each other, but not with the GPUs before the failure."""
+
+
+class StepResult(msgspec.Struct, frozen=True, array_like=True):
+    """The values of a step that do not depend on the parallel layout, apart from rounding."""
+
+    step: int
+    loss: float
+    grad_norm: float
+    tokens: int
+
+
+class Check(msgspec.Struct, frozen=True, array_like=True):
+    """A plan's request to check the recovery before any new step is committed."""
+
+    kind: RecoveryKind
+    known: StepResult | None = None
+    """The result that a repeated step must have, or None if no step can be repeated."""
+    has_other_layout: bool = False
+    """Whether the layout has changed since that result, and with it the dropout masks."""
+
+
+class Verdict(msgspec.Struct, frozen=True, array_like=True):
+    """The latest finding about a kind of recovery, with the `result` of its repeated step."""
+
+    kind: RecoveryKind
+    outcome: Outcome
+    reason: str
+    result: StepResult | None = None
+
+    @property
+    def stops_ranks(self) -> bool:
+        """Whether the ranks have abandoned the step, and wait for another plan."""
+        return self.outcome in (Outcome.RETRIED, Outcome.MISMATCH)
+
+
+def why_ruled_out(kind: RecoveryKind, verdicts: Iterable[Verdict]) -> str:
+    """Return the mismatch that rules out a kind of recovery, or "" if there is none."""
+    found = (it.reason for it in verdicts if (it.kind, it.outcome) == (kind, Outcome.MISMATCH))
+    return next(found, "")
