@@ -7,7 +7,7 @@ from typing import Final
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import padding
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import World
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import BATCH_PARALLEL_SIZE, World
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import in_module
 from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
@@ -15,7 +15,6 @@ from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
 _MOE = "megatron.core.transformer.moe"
 _MTP = "megatron.core.transformer.multi_token_prediction"
 _SCHEDULES = "megatron.core.pipeline_parallel.schedules"
-CONTAINER: Final = "megatron.training.config.container:PretrainConfigContainer"
 NEEDS_ALL_GPUS: Final = "The job needs a spare for each GPU that it loses."
 
 _IN_STEPS = {
@@ -25,12 +24,14 @@ _IN_STEPS = {
     f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.forward(ctx)": padding.attach_loss,
     f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.backward(ctx)": padding.auxiliary_gradient,
     f"{_MOE}.router:TopKRouter._apply_expert_bias": padding.skip_padding,
-    f"{_MOE}.moe_logging:MoEMetricsTracker.record(value)": padding.log_router_loss,
+    f"{_MOE}.moe_logging:MoEMetricsTracker.record(value)?": padding.log_router_loss,
+    f"{_MOE}.router:save_to_aux_losses_tracker(loss)?": padding.log_router_loss,  # Up to 0.17.
     f"{_MTP}:MTPLossAutoScaler.forward(ctx)": padding.attach_loss,
     f"{_MTP}:MTPLossAutoScaler.backward(ctx)": padding.auxiliary_gradient,
-    f"{_MTP}:MTPLossLoggingHelper.save_metrics_to_tracker": padding.log_mtp_loss,
+    f"{_MTP}:MTPLossLoggingHelper.save_metrics_to_tracker?": padding.log_mtp_loss,
+    f"{_MTP}:MTPLossLoggingHelper.save_loss_to_tracker?": padding.log_mtp_loss,  # Up to 0.18.
     f"{_MTP}:MTPLossLoggingHelper.save_kd_loss_to_tracker?": padding.skip_padding,  # From 0.21 on.
-    "megatron.training.training:update_seqlen_stats_from_cu_seqlens": padding.skip_padding,
+    "megatron.training.training:update_seqlen_stats_from_cu_seqlens?": padding.skip_padding,
     "megatron.training.utils:average_losses_across_data_parallel_group(losses)": (
         padding.average_losses
     ),
@@ -56,7 +57,7 @@ FEWER_REPLICAS: Final = Feature(
             VALIDATE: World.validate,
             "save_checkpoint": World.with_real_sizes,
             "load_checkpoint": World.with_real_sizes,
-            f"{CONTAINER}.get_batch_parallel_size?": World.batch_parallel_size,  # From 0.21 on.
+            BATCH_PARALLEL_SIZE: World.batch_parallel_size,  # From 0.21 on.
         },
         Loaders: {
             "build_train_valid_test_data_loaders": Loaders.build_loaders,
@@ -64,7 +65,6 @@ FEWER_REPLICAS: Final = Feature(
         },
     },
     uses=(
-        CONTAINER,
         "get_num_microbatches",
         "mpu",
         "megatron.training.global_vars:get_run_config?",  # From 0.21 on.

@@ -196,7 +196,8 @@ def skip_padding(step: _Step, call: Call) -> Any:
 
 def log_router_loss(step: _Step, call: Call) -> Any:
     weight = 0 if step.is_padding else step.logged_ratio
-    call.arguments["value"] = call.arguments["value"].detach().float() * weight
+    name = "value" if "value" in call.arguments else "loss"
+    call.arguments[name] = call.arguments[name].detach().float() * weight
     return call()
 
 

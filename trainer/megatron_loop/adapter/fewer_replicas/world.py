@@ -16,18 +16,21 @@ from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import dataclass
 from fractions import Fraction
-from typing import Any
+from typing import Any, Final
 
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Guests, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
+from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
+CONTAINER: Final = "megatron.training.config.container:PretrainConfigContainer"
+BATCH_PARALLEL_SIZE: Final = f"{CONTAINER}.get_batch_parallel_size?"
 _SIZES = ("data_parallel_size", "batch_parallel_size")
-"""The Megatron arguments that hold the data-parallel size by which samples are counted. Version
-0.19 has only the first."""
+"""The Megatron arguments that hold the data-parallel size by which samples are counted. Older
+versions have only the first."""
 
 
 def attach(
@@ -115,14 +118,17 @@ class World:
         from megatron.training import get_args, global_vars
 
         sizes = global_vars.get_run_config().validation if _has_run_config() else get_args()
-        microbatches: int = sizes.eval_global_batch_size // sizes.eval_micro_batch_size
-        return microbatches // self.replicas().full
+        # Up to 0.17, an evaluation has the batch sizes of training.
+        samples: int = getattr(sizes, "eval_global_batch_size", None) or sizes.global_batch_size
+        size: int = getattr(sizes, "eval_micro_batch_size", None) or sizes.micro_batch_size
+        return samples // size // self.replicas().full
 
 
 class _FullParallelState:
     """A proxy of `parallel_state` that reports the job's original data-parallel size.
 
-    Megatron's training loop uses that size only to count the samples of a step.
+    Megatron's training loop counts the samples of a step with that size. The size that includes
+    context parallelism stays real, because version 0.18 lays out the optimizer's shards by it.
     """
 
     def __init__(self, parallel_state: Any, world: World) -> None:
@@ -131,15 +137,14 @@ class _FullParallelState:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._parallel_state, name)
 
-    def get_data_parallel_world_size(self, *given: Any, **named: Any) -> int:
-        return self._world.widen(self._parallel_state.get_data_parallel_world_size(*given, **named))
+    def get_data_parallel_world_size(self, with_context_parallel: bool = False, **more: Any) -> int:
+        size: int = self._parallel_state.get_data_parallel_world_size(with_context_parallel, **more)
+        return size if with_context_parallel else self._world.widen(size)
 
 
 def _has_run_config() -> bool:
     """Return whether Megatron's loop reads its sizes from the run config, as from 0.21 on."""
-    from megatron.training.config.container import PretrainConfigContainer
-
-    return hasattr(PretrainConfigContainer, "get_batch_parallel_size")
+    return not Name.parse(BATCH_PARALLEL_SIZE).missing()
 
 
 def pin_bucket_size(args: Namespace) -> None:

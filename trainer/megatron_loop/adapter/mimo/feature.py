@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import CONTAINER
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import CONTAINER
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.mimo.fewer_replicas import FullJob, MimoRank
 from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids

@@ -33,13 +33,14 @@ REDUCED_TP: Final = Feature(
         GuestLoop: {
             VALIDATE: GuestLoop.change_arguments,
             "get_megatron_optimizer": GuestLoop.without_optimizer,
+            "get_megatron_muon_optimizer?": GuestLoop.without_optimizer,  # Up to 0.17.
             "get_optimizer_param_scheduler": GuestLoop.without_scheduler,
             "setup_model_and_optimizer": GuestLoop.set_up,
             "train(config, model, forward_step_func, train_data_iterator)": GuestLoop.train,
         },
     },
     uses=(
-        "_seqlen_stats_in_iteration",
+        "_seqlen_stats_in_iteration?",  # From 0.18 on.
         "update_train_iters?",  # Up to 0.20.
         f"{_ROUTER}._maintain_float32_expert_bias",
         f"{_ROUTER}.local_tokens_per_expert",

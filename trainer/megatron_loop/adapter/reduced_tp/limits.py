@@ -14,12 +14,16 @@ from typing import Any
 from everstep.ntp.layout.padding import Sizes, padded
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import given_flags, why_not
 
+_NOT_GPT = "builds a model that is not a GPTModel"
 _QUANTIZED = "keeps weights in a form that cannot be resharded"
 _INTERLEAVED = "interleaves the columns of an MLP, which a guest would shard incorrectly"
 
 # The arguments that forbid guests, with the reasons. Not every version has all of them.
 _FLAGS = {
-    "hybrid_layer_pattern": "builds a model that is not a GPTModel",
+    "hybrid_layer_pattern": _NOT_GPT,
+    "hybrid_override_pattern": _NOT_GPT,
+    "use_legacy_models": _NOT_GPT,
+    "moe_use_legacy_grouped_gemm": "keeps all experts in one matrix, which a guest cannot reshard",
     "decoder_seq_length": "is for T5 and vision-language models, which are not GPTModels",
     "sft": "pads conversations by the parallel sizes, so a guest might get other samples",
     "use_megatron_fsdp": "leaves no rank with unsharded weights to send to a guest",

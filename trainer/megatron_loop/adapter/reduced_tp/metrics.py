@@ -167,7 +167,7 @@ def _lengths_of_documents() -> Tensor | None:
     """Return the sum of document lengths and of their squares, from which Megatron counts FLOPs."""
     from megatron.training import training
 
-    lengths: Tensor | None = training._seqlen_stats_in_iteration
+    lengths: Tensor | None = getattr(training, "_seqlen_stats_in_iteration", None)
     return lengths
 
 
