@@ -10,9 +10,10 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -308,10 +309,17 @@ app.add_typer(health, name="health", help="Test the GPUs of this host.")
 app.add_typer(checkpoint, name="checkpoint", help="List, verify, export and remove checkpoints.")
 
 
+class Loop(StrEnum):
+    """The values of `everstep config --loop`."""
+
+    MEGATRON = "megatron"
+    EVERSTEP = "everstep"
+
+
 @app.command("config")
 def show_config(
     loop: Annotated[
-        Literal["megatron", "everstep"] | None,
+        Loop | None,
         typer.Option(help="List only what you can set on this training loop, with its defaults."),
     ] = None,
     schema: Annotated[
@@ -340,7 +348,8 @@ def show_config(
         typer.echo(json.dumps(json_schema(), indent=2))
         return
     terminal = console()
-    typer.echo(describe(terminal.width if terminal.is_terminal else None, loop))
+    width = terminal.width if terminal.is_terminal else None
+    typer.echo(describe(width, loop.value if loop else None))
 
 
 def main() -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from enum import StrEnum
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 import typer
 from typer import Option
@@ -13,6 +14,14 @@ from typer import Option
 from everstep.trainer.cli.options import ConfigFile, Overrides, load_job, refuse, refusing
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.views.console import console
+
+
+class BatchChoice(StrEnum):
+    """The values of --batch."""
+
+    SHRINK = "shrink"
+    KEEP = "keep"
+    PAUSE = "pause"
 
 
 def simulate(
@@ -59,14 +68,14 @@ def simulate(
         Option(min=0, help="The number of spare nodes. The default is the job's own spares."),
     ] = None,
     batch: Annotated[
-        Literal["shrink", "keep", "pause"],
+        BatchChoice,
         Option(
             help="What happens to the global batch while replicas are missing. With `shrink`, the "
             "drop and restart policies use a smaller batch. With `keep`, they run more "
             "microbatches instead. With `pause`, no policy trains below full speed, including "
             "everstep's."
         ),
-    ] = "shrink",
+    ] = BatchChoice.SHRINK,
     interval: Annotated[
         float | None,
         Option(
