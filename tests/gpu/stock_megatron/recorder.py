@@ -95,6 +95,7 @@ def _wrap(name, watcher, module=training):
     def watched(*given, **named):
         return watcher(lambda: plain(*given, **named), **signature.bind(*given, **named).arguments)
 
+    watched.everstep_observer = watched
     setattr(module, name, watched)
 
 

@@ -90,7 +90,7 @@ def require(*features: Feature) -> None:
 
 def joint_features() -> str:
     """Name the features that are on, of those in which all ranks must take part."""
-    joint = steps.SAVE_ERRORS, SNAPSHOTS, RERUNS
+    joint = steps.SAVE_ERRORS, SNAPSHOTS, FSDP_SNAPSHOTS, RERUNS
     return ", ".join(feature.name for feature in joint if not feature.why_off()) or "none"
 
 

@@ -3,6 +3,9 @@
 A function of Megatron is patched once in a process. Its hooks are methods of objects that last as
 long as a plan: they run from `attach` until `detach_all`, in the order of their declaration and
 never in the order in which the objects were created.
+
+If the script replaces or wraps such a function, the hooks move around the script's function, and
+still run once per call (`patches`).
 """
 
 from __future__ import annotations
@@ -10,13 +13,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
 from everstep.trainer.config.megatron import LACKS
+from everstep.trainer.megatron_loop.adapter import origins
 from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.wrapping import wrap
+from everstep.trainer.megatron_loop.adapter.patches import Patch
 
 Table = Mapping[str, Callable[..., Any]]
 """Megatron's functions, in the notation of `names`, each with the hook that gets its `Call`."""
@@ -35,6 +39,8 @@ class Feature:
     """The hooks that are methods, by class. They run while an object of that class is attached."""
     uses: tuple[str, ...] = ()
     """The names that the feature reads, sets or calls, but does not hook."""
+    inside: tuple[str, ...] = ()
+    """The hooked functions for which the hooks of all features stay inside a script's wrapper."""
     set_up: Callable[[], None] | None = None
     """A change to Megatron that is not a hook, and is made once."""
 
@@ -49,42 +55,8 @@ class Feature:
         return f"{LACKS} {', '.join(sorted(found))}" if found else ""
 
 
-class _Patch:
-    """One function of Megatron with its hooks, from the innermost to the outermost."""
-
-    def __init__(self, owner: object, name: str) -> None:
-        self._owner, self._name = owner, name
-        self.hooks: list[tuple[type | None, Callable[..., Any]]] = []
-        self._original: Callable[..., Any] | None = None
-        self._chain: Callable[..., Any]
-
-    def update(self) -> None:
-        """Pass the function's calls through the permanent hooks and those of attached objects."""
-        active = [
-            hook if kind is None else partial(hook, _attached[kind])
-            for kind, hook in self.hooks
-            if kind is None or kind in _attached
-        ]
-        if self._original is None:
-            # A script may import a function by name, so it is patched before the script first runs.
-            # A method can wait until a plan needs it, which keeps a healthy job's layers unpatched.
-            if isinstance(self._owner, type) and not active:
-                return
-            self._original = self._chain = getattr(self._owner, self._name)
-
-            @wraps(self._chain)
-            def patched(*given: Any, **named: Any) -> Any:
-                return self._chain(*given, **named)
-
-            setattr(self._owner, self._name, patched)
-        chain = self._original
-        for hook in active:
-            chain = wrap(chain, hook)
-        self._chain = chain
-
-
 _installed: set[Feature] = set()
-_patches: dict[tuple[object, str], _Patch] = {}
+_patches: dict[tuple[object, str], Patch] = {}
 _attached: dict[type, object] = {}
 _replaced = ExitStack()
 
@@ -100,19 +72,39 @@ def install(features: Iterable[Feature]) -> None:
         for kind, table in (None, feature.permanent), *feature.hooks.items():
             for text, hook in table.items():
                 if not (name := Name.parse(text)).missing():
-                    place = name.place()
-                    _patches.setdefault(place, _Patch(*place)).hooks.append((kind, hook))
-    for function in _patches.values():
-        function.update()
+                    _patch_of(name).declared.append((kind, hook))
+        for text in feature.inside:
+            _patch_of(Name.parse(text)).stays_inside = True
+    _activate()
 
 
 def attach(*objects: object) -> None:
     """Start to run the hooks that the installed features declare for the classes of `objects`."""
-    added = {kind: each for each in objects for kind in type(each).__mro__}
-    _attached.update(added)
+    _attached.update({kind: each for each in objects for kind in type(each).__mro__})
+    _activate()
+
+
+def follow_script() -> None:
+    """Put the hooks around the functions that the script has assigned in Megatron.
+
+    This runs before and after each hooked function, because a script may assign at any time, and
+    nothing reports a write to a module's dict.
+    """
     for function in _patches.values():
-        if any(kind in added for kind, _ in function.hooks):
-            function.update()
+        function.follow_script()
+
+
+def is_changed_by_script(text: str) -> bool:
+    """Return whether the script has replaced or wrapped a function, which need not be hooked.
+
+    A change to the source of a fork does not count.
+    """
+    if (name := Name.parse(text)).missing():
+        return False
+    follow_script()
+    if (hooked := _patches.get(name.place())) and hooked.is_reassigned:
+        return True
+    return any(origins.is_scripts(getattr(*place)) for place in name.places())
 
 
 def replace(owner: object, name: str, value: object) -> None:
@@ -124,5 +116,21 @@ def detach_all() -> None:
     """Leave only the permanent hooks in Megatron, as a plan ends."""
     _attached.clear()
     _replaced.close()
+    _activate()
+
+
+def _patch_of(name: Name) -> Patch:
+    if (place := name.place()) not in _patches:
+        _patches[place] = Patch(name, follow_script)
+    return _patches[place]
+
+
+def _activate() -> None:
     for function in _patches.values():
-        function.update()
+        function.activate(
+            [
+                hook if kind is None else partial(hook, _attached[kind])
+                for kind, hook in function.declared
+                if kind is None or kind in _attached
+            ]
+        )

@@ -10,12 +10,20 @@ from __future__ import annotations
 
 import dis
 import inspect
+import sys
 from contextlib import suppress
 from functools import cache
 from pkgutil import resolve_name
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter import library, origins
+
+_IMPORTED_BY: Final = {
+    "megatron.training.arguments:parse_args": "megatron.training.initialize",  # Up to 0.17.
+    "megatron.training.arguments:validate_args": "megatron.training.initialize",
+    "megatron.training.training:pretrain": "megatron.training",
+}
+"""The modules through which a function is called, and which have imported it by name."""
 
 
 class Name(NamedTuple):
@@ -38,12 +46,27 @@ class Name(NamedTuple):
         owner, _, attribute = self.path.rpartition(".")
         return resolve_name(f"{self.module}:{owner}"), attribute
 
+    def places(self) -> list[tuple[object, str]]:
+        """Return all places from which the function's callers take it."""
+        other = _IMPORTED_BY.get(f"{self.module}:{self.path}")
+        module = sys.modules.get(other or "")
+        return [self.place(), *[(module, self.path)] * bool(module and hasattr(module, self.path))]
+
+    def signature(self) -> inspect.Signature:
+        """Return the function's signature in Megatron, whatever a script has assigned since."""
+        return _signature(*self.place())
+
     def missing(self) -> str:
         """Return what the installed Megatron lacks of this name, or "" if it has all of it.
 
         The first answer holds, since a script may later put its own wrapper around the hooks.
         """
         return _missing(self)
+
+
+@cache
+def _signature(owner: object, attribute: str) -> inspect.Signature:
+    return origins.signature_of(getattr(owner, attribute), attribute)
 
 
 @cache
@@ -57,9 +80,7 @@ def _missing(name: Name) -> str:
         return "" if isinstance(owner, type) and _instances_have(owner, attribute) else spelled
     if not name.parameters:
         return ""
-    found = inspect.signature(getattr(owner, attribute)).parameters
-    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in found.values()):
-        return ""
+    found = name.signature().parameters
     return next((f"the parameter {p} of {spelled}" for p in name.parameters if p not in found), "")
 
 

@@ -19,6 +19,7 @@ from everstep.trainer.megatron_loop.adapter.steps.loop import MegatronLoop, Trai
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
 from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 _DATASETS = "megatron.core.datasets"
 _BUILDER = f"{_DATASETS}.blended_megatron_dataset_builder:BlendedMegatronDatasetBuilder"
@@ -58,6 +59,8 @@ STEPS: Final = Feature(
             "torch.cuda:CUDAGraph.capture_begin": TrainingLoop.capture_graph,
         },
     },
+    # What a script prepares in its wrapper belongs to the start, and a guest needs it too.
+    inside=("train",),
     uses=(
         f"{_ITERATOR}.iterable",
         "megatron.core.optimizer.optimizer:param_group_identifier_keys",
@@ -78,6 +81,10 @@ STEPS: Final = Feature(
 
 MEGATRON_LM: Final = Feature(
     "following Megatron-LM's loop",
+    # A script enters Megatron here, and the hooks must be around its functions by then.
+    permanent=dict.fromkeys(
+        ("pretrain", "megatron.training.arguments:parse_and_validate_args?"), Call.__call__
+    ),
     hooks={
         MegatronLoop: {
             "setup_model_and_optimizer": MegatronLoop.set_up,
@@ -100,6 +107,8 @@ MEGATRON_LM: Final = Feature(
         },
         Waits: {VALIDATE: Waits.read_flags},
     },
+    # A script's wrapper sees a recovery as a load.
+    inside=("load_checkpoint",),
     uses=(
         "_TRAIN_START_TIME",
         "save_checkpoint(iteration)",

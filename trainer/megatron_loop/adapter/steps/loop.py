@@ -5,15 +5,16 @@ Except in a save, this module launches no kernel or collective, and never waits 
 
 from __future__ import annotations
 
-import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from inspect import Parameter
 from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
 from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import warn_of_checkpoint
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, counters
 from everstep.trainer.megatron_loop.adapter.steps.tokens import tokens_of
@@ -192,7 +193,11 @@ class MegatronLoop(TrainingLoop):
             "iteration": state.iteration,
             "num_floating_point_operations_so_far": state.flops,
         }
-        save(**{name: known[name] for name in inspect.signature(save).parameters if name in known})
+        # A script's wrapper expects the arguments in the form in which Megatron passes them.
+        parameters = Name.parse("save_checkpoint_and_time").signature().parameters
+        named = {name: known[name] for name in parameters if name in known}
+        required = [name for name in named if parameters[name].default is Parameter.empty]
+        save(*[named.pop(name) for name in required], **named)
 
     def finish_saving(self) -> None:
         """Wait for asynchronous saves before everstep ends the loop. All ranks must call this."""

@@ -1,0 +1,89 @@
+"""Tells whose code a function is, and which functions it may pass its calls on to.
+
+Scripts and patch libraries rarely use `functools.wraps`. They keep the function that they wrap in a
+closure, a global, an attribute or a `partial`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from types import FunctionType, MethodType
+from typing import Any, Final
+
+_DEEPEST: Final = 4
+"""The number of wrappers through which a function is still found."""
+_NOT_SCRIPTS: Final = ("megatron", "everstep", "torch", "contextlib", "functools")
+"""Megatron, and the packages whose decorators are on its functions without a script's doing."""
+
+
+def is_observer(function: object) -> bool:
+    """Return whether a wrapper only measures, and must see the work of everstep's hooks too.
+
+    Such a wrapper names itself in this attribute. A mere flag would be copied by `wraps`.
+    """
+    return getattr(function, "everstep_observer", False) is function
+
+
+def is_scripts(function: object) -> bool:
+    """Return whether a function, or one that it decorates, was defined outside Megatron."""
+    if isinstance(function, partial):
+        return is_scripts(function.func)
+    if isinstance(function, FunctionType | MethodType):
+        module = function.__globals__.get("__name__", "")
+    else:
+        module = (function if isinstance(function, type) else type(function)).__module__
+    if module.partition(".")[0] not in _NOT_SCRIPTS and not is_observer(function):
+        return True
+    return hasattr(function, "__wrapped__") and is_scripts(function.__wrapped__)
+
+
+def callees(function: object) -> Iterator[Callable[..., Any]]:
+    """Yield the functions that `function` refers to, and then those that they refer to."""
+    seen, level = {id(function)}, [function]
+    for _ in range(_DEEPEST):
+        found = {id(it): it for each in level for it in _referents(each) if callable(it)}
+        fresh = [it for key, it in found.items() if key not in seen]
+        yield from fresh
+        seen |= found.keys()
+        level = [it for it in fresh if not isinstance(it, type)]
+
+
+def signature_of(function: Callable[..., Any], name: str) -> inspect.Signature:
+    """Return the signature of the function `name`, which a wrapper with `*args` may hide."""
+    signature = inspect.signature(function)
+    if _takes_anything(signature):
+        named = (it for it in callees(function) if type(it) is FunctionType and it.__name__ == name)
+        hidden = (it for it in map(inspect.signature, named) if not _takes_anything(it))
+        return next(hidden, signature)
+    return signature
+
+
+def _takes_anything(signature: inspect.Signature) -> bool:
+    return any(it.kind is it.VAR_POSITIONAL for it in signature.parameters.values())
+
+
+def _referents(function: object) -> list[Any]:
+    if type(function) is partial:
+        return [function.func, *function.args, *function.keywords.values()]
+    if type(function) is MethodType:
+        return [function.__func__, *_attributes(function.__self__).values()]
+    if type(function) is not FunctionType:
+        return [*_attributes(function).values()]
+    code = function.__code__
+    held = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    held += map(function.__globals__.get, code.co_names)
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # The variable has no value yet.
+            held.append(cell.cell_contents)
+    keys = [*code.co_names, *(it for it in code.co_consts if isinstance(it, str))]
+    return held + [each[key] for each in map(_attributes, held) for key in keys if key in each]
+
+
+def _attributes(value: Any) -> Any:
+    """Return the entries of a dict or the attributes of an object, without waking a lazy module."""
+    with suppress(AttributeError, TypeError):
+        return value if type(value) is dict else object.__getattribute__(value, "__dict__")
+    return {}

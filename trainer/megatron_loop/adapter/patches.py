@@ -1,0 +1,110 @@
+"""Keeps the hooks of one of Megatron's functions around whatever a script assigns to its name.
+
+Nobody can tell whether the script's function will call the one that it displaces. So both get an
+entry to the hooks, and the entry that a call reaches first runs them.
+"""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections.abc import Callable
+from functools import wraps
+from types import FunctionType
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from everstep.trainer.megatron_loop.adapter import origins
+from everstep.trainer.megatron_loop.adapter.names import Name
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, positional_names
+
+_entries: WeakKeyDictionary[object, Patch] = WeakKeyDictionary()
+
+
+class _Running(threading.local):
+    function: object = None
+    """The function around which this thread runs the hooks."""
+
+
+class Patch:
+    """One function of Megatron. `on_call` runs before and after each of its hooked calls."""
+
+    def __init__(self, name: Name, on_call: Callable[[], None]) -> None:
+        self.declared: list[tuple[type | None, Callable[..., Any]]] = []
+        """The hooks with their classes, from the innermost to the outermost."""
+        self.stays_inside = self.is_reassigned = False
+        self._name, self._on_call = name, on_call
+        self._parameters = positional_names(name.signature())
+        self._is_method = isinstance(name.place()[0], type)
+        self._active: list[Callable[[Call], Any]] = []
+        self._assigned: dict[tuple[object, str], object] = {}
+        """What each of the function's places held when it was last seen."""
+        self._running = _Running()
+
+    def activate(self, hooks: list[Callable[[Call], Any]]) -> None:
+        """Pass the function's calls through `hooks`, of which the last is the outermost."""
+        self._active = hooks
+        # A script may import a function by name, so it is patched before the script can.
+        # A method can wait until a plan needs it, which keeps a healthy job's layers unpatched.
+        if not self._assigned and (hooks or not self._is_method):
+            for place in self._name.places():
+                self._cover(place)
+
+    def follow_script(self) -> None:
+        """Put the hooks around what the script has assigned since the last call."""
+        for place, known in self._assigned.items():
+            if (function := getattr(*place, known)) is not known:
+                self._assigned[place] = function
+                if self._is_scripts(function):
+                    self.is_reassigned = True
+                    if not (self.stays_inside and self._leads_to_hooks(function)):
+                        self._cover(place)
+
+    def _is_scripts(self, function: object) -> bool:
+        if origins.is_observer(function):
+            return self._is_scripts(getattr(function, "__wrapped__", None))
+        # Other parts of everstep wrap torch's functions too.
+        is_megatrons = self._name.module.startswith("megatron")
+        return is_megatrons and callable(function) and _patch_of(function) is None
+
+    def _leads_to_hooks(self, function: object) -> bool:
+        return self in map(_patch_of, origins.callees(function))
+
+    def _cover(self, place: tuple[object, str]) -> None:
+        function, running = getattr(*place), self._running
+        names = _merged(positional_names(inspect.signature(function)), self._parameters)
+        # Layers are called too often to look for the script's assignments each time.
+        on_call = (lambda: None) if self._is_method else self._on_call
+
+        @wraps(function)
+        def entry(*given: Any, **named: Any) -> Any:
+            outer = running.function
+            if outer is not None and outer is not function:
+                return function(*given, **named)
+            on_call()
+            running.function = function
+            try:
+                return Call.of(function, names, given, named, self._active)()
+            finally:
+                running.function = outer
+                on_call()
+
+        _entries[entry] = self
+        self._assigned[place] = entry
+        setattr(*place, entry)
+
+
+def _patch_of(function: object) -> Patch | None:
+    return _entries.get(function) if type(function) is FunctionType else None
+
+
+def _merged(own: list[str], megatrons: list[str]) -> list[str]:
+    """Return Megatron's names for the positional parameters of a script's function.
+
+    That function may rename them or collect them in `*args`. If the script has replaced its caller
+    too, it may also have others, in another order.
+    """
+    pairs = zip(own, megatrons, strict=False)
+    renamed = {new: old for new, old in pairs if new not in megatrons and old not in own}
+    names = [renamed.get(name, name) for name in own]
+    return names + [name for name in megatrons if name not in names]
