@@ -1,4 +1,4 @@
-"""Makes megatron-core use its plain torch code instead of Triton kernels."""
+"""Makes megatron-core use its plain torch code instead of Triton kernels, and need no nvcc."""
 
 from tests.emulator.imports import after_import
 
@@ -8,3 +8,5 @@ WITH_TRITON = ("fusions.fused_row_copy", "fusions.fused_bias_swiglu")
 def install():
     for name in WITH_TRITON:
         after_import(f"megatron.core.{name}", lambda module: setattr(module, "HAVE_TRITON", False))
+    # Up to 0.16, this asks nvcc for its version at every start, although it compiles nothing.
+    after_import("megatron.legacy.fused_kernels", lambda it: setattr(it, "load", lambda _: None))
