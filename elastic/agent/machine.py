@@ -74,6 +74,7 @@ from everstep.elastic.protocol.messages import (
     Quiesce,
     Quiesced,
     Ready,
+    RecoveryChecked,
     RemoveOld,
     SaveFailed,
     SaveRequested,
@@ -512,7 +513,7 @@ class AgentMachine:
                 return self._add_report(member, message)
             case ScriptEnded() | ScriptRaised() | SnapshotInterval() | GuestsRefused():
                 return self._add_report(member, message)
-            case UpdateChecked() | ProfileProgress():
+            case UpdateChecked() | ProfileProgress() | RecoveryChecked():
                 return self._add_report(member, message)
             case Finalized(tier=Tier.LOCAL):
                 return [events.LookAtDisk()]

@@ -21,6 +21,7 @@ from everstep.elastic.protocol.messages import (
     NodeNotice,
     NodeProgress,
     PhaseDone,
+    RecoveryChecked,
     RecoveryPhase,
     SaveReport,
     ScriptEnded,
@@ -133,6 +134,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, script=report)
         case GuestsRefused():
             return replace(status, guests_refused=report)
+        case RecoveryChecked():
+            return replace(status, checked=report)
         case Finalized():
             return replace(status, finalized=report)
         case Anomaly(needs_controller=True):

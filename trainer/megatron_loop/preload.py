@@ -6,7 +6,7 @@ worker's standby process imports Megatron.
 """
 
 import everstep.trainer.megatron_loop.supervisor
-from everstep.trainer.megatron_loop.adapter.imports import import_torch, import_training
+from everstep.trainer.megatron_loop.adapter.slow_imports import import_torch, import_training
 from everstep.trainer.model.megatron_import import may_precede_fork
 from everstep.trainer.script import snapshot
 

@@ -22,9 +22,11 @@ from everstep.elastic.protocol.messages import (
     ConnectionLost,
     GuestsRefused,
     Quiesced,
+    RecoveryChecked,
     ScriptRaised,
     WorkerMessage,
 )
+from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind, Verdict
 from everstep.elastic.run_files.output import survive_stalled_output
 from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.elastic.worker.link import AgentLink, Received
@@ -37,6 +39,7 @@ from everstep.trainer.megatron_loop.errors import (
     Dismissed,
     GuestUnfit,
     Paused,
+    StateChanged,
     describe,
     is_lost_peer,
 )
@@ -126,6 +129,9 @@ class Rank:
 
 def _report_of(error: BaseException, assignment: Assignment, step: int) -> WorkerMessage:
     generation, member = assignment.plan.generation, assignment.spec.member
+    if isinstance(error, StateChanged):
+        verdict = Verdict(RecoveryKind.SAME_LAYOUT, Outcome.MISMATCH, str(error))
+        return RecoveryChecked(generation, member, (verdict,))
     if isinstance(error, GuestUnfit):
         return GuestsRefused(generation, member, str(error))
     if isinstance(error, StorageUnreadable):

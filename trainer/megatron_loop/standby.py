@@ -19,7 +19,7 @@ from setproctitle import setproctitle
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.run_files.output import survive_lost_output
-from everstep.trainer.megatron_loop.adapter.imports import import_training
+from everstep.trainer.megatron_loop.adapter.slow_imports import import_training
 from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
 from everstep.trainer.megatron_loop.rank import run_rank
 from everstep.trainer.process.errors import recording_errors

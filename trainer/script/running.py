@@ -38,8 +38,6 @@ def recipe_of(script: Script) -> tuple[Recipe, list[str]]:
     if has_training := find_spec("megatron.training") is not None:
         megatron_lm.intercept(notes)
     bridge.intercept(notes)
-    sys.argv = [script.path, *script.arguments]
-    sys.path.insert(0, str(snapshot.script_folder(script.path)))
     # Megatron checks its arguments against these.
     first = {RUNNING: "1", "RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(script.world_size)}
     before = {name: os.environ.get(name) for name in first}
@@ -50,7 +48,7 @@ def recipe_of(script: Script) -> tuple[Recipe, list[str]]:
             patch("torch.distributed.get_world_size", lambda *_: int(os.environ["WORLD_SIZE"])),
             patch("argparse.ArgumentParser.error", lambda _, message: sys.exit(message)),
         ):
-            snapshot.run_script(script.path)
+            snapshot.run_command(script)
         problem = "ended without calling pretrain or everstep.train. Add one of these calls."
     except Called as called:
         if (again := _second_call(called)) is None:

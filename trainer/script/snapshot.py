@@ -13,6 +13,7 @@ from __future__ import annotations
 import io
 import linecache
 import os
+import runpy
 import sys
 import zipfile
 from collections.abc import Callable
@@ -36,6 +37,7 @@ import msgspec
 from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.linux.system_calls import memfd_create
+from everstep.trainer.config.script import Script
 
 ARCHIVE: Final = "EVERSTEP_CODE"
 """The environment variable with the path from which a process reads its parent's copy of the user's
@@ -44,6 +46,18 @@ INDEX: Final = "snapshot.json"
 MOST_DIGESTS: Final = 5000
 """The number of file names and digests that fit into one etcd value, which is limited to 1.5 MiB.
 """
+
+
+class Import(msgspec.Struct, frozen=True):
+    """A script's import of a library such as Megatron, and what it had changed by then."""
+
+    module: str
+    names: tuple[str, ...] = ()
+    variables: dict[str, str | None] = {}
+    """The environment variables that it had set, or removed (None)."""
+    prepended: tuple[str, ...] = ()
+    """The directories that it had put at the front of `sys.path`."""
+    appended: tuple[str, ...] = ()
 
 
 class Snapshot(msgspec.Struct, frozen=True):
@@ -63,6 +77,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     is_complete: bool = False
     """Whether the imports that the source code does not show have been added, by running the job's
     code once."""
+    imports: tuple[Import, ...] = ()
+    """The imports of that run which may be made before the script starts, on Megatron's loop."""
 
     def digests(self) -> dict[str, str]:
         """Return a hash of each of the user's Python files that the job imports, by file name."""
@@ -174,6 +190,16 @@ def absolute(path: str | Path) -> str:
     # What ".." means depends on the links before it.
     above, up, below = f"{path}/".rpartition("/../")
     return os.path.abspath(f"{os.path.realpath(above + up)}/{below}" if up else path)  # noqa: PTH100
+
+
+def run_command(script: Script) -> None:
+    """Run a script or module with its arguments as `python` would, but from the code snapshot."""
+    sys.argv = [script.path, *script.arguments]
+    sys.path.insert(0, str(Path.cwd() if script.module else script_folder(script.path)))
+    if script.module:
+        runpy.run_module(script.module, run_name="__main__", alter_sys=True)
+    else:
+        run_script(script.path)
 
 
 def run_script(path: str) -> None:

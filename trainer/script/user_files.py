@@ -21,7 +21,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from everstep.trainer.script.snapshot import Snapshot, absolute
+from everstep.trainer.script.snapshot import Import, Snapshot, absolute
 
 # Parsing a Megatron checkout would take seconds, and a match in a comment does no harm.
 _IMPORT: Final = re.compile(
@@ -34,11 +34,14 @@ _NEVER_THE_USERS: Final = (Path(sysconfig.get_path("stdlib")), Path(__file__).pa
 _ALWAYS_IMPORTED: Final = "megatron.core"
 
 
-def of_script(script: str) -> Snapshot:
-    """Take a snapshot of a script and of the files that its source imports. Raises OSError."""
-    path, home = absolute(script), str(Path(script).resolve().parent)
+def of_script(script: str, module: str | None = None) -> Snapshot:
+    """Take a snapshot of a script and of the files that its source imports. Raises OSError.
+
+    `module` is the script's name if it runs as with ``python -m``.
+    """
+    path, home = absolute(script), str(Path.cwd() if module else Path(script).resolve().parent)
     start = Snapshot(path, home, {path: Path(path).read_bytes()})
-    return _Search(start, [home, *sys.path]).extended([path], [_ALWAYS_IMPORTED])
+    return _Search(start, [home, *sys.path]).extended([path], [module or "", _ALWAYS_IMPORTED])
 
 
 def of_module(entry: str, module: str) -> Snapshot:
@@ -47,7 +50,12 @@ def of_module(entry: str, module: str) -> Snapshot:
     return _Search(start, [*sys.path, start.home]).extended([], [module, _ALWAYS_IMPORTED])
 
 
-def completed(snapshot: Snapshot, files: Iterable[str], search_path: Sequence[str]) -> Snapshot:
+def completed(
+    snapshot: Snapshot,
+    files: Iterable[str],
+    search_path: Sequence[str],
+    imports: Sequence[Import] = (),
+) -> Snapshot:
     """Add the `files` that a trial run of the job imported to a snapshot of the user's code.
 
     The import statements are also followed again, using `search_path`, which is the `sys.path` at
@@ -56,7 +64,7 @@ def completed(snapshot: Snapshot, files: Iterable[str], search_path: Sequence[st
     search = _Search(snapshot, [*search_path, snapshot.home])
     known = list(snapshot.imported.values())
     traced = sorted(filter(search.is_users, map(absolute, files)))
-    return replace(search.extended([*known, *traced], []), is_complete=True)
+    return replace(search.extended([*known, *traced], []), is_complete=True, imports=tuple(imports))
 
 
 class _Search:

@@ -1,35 +1,136 @@
-"""The slow imports, which take most of a script's startup time."""
+"""Notices when a script imports torch, Megatron or the libraries around them.
 
-import gc
-import os
-from collections.abc import Iterable
-from importlib import import_module
+The script decides which Megatron it gets, so everstep waits for its import. A finder on
+`sys.meta_path` would not do: it misses modules that are already loaded, and would act in the middle
+of Megatron's circular imports. This module imports none of the libraries.
+"""
 
-TORCH = ("torch._dynamo", "torch.distributed.checkpoint")
-MEGATRON = ("megatron.training", "megatron.core.models.gpt")
-BRIDGE = ("megatron.bridge.training.pretrain", "megatron.bridge.training.gpt_step")
+from __future__ import annotations
+
+import builtins
+import importlib
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any, Final, NamedTuple
+
+MEGATRON_LOOP: Final = "megatron.training"
+BRIDGE: Final = "megatron.bridge"
+BRIDGE_LOOP: Final = "megatron.bridge.training.pretrain"
+LIBRARIES: Final = frozenset(
+    {"torch", "triton", "transformer_engine", "apex", "flash_attn"}
+    | {"megatron", "modelopt", "transformers"}
+)
+"""The packages that are slow to import, and that do not ask for their rank while they load."""
 
 
-def import_training(*, bridge: bool = False) -> None:
-    """Import Megatron's training loop, and also Megatron Bridge's if `bridge` is set."""
-    _import((*MEGATRON, *TORCH, *BRIDGE * bridge))
+class Statement(NamedTuple):
+    """An import of one of the `LIBRARIES`, as in ``from module import names``."""
+
+    module: str
+    names: tuple[str, ...]
+    is_scripts: bool
+    """Whether it comes from the script or its dependencies, and not from a library or everstep."""
 
 
-def import_torch() -> None:
-    """Import the parts of torch that Megatron needs. They take half the time, and start no CUDA."""
-    _import(TORCH)
+Observer = Callable[[Statement], AbstractContextManager[None]]
+
+_observers: list[Observer] = []
+_awaited: list[tuple[str, Callable[[], object]]] = []
 
 
-def _import(names: Iterable[str]) -> None:
-    # Without this, torch would initialize the CUDA driver to check whether there is a GPU.
-    os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
-    # Imported objects stay alive, so scanning them for garbage would only waste time.
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        for name in names:
-            import_module(name)
-    finally:
-        gc.freeze()
-        if was_enabled:
-            gc.enable()
+def when_imported(module: str, action: Callable[[], object]) -> None:
+    """Call `action` once a library's `module` is imported, or now if it already is.
+
+    It runs at the end of the import statement, before that binds any name, so ``from module import
+    function`` gets what `action` has put there. Its exceptions are raised by that statement.
+    """
+    if module in sys.modules:
+        action()
+    else:
+        _awaited.append((module, action))
+        _interception.update()
+
+
+def observe(observer: Observer) -> None:
+    """Run each import of a library, with all that it imports in turn, in a context of `observer`."""
+    _observers.append(observer)
+    _interception.update()
+
+
+def stop_observing(observer: Observer) -> None:
+    """Undo `observe`, unless that was done before."""
+    if observer in _observers:
+        _observers.remove(observer)
+        _interception.update()
+
+
+def is_library(module: str) -> bool:
+    """Return whether a module belongs to one of the `LIBRARIES`."""
+    return module.partition(".")[0] in LIBRARIES
+
+
+class _Interception:
+    """Wrappers of the import statement and of `import_module`, for as long as they are needed."""
+
+    def __init__(self) -> None:
+        self._is_busy = False
+        # Unlike `import_module` itself, this function is looked up at each call.
+        self._bootstrap = vars(importlib)["_bootstrap"]
+        self._plain_by_name = self._bootstrap._gcd_import
+        self._plain_statement: Callable[..., Any] | None = None
+
+    def update(self) -> None:
+        is_needed = bool(_observers or _awaited) and not self._is_busy
+        self._bootstrap._gcd_import = self._by_name if is_needed else self._plain_by_name
+        current = vars(builtins)["__import__"]
+        if is_needed and self._plain_statement is None:
+            vars(builtins)["__import__"], self._plain_statement = self._wrapped(current), current
+        # If the script has put its own wrapper around this one, both stay.
+        elif not is_needed and getattr(current, "__globals__", None) is globals():
+            vars(builtins)["__import__"], self._plain_statement = self._plain_statement, None
+
+    def _wrapped(self, plain: Callable[..., Any]) -> Callable[..., Any]:
+        def statement(
+            name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0
+        ) -> Any:
+            with self._importing("" if level else name, tuple(fromlist or ()), globals or {}):
+                return plain(name, globals, locals, fromlist, level)
+
+        return statement
+
+    def _by_name(self, name: str, package: str | None = None, level: int = 0) -> Any:
+        caller = sys._getframe(1).f_back
+        module = f"{package}.{name}" if level else name
+        with self._importing(module, (), caller.f_globals if caller and level <= 1 else globals()):
+            return self._plain_by_name(name, package, level)
+
+    @contextmanager
+    def _importing(
+        self, module: str, names: tuple[str, ...], importers_globals: dict[str, Any]
+    ) -> Iterator[None]:
+        is_main = threading.current_thread() is threading.main_thread()
+        if self._is_busy or not (is_main and is_library(module)):
+            yield
+            return
+        if module == "megatron" and len(names) == 1:
+            module, names = f"{module}.{names[0]}", ()
+        importer = str(importers_globals.get("__name__"))
+        is_scripts = not (is_library(importer) or importer.startswith("everstep."))
+        self._set_busy(True)
+        with ExitStack() as contexts:
+            contexts.callback(self._set_busy, False)
+            for observer in _observers.copy():
+                contexts.enter_context(observer(Statement(module, names, is_scripts)))
+            yield
+            while due := next((entry for entry in _awaited if entry[0] in sys.modules), None):
+                _awaited.remove(due)
+                due[1]()
+
+    def _set_busy(self, is_busy: bool) -> None:
+        self._is_busy = is_busy
+        self.update()
+
+
+_interception: Final = _Interception()

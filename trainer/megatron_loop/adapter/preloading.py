@@ -1,0 +1,258 @@
+"""Records a script's slow imports, so that a standby can make them before the script runs.
+
+A library's import depends on `sys.path`, on environment variables, and on what the script has
+patched by then. The launcher's read of the script records the first two with each import, and stops
+at the first patch. A standby repeats that record, and the rank then checks that the script does
+what it did in the read. This module imports neither torch nor Megatron by itself.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import re
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from importlib.machinery import PathFinder
+from itertools import islice
+from operator import is_
+from pathlib import Path
+from types import ModuleType
+from typing import Final
+
+from everstep.trainer.megatron_loop.adapter import imports
+from everstep.trainer.megatron_loop.adapter.imports import BRIDGE, MEGATRON_LOOP, Statement
+from everstep.trainer.script.snapshot import Import
+
+_SECRET: Final = re.compile(r"(^|_)((API)?KEY|TOKEN|SECRET|PASSWORD|CREDENTIALS)(_|$)")
+"""The variables that are left out of the record, which is stored in the run directory."""
+
+
+@contextmanager
+def recorded_imports() -> Iterator[list[Import]]:
+    """Yield a list, and fill it with the imports of the script that runs in the `with` block."""
+    recorder = _Recorder()
+    imports.observe(recorder.importing)
+    try:
+        yield recorder.seen
+    finally:
+        imports.stop_observing(recorder.importing)
+
+
+def preload(seen: Iterable[Import]) -> None:
+    """Make the imports as the script made them."""
+    # Without this, torch would initialize the CUDA driver to check whether there is a GPU.
+    os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
+    # Imported objects stay alive, so scanning them for garbage would only waste time.
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        for each in seen:
+            with conditions_of(each):
+                __import__(each.module, fromlist=each.names)
+    finally:
+        gc.freeze()
+        if was_enabled:
+            gc.enable()
+
+
+@contextmanager
+def conditions_of(seen: Import) -> Iterator[None]:
+    """Run the `with` block with the script's variables and `sys.path` at the time of an import."""
+    before = {name: os.environ.get(name) for name in seen.variables}
+    _set_variables(seen.variables)
+    sys.path[:] = *seen.prepended, *sys.path, *seen.appended
+    try:
+        yield
+    finally:
+        # What the libraries have added stays, since they will not be imported again.
+        _set_variables(before)
+        for folders in seen.prepended, seen.appended:
+            for folder in filter(sys.path.__contains__, folders):
+                sys.path.remove(folder)
+            sys.path.reverse()
+
+
+def has_foreign_imports(seen: Sequence[Import]) -> bool:
+    """Return whether this process has imported a library in another way than the script would."""
+    if not seen or (MEGATRON_LOOP in sys.modules and not _reaches_loop(seen)):
+        return True
+    for each in seen:
+        # Every library imports torch.
+        is_loaded = ("torch" if each is seen[0] else each.module) in sys.modules
+        if is_loaded and _differing(each.variables):
+            return True
+        with conditions_of(each):
+            if _other_file(each.module):
+                return True
+    return False
+
+
+def is_plain(seen: Sequence[Import]) -> bool:
+    """Return whether a script sets no variable and patches nothing before it has its Megatron."""
+    return _reaches_loop(seen) and not any(each.variables for each in seen)
+
+
+def check_imports(seen: Sequence[Import], on_difference: Callable[[str], None]) -> None:
+    """Call `on_difference` with a reason if the script makes a preloaded import in another way.
+
+    It may do so on another rank or node than in the read. Call this just before the script runs.
+    """
+    start, left = dict(os.environ), {(each.module, each.names): each for each in seen}
+
+    @contextmanager
+    def importing(statement: Statement) -> Iterator[None]:
+        module = statement.module
+        if _has_process_group():
+            left.clear()
+        if statement.is_scripts and (each := left.pop((module, statement.names), None)):
+            expected = {name: start.get(name) for name in _changes_since(start)} | each.variables
+            if names := ", ".join(_differing(expected)):
+                on_difference(f"the script imports {module} with varying values of {names}")
+            elif file := _other_file(module):
+                on_difference(f"the script selects {file} on this rank")
+        if not left:
+            imports.stop_observing(importing)
+        yield
+
+    imports.observe(importing)
+
+
+class _Recorder:
+    """An observer of imports, which tells the script's doings from those of the libraries."""
+
+    def __init__(self) -> None:
+        self.seen: list[Import] = []
+        self._packages: set[str] = set()
+        self._variables: dict[str, str | None] = {}
+        self._first_path, self._environment = Counter(sys.path), dict(os.environ)
+        self._libraries = _Libraries()
+
+    @contextmanager
+    def importing(self, statement: Statement) -> Iterator[None]:
+        module, names, is_scripts = statement
+        package = ".".join(module.split(".")[:2])
+        # Megatron-LM's loop imports nearly all that a job needs, but Bridge has many more modules.
+        is_complete = MEGATRON_LOOP in self._packages and BRIDGE not in {package, *self._packages}
+        is_loaded = module in sys.modules and vars(sys.modules[module]).keys() >= set(names)
+        if is_complete or (is_loaded and (package in self._packages or not is_scripts)):
+            yield
+            return
+        changes = _changes_since(self._environment)
+        is_past_imports = _has_process_group() or (changes and _reaches_loop(self.seen))
+        if is_past_imports or self._libraries.are_patched():
+            imports.stop_observing(self.importing)
+            yield
+            return
+        self._variables = self._variables | changes
+        made, path = Import(module, names, self._variables, *self._added_folders()), [*sys.path]
+        try:
+            yield
+        finally:
+            self._first_path += Counter(sys.path) - Counter(path)
+            self._environment, self._libraries = dict(os.environ), _Libraries()
+        if is_scripts and module in sys.modules:
+            self.seen.append(made)
+            self._packages.add(package)
+
+    def _added_folders(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """Return the script's entries of `sys.path` before and after the standard library."""
+        added, before, after = Counter(sys.path) - self._first_path, list[str](), list[str]()
+        side = before
+        for folder in sys.path:
+            side = after if folder == str(Path(os.__file__).parent) else side
+            # Python ignores entries that are not strings.
+            if added[folder] and type(folder) is str:
+                added[folder] -= 1
+                side.append(folder)
+        return tuple(before), tuple(after)
+
+
+class _Libraries:
+    """The contents of the libraries' loaded modules, and Python's import hooks, at one moment."""
+
+    def __init__(self) -> None:
+        self._finders = [*sys.meta_path]
+        self._modules = {name: (it, [*_contents(it).values()]) for name, it in _loaded()}
+
+    def are_patched(self) -> bool:
+        """Return whether something has changed since, which a later import could depend on."""
+        finders = (finder for finder in sys.meta_path if finder not in self._finders)
+        if any(not type(finder).__module__.endswith("six") for finder in finders):
+            return True
+        for name, module in _loaded():
+            if name not in self._modules:
+                is_stub = getattr(_contents(module).get("__spec__"), "name", None) != name
+                if is_stub:
+                    return True
+            elif self._is_changed(name, module):
+                return True
+        return False
+
+    def _is_changed(self, name: str, module: object) -> bool:
+        (known, before), now = self._modules[name], _contents(module).values()
+        if module is not known or len(now) < len(before):
+            return True
+        if len(now) == len(before) and all(map(is_, before, now)):
+            return False
+        replaced = [old for old, new in zip(before, now, strict=False) if old is not new]
+        # Patches flip Megatron's switches, such as HAVE_TE. Other libraries just keep caches.
+        if name.startswith("megatron") and replaced:
+            return True
+        # Lazy modules gain their own names when these are first used.
+        added = filter(callable, islice(now, len(before), None))
+        return any(callable(old) or type(old) is ModuleType for old in replaced) or not all(
+            imports.is_library(str(getattr(new, "__module__", ""))) for new in added
+        )
+
+
+def _loaded() -> list[tuple[str, object]]:
+    return [(name, module) for name, module in [*sys.modules.items()] if imports.is_library(name)]
+
+
+def _contents(module: object) -> dict[str, object]:
+    return getattr(module, "__dict__", {})
+
+
+def _reaches_loop(seen: Iterable[Import]) -> bool:
+    return any(each.module.startswith((MEGATRON_LOOP, BRIDGE)) for each in seen)
+
+
+def _has_process_group() -> bool:
+    """Return whether the script has met its peers, after which it could not begin again alone."""
+    distributed = sys.modules.get("torch.distributed")
+    return distributed is not None and distributed.is_initialized()
+
+
+def _other_file(module: str) -> str:
+    """Return the file to which `sys.path` leads for a module's package, if another is loaded."""
+    name, folders = "", sys.path
+    # `megatron` is a namespace, whose packages may come from different places.
+    for part in module.split("."):
+        name = f"{name}.{part}".lstrip(".")
+        if name not in sys.modules or (found := PathFinder.find_spec(name, folders)) is None:
+            break
+        if found.origin:
+            loaded = str(_contents(sys.modules[name]).get("__file__"))
+            return "" if Path(loaded).resolve() == Path(found.origin).resolve() else found.origin
+        folders = [*(found.submodule_search_locations or ())]
+    return ""
+
+
+def _changes_since(before: Mapping[str, str]) -> dict[str, str | None]:
+    changed = {name for name, _ in before.items() ^ os.environ.items()}
+    return {name: os.environ.get(name) for name in sorted(changed) if not _SECRET.search(name)}
+
+
+def _differing(variables: Mapping[str, str | None]) -> list[str]:
+    return [name for name, value in variables.items() if os.environ.get(name) != value]
+
+
+def _set_variables(variables: Mapping[str, str | None]) -> None:
+    for name, value in variables.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
