@@ -1,4 +1,4 @@
-"""The etcd implementation of the store, built on `etcd3aio`.
+"""The etcd implementation of the store.
 
 Every write is a transaction, so its conditions (an absent key, or a guard's creation revision) are
 checked atomically with the write. A configurable prefix is prepended to every key, so that several
@@ -11,16 +11,14 @@ During an outage, calls wait (`etcd_client`). Afterward, watches continue where 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Self
 
-from etcd3aio import prefix_range_end
-from etcd3aio.kv import KVService
-
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.store.etcd_access import EtcdAccess, read_access
+from everstep.elastic.store.etcd_api import COMPARE_CREATE, RANGE, TXN, Fields, Method, under
 from everstep.elastic.store.etcd_client import EtcdCalls
 from everstep.elastic.store.etcd_lease import EtcdLease, grant_lease
 from everstep.elastic.store.etcd_watch import EtcdWatch
@@ -79,14 +77,13 @@ class EtcdStore:
     async def get(self, key: str) -> bytes | None:
         """Return the value of `key`, or None if the key does not exist."""
         name = self._prefix + key
-        answer, _ = await self._ask("read", name, lambda: self._calls.kv.get(name))
+        answer, _ = await self._ask("read", name, RANGE, key=name.encode())
         return answer.kvs[0].value if answer.kvs else None
 
     async def get_prefix(self, prefix: str) -> Snapshot:
         """Return all keys that begin with `prefix`, with their values."""
         start = self._prefix + prefix
-        end = prefix_range_end(start)
-        answer, _ = await self._ask("read", start, lambda: self._calls.kv.get(start, end))
+        answer, _ = await self._ask("read", start, RANGE, **under(start))
         values = {pair.key.decode().removeprefix(self._prefix): pair.value for pair in answer.kvs}
         return Snapshot(values, answer.header.revision)
 
@@ -95,7 +92,7 @@ class EtcdStore:
     ) -> int:
         """Write `key`. Raises GuardFailed, LeaseLost."""
         name = self._prefix + key
-        write = KVService.txn_op_put(name, value, lease=_lease_id(lease))
+        write = _put(name, value, _lease_id(lease))
         answer, _ = await self._commit(name, self._holds(guard), write)
         if not answer.succeeded:
             raise _failed(guard)
@@ -106,10 +103,10 @@ class EtcdStore:
     ) -> int:
         """Write `key` if it does not exist. Raises AlreadyExists, GuardFailed, LeaseLost."""
         name, lease_id = self._prefix + key, _lease_id(lease)
-        absent = KVService.txn_compare_create_revision(name, 0)
-        write = KVService.txn_op_put(name, value, lease=lease_id)
+        absent = _created_at(name, 0)
+        write = _put(name, value, lease_id)
         names = [name] if guard is None else [name, self._prefix + guard.key]
-        reads = [KVService.txn_op_get(read_name) for read_name in names]
+        reads = [{"request_range": {"key": read_name.encode()}} for read_name in names]
         answer, repeated = await self._commit(name, [absent, *self._holds(guard)], write, reads)
         if answer.succeeded:
             return int(answer.header.revision)
@@ -124,7 +121,7 @@ class EtcdStore:
     async def delete(self, key: str, guard: Guard | None = None) -> bool:
         """Delete `key`, and return whether it existed. Raises GuardFailed."""
         name = self._prefix + key
-        remove = KVService.txn_op_delete(name)
+        remove = {"request_delete_range": {"key": name.encode()}}
         answer, _ = await self._commit(name, self._holds(guard), remove)
         if not answer.succeeded:
             raise _failed(guard)
@@ -148,29 +145,27 @@ class EtcdStore:
         await self._calls.close()
 
     async def _commit(
-        self, name: str, compares: list[Any], write: Any, otherwise: Sequence[Any] = ()
+        self, name: str, compares: list[Fields], write: Fields, otherwise: Sequence[Fields] = ()
     ) -> tuple[Any, bool]:
         """Run `write` on the key `name` if all comparisons succeed, and `otherwise` if not."""
         return await self._ask(
-            "write", name, lambda: self._calls.kv.txn(compares, [write], otherwise)
+            "write", name, TXN, compare=compares, success=[write], failure=otherwise
         )
 
-    async def _ask(
-        self, right: str, name: str, call: Callable[[], Awaitable[Any]]
-    ) -> tuple[Any, bool]:
+    async def _ask(self, right: str, name: str, method: Method, **request: Any) -> tuple[Any, bool]:
         """Call `EtcdCalls.ask`, and name the user, key and missing permission in StoreForbidden."""
         try:
-            return await self._calls.ask(call)
+            return await self._calls.ask(method, **request)
         except StoreForbidden as error:
             raise StoreForbidden(
                 f"{error} The user {self._access.user} may not {right} {name}. Set store.user to "
                 "a user who may, or give this user a role with that permission (docs/security.md)."
             ) from None
 
-    def _holds(self, guard: Guard | None) -> list[Any]:
+    def _holds(self, guard: Guard | None) -> list[Fields]:
         if guard is None:
             return []
-        return [KVService.txn_compare_create_revision(self._prefix + guard.key, guard.revision)]
+        return [_created_at(self._prefix + guard.key, guard.revision)]
 
 
 @asynccontextmanager
@@ -195,6 +190,15 @@ async def open_etcd(
     finally:
         if private is not None:
             await private.stop()
+
+
+def _put(name: str, value: bytes, lease_id: int) -> Fields:
+    return {"request_put": {"key": name.encode(), "value": value, "lease": lease_id}}
+
+
+def _created_at(name: str, revision: int) -> Fields:
+    """Return the condition that `revision` created the key `name`, or with 0 that it is absent."""
+    return {"key": name.encode(), "target": COMPARE_CREATE, "create_revision": revision}
 
 
 def _lease_id(lease: Lease | None) -> int:

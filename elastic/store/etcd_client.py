@@ -19,25 +19,15 @@ import logging
 import random
 import threading
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator
 from enum import Enum, auto
 from typing import Any
 
 import grpc
 import grpc.aio
-from etcd3aio import (
-    EtcdConnectionError,
-    EtcdError,
-    EtcdPermissionDeniedError,
-    EtcdTransientError,
-    EtcdUnauthenticatedError,
-)
-from etcd3aio._protobuf import WatchCreateRequest, WatchRequest, WatchStub
-from etcd3aio.auth import AuthService
-from etcd3aio.kv import KVService
-from etcd3aio.lease import LeaseService
 
 from everstep.elastic.store.etcd_access import EtcdAccess
+from everstep.elastic.store.etcd_api import AUTHENTICATE, WATCH, Fields, Method
 from everstep.elastic.store.port import LeaseLost, StoreForbidden, StoreRefused
 
 ATTEMPT_SECONDS = 5.0
@@ -121,18 +111,14 @@ class EtcdCalls:
             await channel.close()
 
     def _connect(self, access: EtcdAccess) -> None:
-        channel = access.channel()
+        self._channel = access.channel()
         # The previous channel stays open, because closing it would cancel calls that still use it.
-        self._channels.append(channel)
+        self._channels.append(self._channel)
         self._access = access
-        self._auth = AuthService(channel, max_attempts=1)
         self.token: str | None = None
-        self.kv = KVService(channel, max_attempts=1)
-        self.leases = LeaseService(channel, max_attempts=1)
-        self._watches = WatchStub(channel)
 
-    async def ask(self, call: Callable[[], Awaitable[Any]]) -> tuple[Any, bool]:
-        """Retry `call` until etcd responds.
+    async def ask(self, method: Method, **request: Any) -> tuple[Any, bool]:
+        """Call `method` with the fields `request`, and retry until etcd responds.
 
         Returns the response, and whether an earlier attempt may already have taken effect.
         Responses are protobuf messages, which have no static types.
@@ -148,8 +134,8 @@ class EtcdCalls:
             try:
                 async with asyncio.timeout(ATTEMPT_SECONDS):
                     token = await self._valid_token()
-                    answer = await call()
-            except (EtcdError, grpc.aio.AioRpcError, TimeoutError) as error:
+                    answer = await method.on(self._channel)(request, metadata=call_metadata(token))
+            except (grpc.aio.AioRpcError, TimeoutError) as error:
                 match _verdict(error):
                     case _Verdict.AUTHENTICATE if token is not None and not renewed:
                         renewed = True
@@ -171,17 +157,14 @@ class EtcdCalls:
                 self.revision = max(self.revision, answer.header.revision)
                 return answer, repeated
 
-    async def stream(
-        self, start: bytes, end: bytes, start_revision: int
-    ) -> AsyncGenerator[Any, None]:
-        """Yield watch responses for the keys in [`start`, `end`) until the stream ends.
+    async def stream(self, keys: Fields, start_revision: int) -> AsyncGenerator[Any, None]:
+        """Yield watch responses for a range of keys until the stream ends.
 
         Raises grpc.aio.AioRpcError if the stream breaks.
         """
-        stream = self._watches.Watch(metadata=call_metadata(self.token))
+        stream = WATCH.on(self._channel)(metadata=call_metadata(self.token))
         try:
-            request = WatchCreateRequest(key=start, range_end=end, start_revision=start_revision)
-            await stream.write(WatchRequest(create_request=request))
+            await stream.write({"create_request": {**keys, "start_revision": start_revision}})
             async for response in stream:
                 yield response
         finally:
@@ -189,10 +172,8 @@ class EtcdCalls:
 
     async def _valid_token(self) -> str | None:
         if self._access.user is not None and self.token is None:
-            answer = await self._auth.authenticate(self._access.user, self._access.password)
-            self.token = answer.token
-        for service in (self.kv, self.leases):
-            service._metadata = call_metadata(self.token)  # set_token takes only a token
+            user = {"name": self._access.user, "password": self._access.password}
+            self.token = (await AUTHENTICATE.on(self._channel)(user)).token
         return self.token
 
 
@@ -206,9 +187,11 @@ class _Verdict(Enum):
 
 def _verdict(error: Exception) -> _Verdict:
     match error:
-        case EtcdConnectionError() | EtcdTransientError() | TimeoutError():
+        case TimeoutError():
             return _Verdict.WAIT
-        case _ if isinstance(error, EtcdUnauthenticatedError) or needs_new_token(error):
+        case grpc.aio.AioRpcError() if error.code() is grpc.StatusCode.UNAUTHENTICATED:
+            return _Verdict.AUTHENTICATE
+        case _ if needs_new_token(error):
             return _Verdict.AUTHENTICATE
         case _ if "larger than max" in str(error):
             return _Verdict.REFUSED  # The status code means overload, but no retry can succeed.
@@ -226,17 +209,15 @@ def _reason_to_wait(error: Exception) -> str:
             "its database is full and accepts no writes until you run etcdctl compact, defrag and "
             "alarm disarm; see docs/runbook.md"
         )
-    return str(error) or "the request timed out"
+    if isinstance(error, grpc.aio.AioRpcError):
+        return f"{error.code().name}: {error.details()}"
+    return "the request timed out"
 
 
-def _refusal(error: Exception, access: EtcdAccess) -> Exception:
+def _refusal(error: grpc.aio.AioRpcError, access: EtcdAccess) -> Exception:
     """Convert a rejection by etcd to an error of `elastic.store.port`."""
-    if isinstance(error, EtcdPermissionDeniedError):
+    if error.code() is grpc.StatusCode.PERMISSION_DENIED:
         return StoreForbidden(f"{access} rejected the request: permission denied.")
-    if not isinstance(error, grpc.aio.AioRpcError):
-        return StoreRefused(
-            f"{access} rejected the request: {error}. Check store.user and its roles in etcd."
-        )
     details = error.details() or error.code().name
     rejected = f"{access} rejected the request: {details}."
     if "lease not found" in details:
@@ -247,6 +228,8 @@ def _refusal(error: Exception, access: EtcdAccess) -> Exception:
         remedy = "This etcd requires a user, so set store.user and store.password_env."
     elif "invalid user ID or password" in details:
         remedy = "Check store.user and its password."
+    elif error.code() is grpc.StatusCode.UNAUTHENTICATED:
+        remedy = "Check store.user and its roles in etcd."
     elif "too large" in details or "larger than max" in details:
         remedy = "Start etcd with a larger --max-request-bytes."
     else:

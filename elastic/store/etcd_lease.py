@@ -22,10 +22,13 @@ from contextlib import suppress
 
 import grpc
 
-# etcd3aio's generated stubs are private, but its public lease service needs an event loop.
-from etcd3aio._protobuf import AuthenticateRequest, AuthStub, LeaseKeepAliveRequest, LeaseStub
-
 from everstep.elastic.store.etcd_access import EtcdAccess
+from everstep.elastic.store.etcd_api import (
+    AUTHENTICATE,
+    LEASE_GRANT,
+    LEASE_KEEP_ALIVE,
+    LEASE_REVOKE,
+)
 from everstep.elastic.store.etcd_client import (
     ATTEMPT_SECONDS,
     EtcdCalls,
@@ -81,7 +84,7 @@ class EtcdLease:
         await self.abandon()
         try:
             async with asyncio.timeout(self._seconds):
-                await self._calls.ask(lambda: self._calls.leases.revoke(self.id))
+                await self._calls.ask(LEASE_REVOKE, ID=self.id)
         except LeaseLost:
             pass  # The lease had already ended.
         except TimeoutError:
@@ -106,7 +109,7 @@ async def grant_lease(
         )
     seconds = max(math.ceil(time_to_live_seconds), SHORTEST_SECONDS)
     asked_at = time.monotonic()
-    answer, _ = await calls.ask(lambda: calls.leases.grant(seconds))
+    answer, _ = await calls.ask(LEASE_GRANT, TTL=seconds)
     return EtcdLease(calls, access, answer.ID, answer.TTL, asked_at)
 
 
@@ -127,7 +130,7 @@ class _Renewal:
         outage: Outage,
         on_lost: Callable[[], object],
     ) -> None:
-        self._request = LeaseKeepAliveRequest(ID=id)
+        self._request = {"ID": id}
         self._token = token
         self._every = seconds / 3
         self.lasts_until = asked_at + seconds
@@ -179,10 +182,10 @@ class _Renewal:
     def _renew(self) -> int:
         """Renew the lease, and return its remaining seconds, or 0 if it has ended."""
         if self._access.user is not None and self._token is None:
-            user = AuthenticateRequest(name=self._access.user, password=self._access.password)
-            self._token = AuthStub(self._channel).Authenticate(user, timeout=ATTEMPT_SECONDS).token
+            user = {"name": self._access.user, "password": self._access.password}
+            self._token = AUTHENTICATE.on(self._channel)(user, timeout=ATTEMPT_SECONDS).token
         # Each renewal opens a new stream, because an old stream would hide a restart of etcd.
-        stream = LeaseStub(self._channel).LeaseKeepAlive(
+        stream = LEASE_KEEP_ALIVE.on(self._channel)(
             iter([self._request]), timeout=self._every, metadata=call_metadata(self._token)
         )
         try:

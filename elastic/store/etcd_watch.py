@@ -1,9 +1,8 @@
 """An etcd watch that yields every change exactly once, even across broken connections.
 
 The watch tracks its position, which is the revision of the last change that it yielded. When a
-stream ends or breaks, a new stream starts from that position. etcd3aio's own watch is not used,
-because it reconnects from the revision of the latest response. If the stream was lagging, that
-skips changes.
+stream ends or breaks, a new stream starts from that position. The revision of the latest response
+would not do, because it skips changes if the stream was lagging.
 
 etcd's compaction discards old revisions. If the watch's position was discarded, the watch reads the
 current keys and yields the difference: the keys written since, and the known keys that were
@@ -19,8 +18,8 @@ from contextlib import aclosing
 from typing import Any
 
 import grpc.aio
-from etcd3aio import prefix_range_end
 
+from everstep.elastic.store.etcd_api import EVENT_DELETE, RANGE, under
 from everstep.elastic.store.etcd_client import EtcdCalls, HistoryCompacted
 from everstep.elastic.store.port import Change
 
@@ -37,8 +36,7 @@ class EtcdWatch:
     def __init__(self, calls: EtcdCalls, base: str, prefix: str, after: int) -> None:
         self._calls = calls
         self._base = base
-        self._prefix = base + prefix
-        self._end = prefix_range_end(self._prefix)
+        self._range = under(base + prefix)
         self._position = after
         self._keys: set[str] = set()
 
@@ -56,9 +54,7 @@ class EtcdWatch:
                             yield change
                 await asyncio.sleep(RESTART_SECONDS)
                 # This call waits out an outage, renews the token, and raises if it is rejected.
-                await self._calls.ask(
-                    lambda: self._calls.kv.get(self._prefix, self._end, count_only=True)
-                )
+                await self._calls.ask(RANGE, **self._range, count_only=True)
         except (asyncio.CancelledError, grpc.aio.UsageError):
             # gRPC ends calls on a closed connection as if their task had been cancelled.
             task = asyncio.current_task()
@@ -70,7 +66,7 @@ class EtcdWatch:
 
         The stream starts after the last revision that the watch has yielded.
         """
-        stream = self._calls.stream(self._prefix.encode(), self._end, self._position + 1)
+        stream = self._calls.stream(self._range, self._position + 1)
         async with aclosing(stream) as responses:
             try:
                 async for response in responses:
@@ -88,7 +84,7 @@ class EtcdWatch:
 
     def _change(self, event: Any) -> Change:
         key = self._key(event.kv)
-        if event.type == event.DELETE:
+        if event.type == EVENT_DELETE:
             self._keys.discard(key)
             return Change(key, None, event.kv.mod_revision)
         self._keys.add(key)
@@ -101,7 +97,7 @@ class EtcdWatch:
         watch had yielded.
         """
         before = self._position
-        answer, _ = await self._calls.ask(lambda: self._calls.kv.get(self._prefix, self._end))
+        answer, _ = await self._calls.ask(RANGE, **self._range)
         for pair in sorted(answer.kvs, key=lambda pair: pair.mod_revision):
             if pair.mod_revision > before:
                 yield Change(self._key(pair), pair.value, pair.mod_revision)
@@ -116,9 +112,7 @@ class EtcdWatch:
             return set()  # etcd would read revision 0 as the current revision.
         try:
             answer, _ = await self._calls.ask(
-                lambda: self._calls.kv.get(
-                    self._prefix, self._end, revision=self._position, keys_only=True
-                )
+                RANGE, **self._range, revision=self._position, keys_only=True
             )
         except HistoryCompacted:
             # The keys at that revision are unknown. etcd will reject the stream for the same

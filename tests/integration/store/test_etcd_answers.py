@@ -13,13 +13,13 @@ from typing import Any
 import grpc.aio
 import pytest
 from backends import EtcdBackend, run
-from etcd3aio import EtcdConnectionError
 from etcd3aio._protobuf import rpc_pb2 as messages
 from etcd_users import etcd_with_users, password
 from proxy import Proxy
 
 from everstep.elastic.store.etcd_access import EtcdAccess
-from everstep.elastic.store.etcd_client import EtcdCalls
+from everstep.elastic.store.etcd_api import RANGE, TXN, under
+from everstep.elastic.store.etcd_client import EtcdCalls, call_metadata
 from everstep.elastic.store.etcd_lease import grant_lease
 from everstep.elastic.store.port import StoreRefused
 from everstep.elastic.store.private_etcd import PrivateEtcd
@@ -30,7 +30,7 @@ from tests.integration.store.servers import etcd_members
 async def calling(access: EtcdAccess) -> AsyncIterator[EtcdCalls]:
     calls = EtcdCalls(access)
     try:
-        await calls.ask(lambda: calls.kv.get("/"))
+        await calls.ask(RANGE, key=b"/")
         yield calls
     finally:
         await calls.close()
@@ -104,7 +104,7 @@ def test_a_call_that_a_learner_refuses_is_made_again(etcd: PrivateEtcd, prefix: 
     async def main() -> None:
         async with newer(etcd) as (member, endpoint), calling(EtcdAccess((endpoint,))) as calls:
             member.calls_as_learner = 2
-            _, repeated = await calls.ask(lambda: calls.kv.put(prefix, b"x"))
+            _, repeated = await calls.ask(RANGE, key=prefix.encode())
             assert repeated and member.calls_as_learner == 0
 
     run(main())
@@ -132,12 +132,13 @@ def test_a_full_etcd_is_named_and_waited_for(
                 "/etcdserverpb.Maintenance/Alarm", messages.AlarmRequest.SerializeToString
             )
             await alarm(messages.AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE"))
-            putting = asyncio.create_task(calls.ask(lambda: calls.kv.put("/a", b"x")))
+            put = {"request_put": {"key": b"/a", "value": b"x"}}
+            putting = asyncio.create_task(calls.ask(TXN, success=[put]))
             while "alarm disarm" not in caplog.text:
-                assert not (await calls.kv.get("/a")).kvs
+                assert not (await RANGE.on(channel)({"key": b"/a"})).kvs
             await alarm(messages.AlarmRequest(action="DEACTIVATE", memberID=1, alarm="NOSPACE"))
             await putting
-            assert (await calls.kv.get("/a")).kvs[0].value == b"x"
+            assert (await RANGE.on(channel)({"key": b"/a"})).kvs[0].value == b"x"
 
     with etcd_members(tmp_path, 1) as members:
         run(main())
@@ -163,14 +164,14 @@ def test_a_member_without_the_others_ends_watches_and_refuses_calls(tmp_path: Pa
     async def main() -> None:
         alone, *others = members
         async with calling(EtcdAccess((alone,))) as calls:
-            stream = calls.stream(b"/a", b"/b", 0)
+            stream = calls.stream(under("/a"), 0)
             assert (await anext(stream)).created
             for other in others:
                 members[other].kill()
             with pytest.raises(grpc.aio.AioRpcError, match="no leader"):
                 await anext(stream)
-            with pytest.raises(EtcdConnectionError, match="no leader"):
-                await calls.kv.get("/a")
+            with pytest.raises(grpc.aio.AioRpcError, match="no leader"):
+                await RANGE.on(calls._channel)({"key": b"/a"}, metadata=call_metadata(None))
 
     with etcd_members(tmp_path, 3) as members:
         run(main())
@@ -180,7 +181,7 @@ def test_a_member_without_the_others_ends_watches_and_refuses_calls(tmp_path: Pa
 def test_a_quiet_watch_notices_a_dead_connection(etcd: PrivateEtcd) -> None:
     async def main() -> None:
         async with Proxy(etcd.endpoint) as line, calling(EtcdAccess((line.endpoint,))) as calls:
-            stream = calls.stream(b"/a", b"/b", 0)
+            stream = calls.stream(under("/a"), 0)
             assert (await anext(stream)).created
             waiting = asyncio.ensure_future(anext(stream))
             ended, _ = await asyncio.wait([waiting], timeout=26)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,7 +13,7 @@ from backends import first, run
 from everstep.elastic.store import etcd_watch
 from everstep.elastic.store.etcd_watch import EtcdWatch
 
-PUT, DELETE = 0, 1
+PUT = 0
 
 
 def answer(revision: int, *events: Any, **flags: Any) -> SimpleNamespace:
@@ -24,7 +24,7 @@ def answer(revision: int, *events: Any, **flags: Any) -> SimpleNamespace:
 
 def put(key: str, revision: int) -> SimpleNamespace:
     pair = SimpleNamespace(key=key.encode(), value=b"x", mod_revision=revision)
-    return SimpleNamespace(type=PUT, DELETE=DELETE, kv=pair)
+    return SimpleNamespace(type=PUT, kv=pair)
 
 
 class Script:
@@ -35,17 +35,11 @@ class Script:
     def __init__(self, *streams: list[SimpleNamespace]) -> None:
         self._streams = list(streams)
         self.starts: list[int] = []
-        self.kv = self
 
-    async def ask(self, call: Callable[[], Awaitable[Any]]) -> tuple[Any, bool]:
-        return await call(), False
+    async def ask(self, method: Any, **request: Any) -> tuple[Any, bool]:
+        return SimpleNamespace(kvs=[]), False
 
-    async def get(self, *arguments: Any, **options: Any) -> Any:
-        return SimpleNamespace(kvs=[])
-
-    async def stream(
-        self, start: bytes, end: bytes, start_revision: int
-    ) -> AsyncIterator[SimpleNamespace]:
+    async def stream(self, keys: Any, start_revision: int) -> AsyncIterator[SimpleNamespace]:
         self.starts.append(start_revision)
         if not self._streams:
             await asyncio.Event().wait()
