@@ -98,7 +98,7 @@ gpu-wheels: ## Download the wheels that gpu-check needs on an offline machine to
 	$(PYTHON) -m pip download --quiet --no-deps --only-binary :all: --python-version 3.12 \
 		$(foreach each,2014 _2_24 _2_28,--platform manylinux$(each)_$(shell uname -m)) \
 		--dest $(WHEELS).part megatron-core==$(NEWEST_MEGATRON) $$(grep -E \
-		'^(annotated-types|etcd3aio|msgspec|psutil|pydantic|setproctitle|shellingham|typing[-_])' constraints.txt)
+		'^(annotated-types|msgspec|psutil|pydantic|setproctitle|shellingham|typing[-_])' constraints.txt)
 	mv $(WHEELS).part $(WHEELS)
 
 $(WHEELS)/unpacked:
@@ -284,12 +284,12 @@ $(KUBE_STAMP): $(STAMP)
 	rm -f $(VENV)/.kube-*
 	touch $@
 
-# conda-forge's Python is common, and lacks some system calls.
+# conda-forge's Python is common, and lacks some system calls. Stock Megatron imports triton.
 $(CONDA_STAMP):
 	@command -v micromamba || { echo "The conda environment needs micromamba on PATH."; exit 2; }
 	micromamba create --yes --quiet --prefix $(abspath $(CONDA)) --channel conda-forge \
 		python=$(CONDA_PYTHON) pytorch-cpu=$(CONDA_TORCH) pip
-	$(CONDA)/bin/python -m pip install megatron-core==$(NEWEST_MEGATRON)
+	$(CONDA)/bin/python -m pip install megatron-core==$(NEWEST_MEGATRON) triton
 	touch $@
 
 $(COMMIT_STAMP): $(CONDA_STAMP)

@@ -17,9 +17,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from everstep.ntp.model.without_triton import tolerate_missing_triton
+
 
 def prepare() -> None:
     """Prepare this process to build megatron-core models on its device. Idempotent."""
+    tolerate_missing_triton()
     with warnings.catch_warnings():
         # megatron-core warns at import that Transformer Engine and Apex are absent; on a CPU they
         # always are.

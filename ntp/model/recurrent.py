@@ -10,9 +10,7 @@ from __future__ import annotations
 import sys
 from functools import cache
 from importlib import import_module
-from importlib.util import find_spec
 from typing import Any, Final
-from unittest.mock import Mock
 
 import torch
 from torch import Tensor, nn
@@ -24,7 +22,6 @@ DELTA_NET: Final = ("gated_delta_net", "gdn")
 """The values of `experimental_attention_variant` for gated delta nets. Newer versions of
 megatron-core change the first to the second."""
 _SSM: Final = "megatron.core.ssm"
-_FOR_INFERENCE: Final = "megatron.core.inference.contexts.attention_context.triton.tensor_ops"
 
 
 def mamba(config: Any, layer_number: int, pg_collection: Any, **_unused: Any) -> nn.Module:
@@ -81,9 +78,6 @@ class _OutputNorm(nn.RMSNorm):
 
 @cache
 def _mamba_on_cpu() -> None:
-    if not find_spec("triton"):
-        # megatron-core 0.16 needs Triton only for this import, which training does not use.
-        sys.modules[_FOR_INFERENCE] = Mock()
     vars(import_module(f"{_SSM}.mamba_context_parallel")).update(HAVE_EINOPS=True)
     vars(import_module(f"{_SSM}.mamba_mixer")).update(
         HAVE_EINOPS=True,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from importlib.metadata import version
 from math import gcd, inf
 
 from everstep.ntp.layout.atoms import EXPERT, Update
@@ -13,6 +12,7 @@ from everstep.ntp.reshard.senders import atom_name
 from everstep.trainer.config.hf import too_long
 from everstep.trainer.config.run import USUALLY_UNDECAYED, RunConfig
 from everstep.trainer.config.stages import stages_of
+from everstep.trainer.config.versions import is_older
 from everstep.trainer.data.samples import has_conversations
 from everstep.trainer.model.metadata import expert_blocks, model_metadata
 
@@ -154,7 +154,7 @@ def _engine_errors(config: RunConfig, model: ModelMetadata) -> Iterator[str]:
         model.settings | config.model.megatron,
         config.model.transformer_impl == "transformer_engine",
     )
-    if has_engine and fields.get("attn_logit_softcapping") and _megatron_version() < (0, 21):
+    if has_engine and fields.get("attn_logit_softcapping") and is_older("megatron-core", "0.21"):
         yield (
             "model.transformer_impl: This megatron-core does not pass attn_logit_softcapping to "
             "Transformer Engine. Set it to local, or install megatron-core 0.21."
@@ -170,7 +170,3 @@ def _engine_errors(config: RunConfig, model: ModelMetadata) -> Iterator[str]:
         yield "model.recompute_granularity: Full recomputation would not use FP8. Use selective."
     if config.parallel.tensor > 2 and int(fields.get("columns_per_atom", 1)) % 16:
         yield "model.megatron.columns_per_atom: FP8 needs multiples of 16. Set it to 128."
-
-
-def _megatron_version() -> tuple[int, ...]:
-    return tuple(map(int, version("megatron-core").split(".")[:2]))

@@ -19,6 +19,7 @@ from unittest.mock import patch
 import torch
 
 from everstep.elastic.linux.system_calls import end_with
+from everstep.ntp.model.without_triton import tolerate_missing_triton
 
 MODULES = (
     "models.gpt",
@@ -41,6 +42,7 @@ def import_megatron() -> None:
     """
     # Without this, torch would initialize the driver to check whether there is a GPU.
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
+    tolerate_missing_triton()
     has_gpu_code = torch.version.cuda is not None or torch.version.hip is not None
     with (
         warnings.catch_warnings(),

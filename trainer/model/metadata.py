@@ -13,7 +13,6 @@ import tempfile
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
-from importlib.metadata import version
 from math import gcd
 from pathlib import Path
 
@@ -22,6 +21,7 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.ntp.layout.model_metadata import NOT_IN_FLOAT64, ModelMetadata, ModelRefused
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.versions import installed_version
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.model.request import Request, request_of
 from everstep.trainer.script import snapshot
@@ -162,9 +162,7 @@ def _entries(request: bytes) -> list[Path]:
     code = sorted(
         file for package in packages for file in Path(__file__).parents[2].glob(f"{package}/*.py")
     )
-    facts = [*map(file_digest, code)]
-    with suppress(ImportError):
-        facts.append(version("megatron-core"))
+    facts = [*map(file_digest, code), installed_version("megatron-core")]
     if b'"provider":null' not in request:
         # The provider's name may resolve to a different module in another environment.
         facts += [str(Path.cwd()), os.environ.get("PYTHONPATH", ""), sys.prefix]

@@ -14,7 +14,6 @@ from __future__ import annotations
 import pickle
 from collections import defaultdict
 from collections.abc import Mapping
-from importlib.metadata import version
 from sys import intern
 
 import torch
@@ -42,6 +41,7 @@ from everstep.elastic.checkpoint.manifest import (
     file_record,
     uncovered,
 )
+from everstep.trainer.config.versions import installed_version
 
 
 def finalize(folder: str, manifest: Manifest) -> Manifest:
@@ -65,7 +65,7 @@ def finalize(folder: str, manifest: Manifest) -> Manifest:
 
     metadata = pickle.dumps(torch_metadata(manifest, indexes))
     files.append(file_record(TORCH_METADATA, metadata))
-    versions = {name: version(name) for name in ("torch", "megatron-core")}
+    versions = {name: installed_version(name) or "unknown" for name in ("torch", "megatron-core")}
     complete = replace(manifest, files=tuple(files), versions=versions)
     for name, data in ((TORCH_METADATA, metadata), (MANIFEST, encode(complete))):
         with new_file(join(folder, name)) as file:

@@ -1,0 +1,84 @@
+"""Finds the versions of torch and megatron-core without importing them.
+
+pip accepts nearly any version of the two, so that it never replaces a vendor's build or a team's
+fork. What needs a newer one therefore checks for itself.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+from typing import Final
+
+OWN_LOOP_NEEDS: Final = {"torch": "2.10", "megatron-core": "0.16"}
+_PACKAGE_INFO: Final = "megatron/core/package_info.py"
+
+
+def installed_version(package: str) -> str | None:
+    """Return the version that an import of `package` would get, or None if there is none.
+
+    For megatron-core, this may be that of a checkout on the path, which pip knows nothing about.
+    """
+    if package == "megatron-core" and (copies := _megatron_copies()) and copies[0] != _wheel():
+        text = (copies[0] / _PACKAGE_INFO).read_text(encoding="utf-8")
+        if numbers := re.findall(r"^(?:MAJOR|MINOR|PATCH) = (\d+)", text, re.M):
+            return ".".join(numbers)
+    with suppress(metadata.PackageNotFoundError):
+        return metadata.version(package)
+    return None
+
+
+def is_older(package: str, than: str) -> bool:
+    """Return whether `package` is known to predate a release, whose pre-releases count as it."""
+    found = installed_version(package)
+    return found is not None and _release(found) < _release(than)
+
+
+def too_old_for_own_loop() -> Iterator[str]:
+    """Yield a sentence with a remedy for each package that is too old for everstep's loop."""
+    for package, oldest in OWN_LOOP_NEEDS.items():
+        if is_older(package, oldest):
+            yield (
+                f"everstep's loop needs {package} {oldest} or newer, but this environment has "
+                f"{installed_version(package)}. Use an environment with a newer one, or train a "
+                "script on GPUs with `everstep megatron --loop megatron`, which takes older ones."
+            )
+
+
+def hidden_checkout() -> str | None:
+    """Return a warning if the megatron-core wheel hides a checkout that is later on the path.
+
+    Installing everstep adds that wheel to an environment in which pip sees no megatron-core.
+    """
+    copies = _megatron_copies()
+    if len(copies) < 2 or copies[0] != _wheel():
+        return None
+    return (
+        f"The megatron-core that pip installed in {copies[0]} hides the one in {copies[1]}, which "
+        "is later on Python's path. To train with the latter, run: pip uninstall megatron-core"
+    )
+
+
+def _megatron_copies() -> list[Path]:
+    """Return the directories on the path that have a megatron.core, in Python's order."""
+    found = []
+    for entry in sys.path:
+        with suppress(OSError):
+            if Path(entry, _PACKAGE_INFO).is_file():
+                found.append(Path(entry).resolve())
+    return list(dict.fromkeys(found))
+
+
+def _wheel() -> Path | None:
+    """Return the directory in which pip finds megatron-core."""
+    with suppress(metadata.PackageNotFoundError):
+        return Path(str(metadata.distribution("megatron-core").locate_file(""))).resolve()
+    return None
+
+
+def _release(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]
