@@ -85,6 +85,8 @@ class Situation:
     guests_paused: str = ""
     """The reason why a job on Megatron's loop must not run reduced-TP guest replicas at the moment,
     if any."""
+    fewer_refused: str = ""
+    """The reason why a job on Megatron's loop must keep all its replicas, if any."""
     is_resized: bool = False
     """Whether the job's size differs from that of the previous plan. If no rank is vacant, the
     plan's explanation then omits the added or removed ranks, which would read like failures."""

@@ -13,9 +13,11 @@ both nodes' reports.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Generic, NamedTuple, TypeVar
 
+from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 
 Content = TypeVar("Content")
@@ -44,10 +46,12 @@ class HeldShards(Generic[Content]):
     """The complete snapshot shards that one agent process holds in its node's memory.
 
     Writers call `clear`, `add` and `release`, which raise Refused once their recovery generation is
-    locked out (fenced). The agent calls `fence` and `keep`.
+    locked out (fenced). The agent calls `fence` and `keep`. `steps_in` finds the reports of the
+    steps that a shard has recorded.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, steps_in: Callable[[Content], Iterable[StepDone]] = lambda _: ()) -> None:
+        self._steps_in = steps_in
         self.generation = 0
         """All generations before this one are fenced."""
         self._held: dict[SlotId, _Shard[Content]] = {}
@@ -115,7 +119,14 @@ class HeldShards(Generic[Content]):
         for slot, shard in self._held.items():
             if slot.generation < generation:
                 ranks.setdefault((shard.snapshot, shard.world_size), set()).add(slot.rank)
-        return tuple(HeldSnapshot(*key, tuple(sorted(ranks[key]))) for key in sorted(ranks))
+        return tuple(self._describe(*key, ranks[key]) for key in sorted(ranks))
+
+    def _describe(self, snapshot: SnapshotId, world_size: int, ranks: set[int]) -> HeldSnapshot:
+        # Only the last rank has the loss.
+        last = self.find(snapshot, world_size - 1)
+        steps = () if last is None else self._steps_in(last)
+        results = tuple(done.step_metrics.as_result(done.step) for done in steps)
+        return HeldSnapshot(snapshot, world_size, tuple(sorted(ranks)), results)
 
     def freeze(self) -> tuple[HeldSnapshot, ...]:
         """Return all snapshots on this node, the oldest first, and lock out their writers."""

@@ -30,7 +30,12 @@ from typing import assert_never
 import msgspec
 
 from everstep.elastic.linux.system_calls import memfd_create
-from everstep.elastic.protocol.messages import SnapshotDamaged, SnapshotWritten, WriteSnapshot
+from everstep.elastic.protocol.messages import (
+    SnapshotDamaged,
+    SnapshotWritten,
+    StepDone,
+    WriteSnapshot,
+)
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.snapshots import files, host_memory
 from everstep.elastic.snapshots.channel import (
@@ -114,6 +119,20 @@ class _Client:
     generation: int | None = None
 
 
+class _Index(msgspec.Struct):
+    """The only field of a shard's index that the agent reads."""
+
+    unreported: tuple[StepDone, ...]
+
+
+def _steps_in(shard: _Shard) -> tuple[StepDone, ...]:
+    try:
+        return msgspec.msgpack.decode(shard.index, type=_Index).unreported
+    except msgspec.DecodeError:
+        # A reader will find the damage by its checksum.
+        return ()
+
+
 class SnapshotServer:
     """The snapshot server of `node`, for clients that have the job's `token`.
 
@@ -127,7 +146,7 @@ class SnapshotServer:
         self._token = token
         self._notify = notify
         self._lock = threading.Lock()
-        self._shards: HeldShards[_Shard] = HeldShards()
+        self._shards: HeldShards[_Shard] = HeldShards(_steps_in)
         self._memory: dict[SlotId, _Memory] = {}
         self._slot_locks: dict[SlotId, threading.Lock] = defaultdict(threading.Lock)
         self._clients: set[_Client] = set()

@@ -50,6 +50,7 @@ from everstep.elastic.protocol.messages import (
     ScriptRaised,
 )
 from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
 from everstep.elastic.run_files.journal import Recorder
@@ -97,6 +98,7 @@ class MegatronStage:
         self.on_disk = on_disk
         self.effects: list[Effect] = []
         self.memory: defaultdict[int, dict[SnapshotId, set[int]]] = defaultdict(dict)
+        self.results: dict[SnapshotId, tuple[StepResult, ...]] = {}
         self.ready = {device: Member(device, 1) for device in self.devices}
         self.lives = {device.node: 1 for device in self.devices}
         self._stored: dict[str, Any] = {}
@@ -206,7 +208,12 @@ class MegatronStage:
             members = (m for device, m in self.ready.items() if device.node == node)
             workers = tuple(Quiesced(generation, m, None, False, self.now) for m in members)
             held = tuple(
-                HeldSnapshot(snapshot, self._world_size(snapshot), tuple(sorted(ranks)))
+                HeldSnapshot(
+                    snapshot,
+                    self._world_size(snapshot),
+                    tuple(sorted(ranks)),
+                    self.results.get(snapshot, ()),
+                )
                 for snapshot, ranks in self.memory[node].items()
             )
             self.handle(NodeReport(generation, node, workers, held))

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from everstep.elastic.protocol.messages import StepDone, StepMetrics
+from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.steps.loop import Logged
@@ -117,6 +118,10 @@ class StepReports:
 
         self._waiting[step] = self._thread.submit(completed)
         return done
+
+    def result_of(self, step: int) -> StepResult:
+        """Wait for the loss and gradient norm of an unreported step, which the last rank has."""
+        return self._waiting[step].result().step_metrics.as_result(step)
 
     def news(self) -> Callable[[], bytes]:
         """Return a function that serializes the step metrics not yet sent to the other ranks."""

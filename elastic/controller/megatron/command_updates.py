@@ -31,6 +31,11 @@ class CommandUpdates(Updates):
         self._first_shape = command_shape(shape)
         self._shaped_for: Update | None = None
 
+    @property
+    def applied(self) -> Update | None:
+        """The latest update that has become permanent."""
+        return self._current
+
     def _updates_in(self, plan: Plan) -> SnapshotPlan:
         assert plan.snapshots is not None
         return plan.snapshots

@@ -17,6 +17,7 @@ This loop adds the following to the phases that every `Job` has:
 - **Guests are disabled** until the job's next start (`guest_refusal`) if a rank rejects them, after
   `GUEST_ATTEMPTS` plans in a row without a committed step, or before the job would halt for a
   repeated error. No GPU is blamed, and replicas that lost a GPU are then dropped.
+- **The first recovery of each kind repeats a step**, and must give its result (`recovery_checks`).
 - **A layout that runs out of memory** is not used again until the job's next start, and neither
   is a smaller one. Other errors that repeat halt the job (`attempts`, `script_errors`).
 - **The command may change** while the job runs (`command_updates`).
@@ -37,6 +38,7 @@ from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.guest_calibration import GuestCalibration
 from everstep.elastic.controller.megatron.guest_refusal import GuestRefusal
 from everstep.elastic.controller.megatron.journal_entries import plan_entry, restored_entry
+from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.megatron.replacements import Replacements
 from everstep.elastic.controller.megatron.saves import CorruptSteps, MegatronSaves
 from everstep.elastic.controller.megatron.script_errors import ScriptErrors
@@ -72,6 +74,7 @@ from everstep.elastic.protocol.messages import (
     Fence,
     GuestsRefused,
     PhaseDone,
+    RecoveryChecked,
     RecoveryPhase,
     SaveRequested,
     ScriptEnded,
@@ -83,6 +86,7 @@ from everstep.elastic.protocol.messages import (
     WorkerStatus,
 )
 from everstep.elastic.protocol.plan import NoPlan, PendingRerun, Plan
+from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
@@ -113,7 +117,8 @@ class MegatronJob(Job):
         for plan in self.plans.values():
             saves.discard_steps(plan.generation, plan.resume_step)
         self._errors = ScriptErrors()
-        self._states = MegatronStates(self, saves, checkpoints)
+        self._checks = RecoveryChecks(self, inputs.shape.workers)
+        self._states = MegatronStates(self, saves, checkpoints, self._checks)
         self._end = MegatronEnding(self, self._states, self._errors, checkpoints)
         self._search = SnapshotSearch(self, self._states)
         self._terminations = Terminations(self, self._states)
@@ -164,6 +169,8 @@ class MegatronJob(Job):
                 self._fail_trial(f"{note.member.device} raised {note.error}", note.traceback)
             case GuestsRefused() if self.updates.is_on_trial(note.generation) and self._has_guests:
                 self._fail_trial(f"guests cannot run: {note.reason}")
+            case RecoveryChecked() if is_current:
+                return self._record_check(note)
             case GuestsRefused():
                 return self._refusal.record(note)
             case ScriptRaised():
@@ -182,6 +189,16 @@ class MegatronJob(Job):
             case SnapshotsFound():
                 self._search.record_found(note)
         return []
+
+    def _record_check(self, checked: RecoveryChecked) -> list[Effect]:
+        verdict = checked.verdicts[0]
+        if verdict.stops_ranks and self.updates.is_on_trial(checked.generation):
+            self._fail_trial(verdict.reason)
+            return []
+        if verdict.stops_ranks and self._restart_for is None:
+            self._restart_for = f"the recovery {verdict.kind.phrase} did not pass its check"
+            self.attempts.record_other_cause(self.step_in_flight())
+        return self._checks.record(checked)
 
     def record_lost_connection(self, lost: ConnectionLost, now: float) -> None:
         """Record an error of NCCL or gloo, which counts if the ranks could connect at their start.
@@ -273,7 +290,7 @@ class MegatronJob(Job):
             if written.step >= self._rules.first_step:
                 self._states.writes.written.add(SnapshotId(written.generation, written.step))
         if any(entry.generation >= min(self.plans) for entry in journaled.of(NoSnapshotsEntry)):
-            self._states.takes_snapshots = False
+            self._states.snapshots_are_on = False
         self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
         self._require_memory()
         result = self._refusal.recall(self.plans, statuses, journaled)
@@ -284,8 +301,8 @@ class MegatronJob(Job):
                 self._states.committed_before = max(self._states.committed_before, status.committed)
             if status.finalized is not None:
                 result += self.saves.record(status.finalized, now)
-            if status.script is not None:
-                result += self.record_report(status.script, now)
+            for note in filter(None, (status.checked, status.script)):
+                result += self.record_report(note, now)
             if status.anomaly is not None and status.anomaly.generation == max(self.plans):
                 result += self.record_anomaly(status.anomaly, now)
         pending_rerun = self.plans[max(self.plans)].pending_rerun
@@ -366,14 +383,15 @@ class MegatronJob(Job):
         )
         # A GPU on which the script raised an exception leaves only if a spare replaces it.
         suspects = self._errors.suspects - leaving
-        return dataclasses.replace(
+        situation = dataclasses.replace(
             situation,
             leaving=leaving | suspects,
             degraded=(situation.degraded - under_test) | suspects,
-            rollback=self._states.rollback[1] if self._states.rollback else None,
+            rollback=self._states.why_back,
             guests_refused=self._refusal.reason,
             guests_paused=RERUN_PENDING if is_rerun_pending else "",
         )
+        return self._checks.restricting(situation)
 
     def nodes_in_use(self) -> frozenset[int]:
         """Return the nodes that the job needs, which therefore may not leave it.
@@ -454,6 +472,7 @@ class MegatronJob(Job):
             self.attempts.acquit()
             return result + self.plan_now(now)
         if isinstance(plan, Plan):
+            plan = self._with_check(plan, state, situation)
             return result + self._end.store(now) + self._publish_restart(plan, now)
         if self.ending is not None:
             return result + self._end.by_writing(state, plan.reason, now)
@@ -469,8 +488,24 @@ class MegatronJob(Job):
         has_run = bool(self.plans) and self.ran == max(self.plans)
         redone = has_run and self._announced is not None and self._announced.urgent
         committed, is_ending = self.committed, self.ending is not None
-        fallback = fallback_for(state, self._states.loadable(), committed)
+        older = (it for it in self._states.loadable() if it.step <= state.step)
+        fallback = fallback_for(state, older, committed)
         return Restart(state, committed, self.members.agents, redone, is_ending, fallback)
+
+    def _with_check(self, plan: Plan, state: State, situation: Situation) -> Plan:
+        """Make the first recovery of a kind repeat a step, if need be from an earlier snapshot."""
+        self._checks.follow_command(self.updates.applied)
+        is_suspect = (
+            self.pending_reruns.open or self._pending_rerun_is_open or self._states.rollback
+        )
+        if self.ending or self._next_trial or is_suspect:
+            return self._checks.hand_to(plan, None)
+        check, loaded = self._checks.choose(plan, state, self._states.loadable(), self.committed)
+        if loaded != state:
+            earlier = plan_restart(self.shape, situation, self._restart(loaded))
+            assert isinstance(earlier, Plan), "the layout does not depend on the state"
+            plan = earlier
+        return self._checks.hand_to(plan, check)
 
     def _publish_restart(self, plan: Plan, now: float) -> list[Effect]:
         before, committed = self.plan, min(self.committed, plan.resume_step - 1)
@@ -621,12 +656,13 @@ class MegatronJob(Job):
     def may_resize(self) -> bool:
         """Whether the job may resize now, without losing its state or reverting an update."""
         is_trying = self._planned_trial is not None and not self.has_trained
-        return super().may_resize and self._survives_a_pause and not is_trying
+        is_unfit = self._checks.why_not(RecoveryKind.FEWER_REPLICAS)
+        return super().may_resize and self._survives_a_pause and not (is_trying or is_unfit)
 
     def _size_problem(self, replicas: int) -> str:
         if not self._survives_a_pause:
             return "the job takes no snapshots and has no --save, so a restart would lose it"
-        return super()._size_problem(replicas)
+        return self._checks.why_not(RecoveryKind.FEWER_REPLICAS) or super()._size_problem(replicas)
 
     @property
     def _planned_trial(self) -> Update | None:

@@ -19,6 +19,7 @@ from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
+from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.megatron.saves import CorruptSteps, MegatronSaves
 from everstep.elastic.controller.megatron.snapshot_writes import SnapshotWrites
 from everstep.elastic.controller.tiers import NO_NEW_START
@@ -28,13 +29,17 @@ from everstep.elastic.protocol.journal.checkpoints import NoSnapshotsEntry, Snap
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.messages import SnapshotInterval
 from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.protocol.snapshots import SnapshotId
 
 
 class MegatronStates:
     """The snapshots and checkpoints from which `job` could restart."""
 
-    def __init__(self, job: Job, saves: MegatronSaves, checkpoints: CheckpointConfig) -> None:
+    def __init__(
+        self, job: Job, saves: MegatronSaves, checkpoints: CheckpointConfig, checks: RecoveryChecks
+    ) -> None:
+        self._checks = checks
         self._job, self._saves, self._location = job, saves, checkpoints.location
         self._rules = rules = rules_of(job.shape)
         self.writes = SnapshotWrites(checkpoints.location, checkpoints.timeout_seconds)
@@ -47,14 +52,26 @@ class MegatronStates:
         """The first step whose state is corrupt, and the reason."""
         self.corrupt = CorruptSteps(Journaled())
         """The steps that earlier leaders found to be corrupt."""
-        self.takes_snapshots = True
-        """Whether the job takes snapshots, which is assumed until a rank reports otherwise."""
+        self.snapshots_are_on = True
+        """Whether the ranks take snapshots, which is assumed until one reports otherwise."""
+
+    @property
+    def takes_snapshots(self) -> bool:
+        """Whether the ranks take snapshots that a recovery may load."""
+        return self.snapshots_are_on and not self._checks.why_not(RecoveryKind.SAME_LAYOUT)
 
     @property
     def committed(self) -> int:
         """The last step that a rank reported and that was not rolled back."""
         commits = self._job.commits
         return max(self.committed_before, commits.newest if commits.steps else -1)
+
+    @property
+    def why_back(self) -> str | None:
+        """The reason why the next plan may not load the newest snapshot, if any."""
+        if self.rollback:
+            return self.rollback[1]
+        return self._checks.why_not(RecoveryKind.SAME_LAYOUT) or None
 
     def record_interval(self, report: SnapshotInterval) -> list[Effect]:
         """Log a rank's report of how often it takes in-memory snapshots, or of why it takes none.
@@ -63,7 +80,7 @@ class MegatronStates:
         """
         if not report.why_none:
             return [SnapshotIntervalEntry(step=report.step, steps=report.steps)]
-        is_news, self.takes_snapshots = self.takes_snapshots, False
+        is_news, self.snapshots_are_on = self.snapshots_are_on, False
         entry = NoSnapshotsEntry(
             generation=report.generation, reason=report.why_none, saves=self._saves.is_on
         )
@@ -88,12 +105,13 @@ class MegatronStates:
         return states
 
     def is_valid(self, state: State) -> bool:
-        """Return whether a snapshot is neither rolled back, nor corrupt, nor damaged."""
+        """Return whether a snapshot is not rolled back, corrupt, damaged or known to lack state."""
         snapshot = state.snapshot
         return snapshot is not None and not (
             self._saves.is_discarded(*snapshot)
             or self.corrupt.include(*snapshot)
             or self._is_refused(snapshot)
+            or self._checks.why_not(RecoveryKind.SAME_LAYOUT)
         )
 
     def to_load(self) -> State | NoPlan:
@@ -102,7 +120,7 @@ class MegatronStates:
         if (state := newest_state(self.loadable())) is not None:
             return state
         newest = max(self.committed, plan.resume_step - 1 if plan else -1)
-        lost = self.rollback[1] if self.rollback else f"no snapshot of step {newest} is left"
+        lost = self.why_back or f"no snapshot of step {newest} is left"
         has_resumed = rules.saved is not None or rules.snapshot_on_disk is not None
         has_saved = plan is not None and (self._job.tiers.has_saved or bool(self.writes.written))
         if has_resumed or (has_saved and not rules.first_step):

@@ -218,7 +218,8 @@ class MegatronPlanner(Planner):
         staying = present.members.difference(map(itemgetter(1), leaving))
         workers = {member.device: member for member in chain(staying, idle)}
         refused = situation.guests_refused or situation.guests_paused
-        return choose_replicas(self.shape, present.rows, workers, situation.preferred, refused)
+        shape = _as_allowed(self.shape, situation)
+        return choose_replicas(shape, present.rows, workers, situation.preferred, refused)
 
     def _choose_growth(
         self, situation: Situation, present: Plan, idle: Sequence[Member]
@@ -247,8 +248,16 @@ def is_better(plan: Plan, other: Plan) -> bool:
     )
 
 
+def _as_allowed(shape: JobShape, situation: Situation) -> JobShape:
+    if not (why := situation.fewer_refused):
+        return shape
+    rules = replace(rules_of(shape), fewest_replicas=shape.replicas, why_not_fewer=why)
+    return replace(shape, megatron=rules)
+
+
 def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:
     workers, previous, state = situation.admitted, situation.previous, restart.state
+    shape = _as_allowed(shape, situation)
     before = previous.rows if previous else {}
     refused = rules_of(shape).why_no_guests or situation.guests_refused
     paused = "the ranks only save a checkpoint" if restart.saves_first else situation.guests_paused

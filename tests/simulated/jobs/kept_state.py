@@ -11,7 +11,8 @@ counts after its agent has freed it, has exited, or has let a notice pass withou
 The rollbacks are those away from corrupt weights, and those without a node that was truly out of
 reach. For a committed step, the job must have journaled its wait for that node. There is one more:
 a recovery from memory does not look at storage, so its plan may redo the uncommitted steps of a
-checkpoint that the failure kept from being reported.
+checkpoint that the failure kept from being reported. It may also repeat an uncommitted step to
+check itself.
 """
 
 from __future__ import annotations
@@ -145,8 +146,11 @@ class KeptState:
 
     def resumes(self, plan: Plan) -> None:
         step, where = self.newest(self._unreported if plan.snapshots.holders else ())
+        is_repeated = (
+            plan.snapshots.check and plan.snapshots.check.known and where.startswith("complete")
+        )
         self._clock.check(
-            plan.resume_step > step,
+            plan.resume_step > step or is_repeated,
             "the job resumes at step %d, but step %d was %s: %s",
             *(plan.resume_step, step, where, plan.reason),
         )

@@ -76,6 +76,11 @@ class Script:
             self._world.oracle.avoidance.is_calm = False
             rank.raises(step, f"ValueError: rank {rank.number} has a bad sample")
 
+    def is_wrong_under(self, plan: Plan) -> bool:
+        """Some scripts silently give another loss on fewer replicas, but not with guests."""
+        is_smaller = len(plan.placement) < self._world.shape.workers
+        return self.step % 5 == 0 and is_smaller and not plan.guests
+
     def corrupts(self, rank: SimRank, step: int) -> tuple[int, ...]:
         """The step, if the rank computes it wrongly without anybody noticing."""
         if self.trouble != "corrupt" or step != self.step:

@@ -21,6 +21,7 @@ from sim_snapshots import SimMemory
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS
+from everstep.elastic.planning.megatron.verdicts import Evidence, judge
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -33,6 +34,7 @@ from everstep.elastic.protocol.messages import (
     Quiesce,
     Quiesced,
     Ready,
+    RecoveryChecked,
     RecoveryPhase,
     SaveFailed,
     SaveRequested,
@@ -58,7 +60,7 @@ if TYPE_CHECKING:
     from megatron_world import MegatronWorld
 
 POLL_SECONDS = 0.2
-STEP_METRICS = StepMetrics(0.0, 0.0, 1, "")
+STEP_METRICS = StepMetrics(1.0, 1.0, 1, "")
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
 DETECTED_AFTER = 2
 """Corrupt state shows so many steps later, or in the last step."""
@@ -381,7 +383,12 @@ class SimRank:
             if self._saved == step:
                 yield from self._finalize()
             if PAUSE in agreed:
-                yield from self._commit_now()
+                yield from self._commit_what_was_taken()
+                self._take_snapshot()
+                if self.size == world.shape.workers:
+                    yield from self._await_copies()
+                else:
+                    yield from self._commit_what_was_taken()
                 yield from self._leave(pauses=True)
                 self._worker.kill_rank()
                 return
@@ -420,8 +427,24 @@ class SimRank:
             found = AnomalyKind.NAN, Diagnosis.PERSISTENT, Remedy.ROLLBACK, (), "it was corrupt"
             anomaly = Anomaly(self.plan.generation, self.member, step, 0, *found, now, now, since)
             raise Stopped(anomaly if self._speaks_for_all else None)
+        self._check_recovery(step)
         done = self.plan.generation, self.member, self.place.replica, step, STEP_METRICS, None, None
         self._unreported.append(StepDone(*done, started_at, 0.5, now))
+
+    def _check_recovery(self, step: int) -> None:
+        plan, check = self.plan, self.plan.snapshots.check
+        if check is None or step != (check.known.step if check.known else plan.resume_step):
+            return
+        result = STEP_METRICS.as_result(step)
+        is_wrong = check.known is not None and self._world.script.is_wrong_under(plan)
+        seen = Evidence(structs.replace(result, loss=result.loss + is_wrong), "float32")
+        verdicts = judge(check, seen, plan.snapshots.verdicts)
+        if self._speaks_for_all:
+            self._worker.link.send(RecoveryChecked(plan.generation, self.member, verdicts))
+        if verdicts[0].stops_ranks:
+            self._world.oracle.avoidance.is_calm = False
+            raise Stopped(None)
+        self._clock.check(not is_wrong, "%s keeps a wrong step: %s", self.member, verdicts)
 
     def raises(self, step: int, error: str) -> None:
         """The script raises."""
@@ -491,10 +514,13 @@ class SimRank:
 
     def _commit_what_was_taken(self) -> Body:
         yield from self._count_vote()
-        while self._incomplete():
-            yield self._worker.process.sleep(POLL_SECONDS)
+        yield from self._await_copies()
         self._cast_ballot()
         yield from self._count_vote()
+
+    def _await_copies(self) -> Body:
+        while self._incomplete():
+            yield self._worker.process.sleep(POLL_SECONDS)
 
     def _incomplete(self) -> list[int]:
         if self._copy_error is not None:

@@ -35,7 +35,7 @@ class SimMemory:
 
     def __init__(self, host: SimAgent, notify: Callable[[SnapshotDamaged], None]) -> None:
         self.node, self.process = host.node, host.process
-        self.shards: HeldShards[Shard] = HeldShards()
+        self.shards: HeldShards[Shard] = HeldShards(lambda shard: shard.unreported)
         self.damaged: set[tuple[SnapshotId, int]] = set()
         self.address = ""
         self._notify = notify

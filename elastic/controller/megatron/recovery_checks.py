@@ -1,0 +1,176 @@
+"""Has the first recovery of each kind repeat a step whose result is known. This module is pure.
+
+A snapshot is committed late, so after a failure the agents usually hold the states before and after
+an uncommitted step, and its result. The plan then loads the earlier state. A kind of recovery that
+gives another result is not used until the job's next start, and the next safer kind repeats the
+same step.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.controller.job import Job
+from everstep.elastic.planning.megatron.planner import State, newest_state
+from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
+from everstep.elastic.protocol.messages import RecoveryChecked
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.recovery_checks import (
+    Check,
+    Outcome,
+    RecoveryKind,
+    StepResult,
+    why_ruled_out,
+)
+from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.updates import Update
+
+_SETTLED = (Outcome.VERIFIED, Outcome.NOT_VERIFIED)
+
+
+class RecoveryChecks:
+    """The verdicts on the recoveries of `job`, whose script was started for `world_size` ranks."""
+
+    def __init__(self, job: Job, world_size: int) -> None:
+        self._job, self._world_size = job, world_size
+        latest = job.plan.snapshots if job.plan else None
+        self._verdicts = {verdict.kind: verdict for verdict in latest.verdicts} if latest else {}
+        self._command = latest.update if latest else None
+        self._reported_in = 0
+
+    def why_not(self, kind: RecoveryKind) -> str:
+        """Return why the job may not use this kind of recovery, or "" if it may."""
+        why = why_ruled_out(kind, self._verdicts.values())
+        return why and f"a recovery {kind.phrase} failed its check: {why}"
+
+    def restricting(self, situation: Situation) -> Situation:
+        """Add the layouts that have failed their checks to the planner's input."""
+        return dataclasses.replace(
+            situation,
+            guests_paused=self.why_not(RecoveryKind.REDUCED_TP) or situation.guests_paused,
+            fewer_refused=self.why_not(RecoveryKind.FEWER_REPLICAS),
+        )
+
+    def record(self, checked: RecoveryChecked) -> list[Effect]:
+        """Record the verdicts of the latest plan's ranks, several of which report them."""
+        if checked.generation == self._reported_in:
+            return []
+        self._reported_in = generation = checked.generation
+        own, *withdrawals = checked.verdicts
+        if own.stops_ranks and not self.why_not(own.kind):
+            # The next attempt is not the same as this one.
+            self._job.recoveries.forget_fruitless()
+        self._job.members.changes += bool(withdrawals)
+        self._verdicts |= {verdict.kind: verdict for verdict in checked.verdicts}
+        return [
+            RecoveryCheckedEntry(
+                generation=generation, kind=it.kind, outcome=it.outcome, reason=it.reason
+            )
+            for it in checked.verdicts
+        ]
+
+    def follow_command(self, command: Update | None) -> None:
+        """Check every kind again once `everstep update` has changed the script or its flags."""
+        if command != self._command:
+            self._command = command
+            self._verdicts = {k: it for k, it in self._verdicts.items() if self.why_not(k)}
+
+    def choose(
+        self, plan: Plan, state: State, loadable: Sequence[State], committed: int
+    ) -> tuple[Check | None, State]:
+        """Return the check that a plan needs, and the state to load for it instead of `state`."""
+        kind, before = self._kind_of(plan), self._job.plan
+        if before is None or self._is_settled(kind):
+            return None, state
+        if (last := _of(before).check) and last.known and self._is_open(before, last, state):
+            has_moved = last.has_other_layout or _ranks(before) != _ranks(plan)
+            return Check(kind, last.known, has_moved), state
+        if kind is RecoveryKind.CHECKPOINT:
+            return None, state
+        # A checkpoint commits its step too, even before the ranks have reported that.
+        committed = max([committed, *(it.step for it in loadable if it.is_on_disk)])
+        origin = self._job.plans.get(state.snapshot.generation) if state.snapshot else None
+        if origin is None or not state.holders or not self._is_reliable(origin):
+            return Check(kind), state
+        known = {result.step: result for result in self._results_of(origin)}
+        earlier = newest_state(
+            it
+            for it in loadable
+            if it.holders and it.snapshot and it.snapshot.generation == origin.generation
+            if it.step >= committed and it.step + 1 in known
+        )
+        if earlier is None:
+            return Check(kind), state
+        return Check(kind, known[earlier.step + 1], _ranks(origin) != _ranks(plan)), earlier
+
+    def hand_to(self, plan: Plan, check: Check | None) -> Plan:
+        """Add a check and the verdicts so far to a plan."""
+        snapshots = replace(_of(plan), check=check, verdicts=tuple(self._verdicts.values()))
+        plan = replace(plan, snapshots=snapshots)
+        if check is None or check.known is None:
+            return plan
+        why = f"step {check.known.step} is repeated to check the recovery"
+        return replace(plan, reason=f"{plan.reason}; {why}")
+
+    def _kind_of(self, plan: Plan) -> RecoveryKind:
+        if self.why_not(RecoveryKind.SAME_LAYOUT) and not self._is_settled(RecoveryKind.CHECKPOINT):
+            return RecoveryKind.CHECKPOINT
+        return self._layout_of(plan) or (
+            RecoveryKind.SAME_LAYOUT if _of(plan).restore else RecoveryKind.CHECKPOINT
+        )
+
+    def _layout_of(self, plan: Plan) -> RecoveryKind | None:
+        if plan.guests:
+            return RecoveryKind.REDUCED_TP
+        return RecoveryKind.FEWER_REPLICAS if len(plan.placement) != self._world_size else None
+
+    def _is_settled(self, kind: RecoveryKind) -> bool:
+        outcomes = {each: verdict.outcome for each, verdict in self._verdicts.items()}
+        if kind is RecoveryKind.SAME_LAYOUT and outcomes.get(kind) in (None, Outcome.POSTPONED):
+            # The other layouts load a snapshot too.
+            return Outcome.VERIFIED in outcomes.values()
+        return outcomes.get(kind) in _SETTLED
+
+    def _is_open(self, plan: Plan, check: Check, state: State) -> bool:
+        """Return whether the step that `plan` was to repeat still serves as a check."""
+        assert check.known is not None
+        verdict = self._verdicts.get(check.kind)
+        is_over = self._reported_in == plan.generation and verdict and not verdict.stops_ranks
+        if is_over or _of(plan).command != self._command:
+            return False
+        # Other steps before it would blur the result, so only a last resort may train them.
+        if self.why_not(RecoveryKind.SAME_LAYOUT):
+            return state.step < check.known.step and not self._is_settled(RecoveryKind.CHECKPOINT)
+        return state.step + 1 == check.known.step
+
+    def _is_reliable(self, plan: Plan) -> bool:
+        """Return whether a plan's results are those of the present command under torchrun."""
+        layout = self._layout_of(plan)
+        verified = {it.kind for it in self._verdicts.values() if it.outcome is Outcome.VERIFIED}
+        return _of(plan).command == self._command and (layout is None or layout in verified)
+
+    def _results_of(self, plan: Plan) -> Iterable[StepResult]:
+        return (
+            result
+            for node in self._job.quiescence.snapshots.values()
+            for held in node
+            for result in held.results
+            if held.snapshot.generation == plan.generation and math.isfinite(result.grad_norm)
+        )
+
+
+def _of(plan: Plan) -> SnapshotPlan:
+    assert plan.snapshots is not None
+    return plan.snapshots
+
+
+def _ranks(plan: Plan) -> tuple[int, int]:
+    """Return a value that two plans share if their ranks draw the same random numbers."""
+    # A guest's random state is in no snapshot.
+    return len(plan.whole_placement), plan.generation if plan.guests else 0

@@ -1,0 +1,144 @@
+"""Judges a recovery by the result of a repeated step. This module is pure.
+
+All ranks apply these rules to the same inputs, so they agree without asking the controller. A
+result that differs is computed a second time by new ranks, because only a difference that repeats
+is the fault of the recovery.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from everstep.elastic.protocol.recovery_checks import (
+    Check,
+    Outcome,
+    RecoveryKind,
+    StepResult,
+    Verdict,
+)
+
+
+class Tolerance(NamedTuple):
+    """The relative differences that rounding may cause between two parallel layouts."""
+
+    loss: float
+    grad_norm: float
+
+
+TOLERANCES: Final = {
+    "float32": Tolerance(1e-5, 2e-4),
+    "tf32": Tolerance(5e-4, 5e-3),
+    "float16": Tolerance(5e-4, 5e-3),
+    "bfloat16": Tolerance(2e-3, 2e-2),
+    "fp8": Tolerance(1e-2, 5e-2),
+    "fp4": Tolerance(5e-2, 2e-1),
+}
+"""By the lowest precision in which the job multiplies matrices."""
+NOISE: Final = 1 / 20
+"""A difference is noise if two runs that should be equal differ by this fraction of it."""
+
+
+class Evidence(NamedTuple):
+    """What the ranks have seen in the step that is checked."""
+
+    result: StepResult
+    precision: str
+    why_random: str = ""
+    """The reason why even a correct recovery may give another result, such as dropout."""
+    defect: str = ""
+    """Something that is wrong whatever the result is, such as microbatches that never ran."""
+
+
+def differs(check: Check, result: StepResult, precision: str) -> bool:
+    """Return whether `result` is further from the known one than rounding explains."""
+    return check.known is not None and _distance(check.known, result, precision) > 1
+
+
+def judge(
+    check: Check, seen: Evidence, earlier: Sequence[Verdict], *, is_trusted: bool = False
+) -> tuple[Verdict, ...]:
+    """Return the verdict on a recovery, followed by any that withdraw `earlier` mismatches."""
+    attempts = {
+        verdict.kind: verdict.result
+        for verdict in earlier
+        if verdict.stops_ranks and verdict.result and verdict.result.step == seen.result.step
+    }
+    outcome, reason, withdrawn = _finding(check, seen, attempts)
+    verdict = Verdict(check.kind, outcome, reason, None if seen.defect else seen.result)
+    if is_trusted and verdict.stops_ranks:
+        reason += "; training continues, because megatron.protection is trusted"
+        verdict = Verdict(check.kind, Outcome.NOT_VERIFIED, reason)
+    return verdict, *(Verdict(kind, outcome, reason) for kind in withdrawn)
+
+
+def _finding(
+    check: Check, seen: Evidence, attempts: dict[RecoveryKind, StepResult]
+) -> tuple[Outcome, str, list[RecoveryKind]]:
+    known, result, precision = check.known, seen.result, seen.precision
+    if seen.defect:
+        return Outcome.MISMATCH, seen.defect, []
+    if known is None:
+        return (
+            Outcome.POSTPONED,
+            "no uncommitted step with a reliable result was left to repeat",
+            [],
+        )
+    found, distance = _comparison(known, result), _distance(known, result, precision)
+    if distance <= 1 and not known.grad_norm and check.has_other_layout:
+        return Outcome.NOT_VERIFIED, f"{found}, but only --clip-grad gives a gradient norm", []
+    if distance <= 1:
+        return Outcome.VERIFIED, found, []
+
+    others = {kind: theirs for kind, theirs in attempts.items() if kind is not check.kind}
+    if alike := [kind for kind in others if _distance(others[kind], result, precision) <= 1]:
+        why = "two kinds of recovery agree on that, so the failing GPU may have computed wrongly"
+        return Outcome.OLD_RESULT_SUSPECT, f"{found}; {why}", alike
+    if check.kind is RecoveryKind.CHECKPOINT:
+        # Kernels drift apart over the steps since the checkpoint, so being much closer is enough.
+        kinds = [k for k in others if distance > NOISE * _distance(known, others[k], precision)]
+        if others and not kinds:
+            return Outcome.VERIFIED, found, []
+        why = "so a resume from the checkpoint does not reproduce it either"
+        return Outcome.NOT_VERIFIED, f"{found}, {why}", kinds
+    if seen.why_random:
+        return Outcome.NOT_VERIFIED, f"{found}, but {seen.why_random}", []
+    if precision == "float16" and not math.isfinite(result.grad_norm) and check.has_other_layout:
+        return Outcome.POSTPONED, f"iteration {known.step + 1} overflowed in float16", []
+    if (first := attempts.get(check.kind)) is None:
+        return Outcome.RETRIED, found, []
+    if _distance(first, result, precision) > NOISE * distance:
+        why = "the first attempt had yet other values, so the job is not deterministic"
+        return Outcome.NOT_VERIFIED, f"{found}, but {why}", []
+    return Outcome.MISMATCH, found, []
+
+
+def _distance(known: StepResult, result: StepResult, precision: str) -> float:
+    """Return the largest difference between two results, as a multiple of its tolerance."""
+    if known.tokens != result.tokens:
+        return math.inf
+    tolerance = TOLERANCES[precision]
+    # The rounding error of a loss comes from the logits, and does not vanish with the loss.
+    loss = _relative(known.loss, result.loss, least=1.0) / tolerance.loss
+    return max(loss, _relative(known.grad_norm, result.grad_norm) / tolerance.grad_norm)
+
+
+def _relative(known: float, value: float, least: float = 0.0) -> float:
+    if known == value or (math.isnan(known) and math.isnan(value)):
+        return 0.0
+    if not math.isfinite(known - value):
+        return math.inf
+    return abs(known - value) / max(abs(known), abs(value), least)
+
+
+def _comparison(known: StepResult, result: StepResult) -> str:
+    def value(before: float, now: float) -> str:
+        return f"{now:.7g} ({f'was {before:.7g}' if _relative(before, now) else 'as before'})"
+
+    tokens = "" if known.tokens == result.tokens else f" instead of {known.tokens:,}"
+    return (
+        f"the repeated iteration {known.step + 1} has loss {value(known.loss, result.loss)}, "
+        f"gradient norm {value(known.grad_norm, result.grad_norm)} and {result.tokens:,} "
+        f"tokens{tokens}"
+    )

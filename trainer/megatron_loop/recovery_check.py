@@ -1,0 +1,100 @@
+"""A rank's part in the check of a recovery, which comes before Megatron logs or saves the step.
+
+`elastic.controller.megatron.recovery_checks` chooses the step, and
+`elastic.planning.megatron.verdicts` judges its result.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+import msgspec
+
+from everstep.elastic.planning.megatron.verdicts import Evidence, differs, judge
+from everstep.elastic.protocol.messages import RecoveryChecked
+from everstep.elastic.protocol.recovery_checks import (
+    Check,
+    Outcome,
+    RecoveryKind,
+    StepResult,
+    why_ruled_out,
+)
+from everstep.elastic.worker.link import AgentLink
+from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter import repeatability
+from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
+from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.votes import Votes
+from everstep.trainer.megatron_loop.watch import Watch
+
+
+class RecoveryCheck:
+    """Carries out the check that a plan asks for, if any. Create it before the data loaders."""
+
+    def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch, votes: Votes) -> None:
+        self._assignment, self._link, self._watch, self._votes = assignment, link, watch, votes
+        self._check = assignment.snapshots.check
+        self._verdicts = {verdict.kind: verdict for verdict in assignment.snapshots.verdicts}
+        self._data = repeatability.TrainingData()
+        if self._check is not None:
+            self._data.find()
+
+    @property
+    def doubts_snapshots(self) -> bool:
+        """Whether the next ranks would not load a snapshot, so that a pause needs a checkpoint."""
+        return bool(why_ruled_out(RecoveryKind.SAME_LAYOUT, self._verdicts.values()))
+
+    @property
+    def why_no_snapshots(self) -> str:
+        """The reason why snapshots are useless, once no check can clear them any more, or ""."""
+        why = why_ruled_out(RecoveryKind.SAME_LAYOUT, self._verdicts.values())
+        is_final = why and self._check is None
+        return f"a recovery from a snapshot failed its check: {why}" if is_final else ""
+
+    def training_begins(self) -> None:
+        """Give a second attempt other random numbers, if the layout has changed them anyway.
+
+        The two attempts then differ if the step is random in a way that no flag shows.
+        """
+        check = self._check
+        earlier = self._verdicts.get(check.kind) if check and check.has_other_layout else None
+        if earlier and earlier.outcome is Outcome.RETRIED:
+            repeatability.advance_generators()
+
+    def step_computed(
+        self, step: int, result_of: Callable[[int], StepResult], state: TrainingState
+    ) -> None:
+        """Judge the step if it is the one to check. If it must be abandoned, this never returns."""
+        assignment, check = self._assignment, self._check
+        if check is None or (check.known is not None and step < check.known.step):
+            return
+        self._check = None
+        if check.known is not None and step > check.known.step:
+            check = Check(check.kind)
+        verdicts = judge(
+            check,
+            self._gather(check, lambda: result_of(step), state),
+            assignment.snapshots.verdicts,
+            is_trusted=assignment.config.megatron.protection == "trusted",
+        )
+        self._verdicts |= {verdict.kind: verdict for verdict in verdicts}
+        if assignment.reports_for_all:
+            generation, member = assignment.plan.generation, assignment.spec.member
+            self._link.send(RecoveryChecked(generation, member, verdicts))
+        if verdicts[0].stops_ranks:
+            self._watch.show(Activity.AWAITING_PLAN)
+            threading.Event().wait()
+
+    def _gather(
+        self, check: Check, own_result: Callable[[], StepResult], state: TrainingState
+    ) -> Evidence:
+        """Share the last rank's result, and what any rank knows against it, among all ranks."""
+        vote = self._votes.cast("check", (), lambda: msgspec.msgpack.encode(own_result())).result()
+        result = msgspec.msgpack.decode(vote.news, type=StepResult)
+        seen = Evidence(result, repeatability.precision(), defect=min(vote.words, default=""))
+        if seen.defect or not differs(check, result, seen.precision):
+            return seen
+        why = repeatability.why_model_is_random(state.model) if check.has_other_layout else ""
+        reasons = self._votes.cast("randomness", [why or self._data.why_random()]).result().words
+        return seen._replace(why_random=max(reasons))
