@@ -65,11 +65,11 @@ def difference(folder, checkout, script, arguments, ranks, environment, stock):
 
 
 def difference_with_a_guest(folder, checkout, script, arguments, ranks, environment, stock):
-    """Whether a job that loses its first GPU in its second step agrees with the run `stock`, and
+    """Whether a job that loses its first GPU in its fourth step agrees with the run `stock`, and
     the figures or the reason."""
     settings = ["megatron.damaged_replicas=guest"]
     job = _run(
-        folder, checkout, script, arguments, ranks, environment, kill(1, "backward"), settings
+        folder, checkout, script, arguments, ranks, environment, kill(3, "backward"), settings
     )
     if problem := _problem(job):
         return False, problem
@@ -125,9 +125,13 @@ def _run(folder, checkout, script, arguments, ranks, environment, fault, setting
 
 
 def _problem(job):
-    """Why a job was refused, or what its script raised, if anything."""
+    """Why a job was refused, what its script raised, or which false alarm its check gave."""
     if not (job.run.directory / "summary.json").exists():
         return f"exit code {job.run.exit_code}: {job.run.output[-500:]}"
+    for check in job.entries("recovery_checked"):
+        print(f"  {check['kind']} {check['outcome']}: {check['reason']}")
+        if check["outcome"] not in ("verified", "not_verified", "postponed"):
+            return f"a false alarm: {check['reason']}"
     return next((each["error"] for each in job.entries("script_error")), None)
 
 

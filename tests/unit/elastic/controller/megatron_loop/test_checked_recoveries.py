@@ -1,0 +1,170 @@
+"""The first recovery of each kind repeats a step, and a kind that gives another result is dropped.
+
+All tests also run with a new leader before every event.
+"""
+
+import math
+
+import pytest
+from megatron_stage import MegatronStage, shape_of
+
+from everstep.elastic.planning.job_shape import GuestRules
+from everstep.elastic.planning.megatron.verdicts import Evidence, judge
+from everstep.elastic.protocol.messages import RecoveryChecked
+from everstep.elastic.protocol.recovery_checks import StepResult
+from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.health.events import DeviceId
+
+SHAPE = shape_of(tensor=3, batch=24, guests=GuestRules(degrees=(1, 2, 3), always=True))
+LOST, NORM = DeviceId(0, 0), 2.0
+
+
+@pytest.fixture(params=[False, True], ids=["one leader", "new leaders"])
+def stage(request):
+    stage = MegatronStage(SHAPE, successors=request.param)
+    stage.commit(1)
+    stage.finalize(1)
+    return stage
+
+
+def train(stage, committed, norm=NORM):
+    """The two steps after the committed one have complete snapshots."""
+    stage.commit(committed)
+    for step in committed + 1, committed + 2:
+        stage.snapshot(step)
+        stage.results[SnapshotId(stage.plan.generation, step)] = (StepResult(step, 5.0, norm, 24),)
+
+
+def lose_gpu(stage):
+    member = stage.kill(LOST)
+    stage.answer()
+    return member
+
+
+def kill_process(stage):
+    stage.replace(stage.kill(stage.ranks[0].device, starting=True))
+    stage.answer()
+
+
+def repeat(stage, norm=NORM):
+    """The ranks start, and get this gradient norm in the step that is checked."""
+    stage.run()
+    plan = stage.plan
+    check = plan.snapshots.check
+    result = StepResult(check.known.step if check.known else plan.resume_step, 5.0, norm, 24)
+    verdicts = judge(check, Evidence(result, "float32"), plan.snapshots.verdicts)
+    for member in stage.ranks[:2]:
+        stage.report(member.device.node, RecoveryChecked(plan.generation, member, verdicts))
+    if verdicts[0].stops_ranks:
+        stage.answer()
+
+
+def fail_twice(stage, norm):
+    repeat(stage, norm)
+    repeat(stage, norm)
+
+
+def outcomes(stage):
+    return [f"{it['kind']} {it['outcome']}" for it in stage.entries("recovery_checked")]
+
+
+def test_only_the_first_recovery_of_a_kind_repeats_a_step(stage):
+    train(stage, 4)
+    kill_process(stage)
+    assert (stage.plan.resume_step, stage.plan.snapshots.check.known.step) == (6, 6)
+    repeat(stage)
+    train(stage, 10)
+    kill_process(stage)
+    assert (stage.plan.resume_step, stage.plan.snapshots.check) == (13, None)
+    stage.run()
+    train(stage, 20)
+    lose_gpu(stage)
+    repeat(stage)
+    assert outcomes(stage) == ["same_layout verified", "reduced_tp verified"]
+    assert not any(plan["lost_steps"] for plan in stage.entries("plan"))
+
+
+def test_a_committed_step_is_not_given_up_for_a_check(stage):
+    train(stage, 4)
+    stage.commit(6)
+    stage.snapshot(5)
+    kill_process(stage)
+    assert (stage.plan.resume_step, stage.plan.snapshots.check.known) == (7, None)
+    repeat(stage)
+    train(stage, 10)
+    kill_process(stage)
+    repeat(stage)
+    assert outcomes(stage) == ["same_layout postponed", "same_layout verified"]
+
+
+def test_a_step_with_a_checkpoint_is_not_repeated(stage):
+    train(stage, 4)
+    stage.finalize(6)
+    kill_process(stage)
+    assert stage.plan.resume_step == 7
+
+
+def test_a_step_that_overflowed_is_not_repeated(stage):
+    train(stage, 4, norm=math.nan)
+    kill_process(stage)
+    assert stage.plan.resume_step == 7
+
+
+def test_a_second_failure_does_not_skip_the_check(stage):
+    train(stage, 4)
+    kill_process(stage)
+    stage.run()
+    lose_gpu(stage)
+    repeat(stage)
+    assert outcomes(stage) == ["reduced_tp verified"]
+
+
+def test_the_results_of_an_unverified_layout_prove_nothing(stage):
+    stage.commit(4)
+    lose_gpu(stage)
+    repeat(stage)
+    train(stage, 10)
+    kill_process(stage)
+    assert stage.plan.snapshots.check.known is None
+
+
+def test_each_mismatch_leads_to_the_next_safer_kind(stage):
+    train(stage, 4)
+    lost = lose_gpu(stage)
+    fail_twice(stage, 2.1)
+    assert (stage.plan.guests, len(stage.plan.rows), stage.plan.resume_step) == ((), 2, 6)
+    fail_twice(stage, 2.2)
+    assert "gradient norm 2.2 (was 2)" in stage.entries("waiting_for_devices")[-1]["reason"]
+    stage.replace(lost)
+    for _ in range(3):
+        stage.wait(stage.checkpoints.timeout_seconds / 2)
+    assert (len(stage.plan.placement), stage.plan.resume_step) == (9, 6)
+    fail_twice(stage, 2.3)
+    assert (stage.plan.checkpoint.step, stage.plan.snapshots.check.known.step) == (1, 6)
+    repeat(stage)
+    assert outcomes(stage)[-2:] == ["same_layout mismatch", "checkpoint verified"]
+    train(stage, 10)
+    kill_process(stage)
+    assert stage.plan.snapshots.restore is None
+
+
+def test_a_kind_is_kept_if_the_safer_one_gives_the_same_new_result(stage):
+    train(stage, 4)
+    lose_gpu(stage)
+    fail_twice(stage, 2.1)
+    repeat(stage, 2.1)
+    assert outcomes(stage)[-1] == "reduced_tp old_result_suspect"
+    stage.commit(7)
+    stage.wait()
+    stage.answer()
+    assert stage.plan.guests
+
+
+def test_snapshots_are_kept_if_the_checkpoint_gives_the_same_new_result(stage):
+    train(stage, 4)
+    kill_process(stage)
+    fail_twice(stage, 2.1)
+    repeat(stage, 2.1)
+    train(stage, 10)
+    kill_process(stage)
+    assert stage.plan.snapshots.restore.step == 11
