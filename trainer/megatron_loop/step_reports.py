@@ -39,12 +39,19 @@ class StepReports:
         self._assignment, self._link = assignment, link
         self._waiting: dict[int, Future[StepDone]] = {}
         self._metrics: dict[int, StepMetrics] = {}
-        self._announced, gpu = -1, torch.cuda.current_device()
-        self._device, self.peak_memory = torch.device("cuda", gpu), 0
+        self._announced, self.peak_memory = -1, 0
         self._valid_loss: Tensor | None = None
         self._valid_seconds = self._save_seconds = 0.0
         self._stream: torch.cuda.Stream | None = None
-        self._thread = ThreadPoolExecutor(1, "figures", torch.cuda.set_device, (gpu,))
+
+    @cached_property
+    def _device(self) -> torch.device:
+        """This rank's GPU. Asking sooner would start CUDA before the script does."""
+        return torch.device("cuda", torch.cuda.current_device())
+
+    @cached_property
+    def _thread(self) -> ThreadPoolExecutor:
+        return ThreadPoolExecutor(1, "figures", torch.cuda.set_device, (self._device.index,))
 
     @property
     def unreported(self) -> list[Future[StepDone]]:

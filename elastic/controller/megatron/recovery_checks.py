@@ -85,14 +85,19 @@ class RecoveryChecks:
         self, plan: Plan, state: State, loadable: Sequence[State], committed: int
     ) -> tuple[Check | None, State]:
         """Return the check that a plan needs, and the state to load for it instead of `state`."""
-        kind, before = self._kind_of(plan), self._job.plan
-        if before is None or self._is_settled(kind):
+        if (before := self._job.plan) is None:
             return None, state
-        if (last := _of(before).check) and last.known and self._is_open(before, last, state):
+        last = self._open_check(before, state)
+        kind = self._layout_of(plan) or (RecoveryKind.SAME_LAYOUT if state.snapshot else None)
+        if last is not None and self.why_not(RecoveryKind.SAME_LAYOUT):
+            kind = RecoveryKind.CHECKPOINT
+        # Even a verified kind must show whether the known result or a mismatch was right.
+        is_disputed = last is not None and bool(self.why_not(last.kind))
+        if kind is None or (self._is_settled(kind) and not is_disputed):
+            return None, state
+        if last is not None:
             has_moved = last.has_other_layout or _ranks(before) != _ranks(plan)
             return Check(kind, last.known, has_moved), state
-        if kind is RecoveryKind.CHECKPOINT:
-            return None, state
         # A checkpoint commits its step too, even before the ranks have reported that.
         committed = max([committed, *(it.step for it in loadable if it.is_on_disk)])
         origin = self._job.plans.get(state.snapshot.generation) if state.snapshot else None
@@ -118,13 +123,6 @@ class RecoveryChecks:
         why = f"step {check.known.step} is repeated to check the recovery"
         return replace(plan, reason=f"{plan.reason}; {why}")
 
-    def _kind_of(self, plan: Plan) -> RecoveryKind:
-        if self.why_not(RecoveryKind.SAME_LAYOUT) and not self._is_settled(RecoveryKind.CHECKPOINT):
-            return RecoveryKind.CHECKPOINT
-        return self._layout_of(plan) or (
-            RecoveryKind.SAME_LAYOUT if _of(plan).restore else RecoveryKind.CHECKPOINT
-        )
-
     def _layout_of(self, plan: Plan) -> RecoveryKind | None:
         if plan.guests:
             return RecoveryKind.REDUCED_TP
@@ -137,17 +135,15 @@ class RecoveryChecks:
             return Outcome.VERIFIED in outcomes.values()
         return outcomes.get(kind) in _SETTLED
 
-    def _is_open(self, plan: Plan, check: Check, state: State) -> bool:
-        """Return whether the step that `plan` was to repeat still serves as a check."""
-        assert check.known is not None
-        verdict = self._verdicts.get(check.kind)
-        is_over = self._reported_in == plan.generation and verdict and not verdict.stops_ranks
-        if is_over or _of(plan).command != self._command:
-            return False
-        # Other steps before it would blur the result, so only a last resort may train them.
+    def _open_check(self, plan: Plan, state: State) -> Check | None:
+        """Return the check of `plan`, if its step is still to be repeated after `state`."""
+        check = _of(plan).check
+        if check is None or check.known is None or _of(plan).command != self._command:
+            return None
+        # Other steps before it would blur the result, so only the last resort may train them.
         if self.why_not(RecoveryKind.SAME_LAYOUT):
-            return state.step < check.known.step and not self._is_settled(RecoveryKind.CHECKPOINT)
-        return state.step + 1 == check.known.step
+            return check if state.step < check.known.step else None
+        return check if state.step + 1 == check.known.step else None
 
     def _is_reliable(self, plan: Plan) -> bool:
         """Return whether a plan's results are those of the present command under torchrun."""

@@ -65,11 +65,11 @@ def difference(folder, checkout, script, arguments, ranks, environment, stock):
 
 
 def difference_with_a_guest(folder, checkout, script, arguments, ranks, environment, stock):
-    """Whether a job that loses its first GPU in its fourth step agrees with the run `stock`, and
+    """Whether a job that loses its first GPU in its third step agrees with the run `stock`, and
     the figures or the reason."""
     settings = ["megatron.damaged_replicas=guest"]
     job = _run(
-        folder, checkout, script, arguments, ranks, environment, kill(3, "backward"), settings
+        folder, checkout, script, arguments, ranks, environment, kill(2, "backward"), settings
     )
     if problem := _problem(job):
         return False, problem

@@ -146,8 +146,10 @@ class KeptState:
 
     def resumes(self, plan: Plan) -> None:
         step, where = self.newest(self._unreported if plan.snapshots.holders else ())
-        is_repeated = (
-            plan.snapshots.check and plan.snapshots.check.known and where.startswith("complete")
+        known = plan.snapshots.check and plan.snapshots.check.known
+        is_repeated = known and not any(
+            copies.is_committed and files.snapshot.step >= known.step
+            for files, copies in self._snapshots.items()
         )
         self._clock.check(
             plan.resume_step > step or is_repeated,

@@ -77,9 +77,10 @@ class Script:
             rank.raises(step, f"ValueError: rank {rank.number} has a bad sample")
 
     def is_wrong_under(self, plan: Plan) -> bool:
-        """Some scripts silently give another loss on fewer replicas, but not with guests."""
+        """Some scripts silently give another loss in the least safe layout that they can have."""
+        may_have_guests = self._world.shape.megatron.guests is not None
         is_smaller = len(plan.placement) < self._world.shape.workers
-        return self.step % 5 == 0 and is_smaller and not plan.guests
+        return self.step % 5 == 0 and (bool(plan.guests) if may_have_guests else is_smaller)
 
     def corrupts(self, rank: SimRank, step: int) -> tuple[int, ...]:
         """The step, if the rank computes it wrongly without anybody noticing."""

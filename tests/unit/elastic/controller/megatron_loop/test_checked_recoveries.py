@@ -42,7 +42,8 @@ def lose_gpu(stage):
 
 
 def kill_process(stage):
-    stage.replace(stage.kill(stage.ranks[0].device, starting=True))
+    # A GPU that fails twice would be quarantined.
+    stage.replace(stage.kill(stage.ranks[stage.plan.generation % 8].device, starting=True))
     stage.answer()
 
 
