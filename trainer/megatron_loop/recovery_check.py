@@ -46,6 +46,11 @@ class RecoveryCheck:
         return bool(why_ruled_out(RecoveryKind.SAME_LAYOUT, self._verdicts.values()))
 
     @property
+    def may_repeat_last_step(self) -> bool:
+        """Whether a pause leaves its step uncommitted, for the next plan to check itself by."""
+        return self._assignment.world_size == self._assignment.config.parallel.devices
+
+    @property
     def why_no_snapshots(self) -> str:
         """The reason why snapshots are useless, once no check can clear them any more, or ""."""
         why = why_ruled_out(RecoveryKind.SAME_LAYOUT, self._verdicts.values())
