@@ -156,8 +156,8 @@ class AllAtOnce:
         """Start receiving all messages into their buffers."""
         self._work = self._link.post(receives=self._messages) if self._messages else None
 
-    def add(self, flow: str, factor: Tensor | None = None) -> None:
-        """Add the values received from reduced-TP replicas, times `factor`, to the local tensors.
+    def add(self, flow: str) -> None:
+        """Add the values received from reduced-TP replicas to the local tensors.
 
         This may be called several times for the same messages. Ranks that hold the same element add
         the same numbers in the same order, so their copies stay bitwise equal.
@@ -165,10 +165,7 @@ class AllAtOnce:
         self.wait()
         pairs = (pair for packed in self._packed if packed.flow == flow for pair in packed.pairs)
         for view, part in pairs:
-            if factor is None:
-                view.add_(part)
-            else:
-                view.addcmul_(part, factor)
+            view.add_(part)
 
     def wait(self) -> None:
         """Make the current CUDA stream wait for the batch of messages that was started last."""

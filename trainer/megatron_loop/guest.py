@@ -19,6 +19,7 @@ from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
 from everstep.ntp.sync.guest_link import OneByOne, buffer_for
 from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
 from everstep.trainer.megatron_loop.adapter.reduced_tp.loop import GuestLoop
@@ -26,7 +27,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers, S
 from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
 from everstep.trainer.megatron_loop.assignment import Assignment
-from everstep.trainer.megatron_loop.errors import Dismissed, Paused
+from everstep.trainer.megatron_loop.errors import Dismissed, GuestUnfit, Paused
 from everstep.trainer.megatron_loop.guest_rendezvous import (
     BUFFERS,
     FROZEN,
@@ -86,6 +87,7 @@ class GuestRank:
     def train(self) -> NoReturn:
         """Compute this reduced-TP replica's gradients whenever the undamaged replicas start a
         step."""
+        self._padded.mask_logits(self._model)
         self._connect()
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
         while True:
@@ -123,6 +125,9 @@ class GuestRank:
         sums.clear()
         loss_scale, added_tokens = self._buffers.distribute(), self._padded.added_tokens
         reports = self._loop.compute(loss_scale, added_tokens, sums.keep_counts)
+        self._padded.check_gradients()
+        if not self._assignment.config.megatron.is_trusted and (why := audit.problem()):
+            raise GuestUnfit(why)
         sums.keep_losses(reports, len(self._replicas().microbatch_range(full_count)))
         self._watch.show(Activity.GRADIENT_SYNC)
         self._gradients.send()

@@ -2,12 +2,13 @@
 
 Megatron's process groups and collectives are unchanged. The rank sends its optimizer shard of the
 weights when a step begins. After Megatron has reduced the gradients of the full-TP replicas, the
-rank adds the guests' gradients to its shard. The optimizer therefore sees the gradient of the
-global batch, and computes its norm, clips it and checks it for overflow as usual.
+rank adds the guests' gradients to its shard. That happens within `finalize_model_grads`, so a
+script's own version of it sees the gradient of the global batch, just as the optimizer does.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Sequence
 
 from torch import Tensor
@@ -17,9 +18,9 @@ from everstep.elastic.worker.link import AgentLink
 from everstep.ntp.sync.guest_link import AllAtOnce
 from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
+from everstep.trainer.megatron_loop.adapter.reduced_tp import script
 from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers, Reports, Sums
-from everstep.trainer.megatron_loop.adapter.reduced_tp.model import why_not_padded
 from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import StepsWithGuests, Vocabulary
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, progress_at
 from everstep.trainer.megatron_loop.assignment import Assignment
@@ -75,12 +76,23 @@ class GuestCheck:
         is_first = (place.replica, place.slot) == (plan.full_tp_replicas[0], 0)
         if self._assignment.snapshots.why_no_guests or not is_first:
             return ""
-        if callback and self._assignment.config.megatron.damaged_replicas != "guest":
-            return (
-                f"the script has an {callback} callback, which guests would not run; if it changes "
-                "neither the model nor the loss, set megatron.damaged_replicas to guest"
-            )
-        return features.why_no_guests() or why_not_padded(self._state.model)
+        model = self._state.model
+        return (
+            features.why_no_guests()
+            or script.why_not_padded(model)
+            or self._unless_overruled(script.unknown_layer(model), "protection", "trusted")
+            or self._unless_overruled(script.skipped_code(callback), "damaged_replicas", "guest")
+        )
+
+    def _unless_overruled(self, doubt: str, setting: str, value: str) -> str:
+        """Return a `doubt` with the `setting` that overrules it, or "" if the user has done so."""
+        megatron = self._assignment.config.megatron
+        if not doubt:
+            return ""
+        if megatron.is_trusted or getattr(megatron, setting) == value:
+            warnings.warn(f"everstep allows reduced TP as requested, but {doubt}.", stacklevel=1)
+            return ""
+        return f"{doubt}; if that cannot affect the loss, set megatron.{setting} to {value}"
 
 
 class GuestExchange(GuestCheck):
@@ -106,6 +118,7 @@ class GuestExchange(GuestCheck):
         self._weights: AllAtOnce
         self._gradients: AllAtOnce
         self._committed: list[StepDone] = []
+        self._constants: script.Constants | None = None
         self._is_receiving = False
         hooks.attach(StepsWithGuests(self, replicas))
         if self._gives_orders:
@@ -127,6 +140,7 @@ class GuestExchange(GuestCheck):
         if not self._has_indexes:
             self._order(self._state.iteration)
         model = self._state.model
+        self._constants = script.Constants(model) if self._gives_orders else None
         shards, self._buffers, self._sums = Shards(model), Buffers(model), Sums(model)
         flows = {
             FROZEN: shards.given(trained=False),
@@ -163,13 +177,16 @@ class GuestExchange(GuestCheck):
         self._gradients.add(SUMS)
         self._sums.add_counts(tokens)
 
-    def gradients_reduced(self, reports: Reports, full_count: int, factor: Tensor | None) -> None:
-        """Add the gradients and losses of the reduced-TP replicas to those of this rank.
+    def gradients_reduced(self) -> None:
+        """Add the guests' gradients to those of this rank."""
+        self._gradients.add(GRADIENTS)
 
-        With a per-token loss, the added gradients are multiplied by `factor`, which is one over the
-        token count of the global batch.
-        """
-        self._gradients.add(GRADIENTS, factor)
+    def passes_ended(self, reports: Reports, full_count: int) -> None:
+        """Add the guests' losses, unless the guests may have computed them with old settings."""
+        if self._constants and (change := self._constants.change()):
+            self._constants = None
+            if why := self._unless_overruled(change, "damaged_replicas", "guest"):
+                raise GuestUnfit(why)
         replicas = self._replicas()
         self._sums.add_losses(
             reports, len(replicas.microbatch_range(full_count)), full_count * replicas.full

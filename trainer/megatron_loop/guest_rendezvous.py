@@ -132,6 +132,8 @@ class GuestRendezvous:
                 is_padded = flow in (WEIGHTS, FROZEN)
                 if why := coverage_error(table[flow], givers, is_padded=is_padded):
                     raise GuestUnfit(f"the padded model does not match the full model: {why}")
+                if is_padded and (norm := resized_norm(table[flow], givers)):
+                    raise GuestUnfit(f"{norm} would normalize over other columns in a guest")
             peers = {
                 peer: peer_table[flow]
                 for tables in worlds.values()
@@ -145,3 +147,13 @@ class GuestRendezvous:
             in_planned_order(found[WEIGHTS], found[BUFFERS]),
             in_planned_order(found[GRADIENTS], found[SUMS]),
         )
+
+
+def resized_norm(takes: Sequence[Block], givers: Sequence[Sequence[Block]]) -> str:
+    """Return the name of a norm's parameter that has another size in a guest, or "".
+
+    Some forks normalize over all heads or all columns of an MLP, with Megatron's own norm classes.
+    """
+    wholes = {block.name: block.whole for blocks in givers for block in blocks}
+    norms = (block for block in takes if "norm" in block.name)
+    return next((it.name for it in norms if wholes.get(it.name, it.whole) != it.whole), "")

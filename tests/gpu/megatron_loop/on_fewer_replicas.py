@@ -7,6 +7,7 @@ from importlib import import_module
 from pathlib import Path
 
 from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import padding as fewer_replicas_padding
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import world as fewer_replicas
 
@@ -21,3 +22,4 @@ fewer_replicas.attach(int(sys.argv[1]))
 sys.argv = sys.argv[2:]
 sys.path.insert(0, str(Path(sys.argv[0]).parent))
 runpy.run_path(sys.argv[0], run_name="__main__")
+assert not audit.problem(), audit.problem()

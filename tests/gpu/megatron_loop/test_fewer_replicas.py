@@ -14,6 +14,7 @@ from tests.gpu.stock_megatron.oracle import StockFailed, run_stock
 
 HERE = Path(__file__).parent
 SCRIPT, WRAPPER = HERE / "pretrain_numbered.py", HERE / "on_fewer_replicas.py"
+FORKED = HERE / "pretrain_forked.py"
 
 # Dropout masks depend on the layout. A large epsilon keeps Adam from hiding a wrong scale of the
 # gradient, and from amplifying the rounding errors of gradients that should be zero.
@@ -40,16 +41,19 @@ class Job:
     full: int = 3
     fewer: int = 2
     batch: str = "--global-batch-size 18"
+    script: Path = SCRIPT
 
     def run_full(self, folder, *more):
         flags = FLAGS.replace("--global-batch-size 8", self.batch), self.flags, *more
-        return run_stock(folder, *flags, script=SCRIPT, ranks=self.full, transformer_engine=True)
+        return run_stock(
+            folder, *flags, script=self.script, ranks=self.full, transformer_engine=True
+        )
 
     def run_fewer(self, folder, *more, **environment):
         flags = FLAGS.replace("--global-batch-size 8", self.batch), self.flags, *more
         return run_stock(
             folder,
-            *(self.full, SCRIPT, *flags),
+            *(self.full, self.script, *flags),
             script=WRAPPER,
             ranks=self.fewer,
             transformer_engine=True,
@@ -185,6 +189,7 @@ PER_TOKEN = "--calculate-per-token-loss"
 EP2 = "--expert-model-parallel-size 2"
 PAIRS = {"full": 6, "fewer": 4, "batch": "--global-batch-size 6"}
 JOBS = {
+    "habits of forks": Job("--habit=imported_schedule --habit=clipped_values", script=FORKED),
     "per-token loss": Job(f"{EXPERTS} {MTP} {PER_TOKEN} --count-lengths"),
     "averaged reports": Job(f"--mean-loss {CYCLIC} --no-data-sharding --samples 47"),
     "loader workers, ramp and skipped iteration": Job(
@@ -282,3 +287,9 @@ def test_checkpoints_have_the_real_sizes_and_the_buckets_of_the_full_job(tmp_pat
 def test_a_job_that_cannot_shrink_is_refused_before_it_trains(tmp_path):
     with pytest.raises(StockFailed, match="cannot run on 1 of its 3 GPUs: --data-parallel-random"):
         Job("--data-parallel-random-init", fewer=1).run_fewer(tmp_path)
+
+
+@pytest.mark.chaos
+def test_the_audit_finds_a_loss_that_depends_on_other_replicas(tmp_path):
+    with pytest.raises(StockFailed, match="the loss function calls all_reduce across replicas"):
+        Job("--habit=tokens_of_all_replicas", fewer=1, script=FORKED).run_fewer(tmp_path)

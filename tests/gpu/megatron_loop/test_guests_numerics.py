@@ -13,9 +13,15 @@ from tests.gpu.megatron_loop.guests import (
     steps_with_equal_weights,
 )
 from tests.gpu.megatron_loop.jobs import kill
-from tests.gpu.megatron_loop.test_fewer_replicas import EXPERTS, MTP, RECOMPUTED, SCRIPT, SHARDED
+from tests.gpu.megatron_loop.test_fewer_replicas import (
+    EXPERTS,
+    FORKED,
+    MTP,
+    RECOMPUTED,
+    SCRIPT,
+    SHARDED,
+)
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS
-from tests.gpu.stock_megatron.oracle import FOCAL
 
 SHORT = f"{FLAGS} --train-iters 4 --eval-interval 3 --lr-warmup-iters 1"
 TP2 = "--tensor-model-parallel-size 2"
@@ -25,6 +31,7 @@ TP3 = """--tensor-model-parallel-size 3 --hidden-size 24 --num-attention-heads 3
 LLAMA = """--sequence-parallel --swiglu --normalization RMSNorm --qk-layernorm --disable-bias-linear
 --position-embedding-type rope --no-rope-fusion --num-attention-heads 6 --group-query-attention
 --num-query-groups 3"""
+HABITS = "--habit=frozen_rows --habit=clipped_values --habit=own_schedule --habit=tempered_loss"
 BUCKETS = f"{SHARDED} --ddp-bucket-size 2000"
 EP3 = f"{EXPERTS} --num-experts 3 --expert-model-parallel-size 3 --global-batch-size 12"
 MLA = """--multi-latent-attention --q-lora-rank 12 --kv-lora-rank 12 --qk-head-dim 8
@@ -43,13 +50,20 @@ class Case(NamedTuple):
 
 
 QUICK = {
-    "copied keys, per-token loss": Case(
-        f"{TP3} {LLAMA} {BUCKETS} --calculate-per-token-loss --clip-grad 0.1", 6, [3, 2]
+    "copied keys, per-token loss, habits of forks": Case(
+        f"{TP3} {LLAMA} {BUCKETS} --calculate-per-token-loss --clip-grad 0.1 {HABITS}",
+        6,
+        [3, 2],
+        script=FORKED,
     ),
 }
 SLOW = {
     "biases, logits, no distributed optimizer": Case(
-        f"{TP3} {LOCAL_LAYERS} --global-batch-size 9 --focus 1", 9, [3, 3, 2], script=FOCAL
+        f"{TP3} {LOCAL_LAYERS} --global-batch-size 9 --habit=gathered_logits "
+        "--habit=clipped_values",
+        9,
+        [3, 3, 2],
+        script=FORKED,
     ),
     "adopted experts, a skipped step": Case(
         f"{EP3} {BUCKETS} --moe-grouped-gemm {RECOMPUTED} --iterations-to-skip 3 --train-iters 5",
@@ -123,7 +137,4 @@ def test_a_guest_computes_what_stock_megatron_does(stock, tmp_path, case):
     assert len(steps_with_equal_weights(job)) >= 3
     assert sum(line["flops"] for line in job.run.steps) == pytest.approx(reference.ranks[0].flops)
     assert {line["gpus"] for line in job.run.steps} == {case.gpus}
-    if case.script == SCRIPT:
-        assert operations(job.run.output) == operations(
-            (reference.folder / "rank-0.log").read_text()
-        )
+    assert operations(job.run.output) == operations((reference.folder / "rank-0.log").read_text())

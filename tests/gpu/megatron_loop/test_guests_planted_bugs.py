@@ -21,7 +21,7 @@ JOB = f"""{FLAGS} {SHARDED} --tensor-model-parallel-size 2 --sequence-parallel -
 
 
 def _instead_of_adding(add):
-    """`add(factor, plain)` takes the place of adding the guest's gradients."""
+    """`add(plain)` takes the place of adding the guest's gradients."""
     from everstep.trainer.megatron_loop.guest_exchange import GuestExchange
 
     begin = GuestExchange.training_begins
@@ -29,34 +29,35 @@ def _instead_of_adding(add):
     def beginning(exchange, *given):
         begin(exchange, *given)
         plain = exchange._gradients.add
-        exchange._gradients.add = lambda flow, factor=None: (
-            add(factor, partial(plain, flow)) if flow == "gradients" else plain(flow)
+        exchange._gradients.add = lambda flow: (
+            add(partial(plain, flow)) if flow == "gradients" else plain(flow)
         )
 
     GuestExchange.training_begins = beginning
 
 
 def added_twice():
-    _instead_of_adding(lambda factor, plain: (plain(factor), plain(factor)))
+    _instead_of_adding(lambda plain: (plain(), plain()))
 
 
 def scaled_wrongly():
-    import torch
+    from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers
 
-    _instead_of_adding(lambda _, plain: plain(torch.tensor(1.01, device="cuda")))
+    distribute = Buffers.distribute
+    Buffers.distribute = lambda buffers: distribute(buffers) * 1.01
 
 
 def left_out_of_the_gradient_norm():
     """It is added after the gradient was clipped."""
 
-    def add(factor, plain):
+    def add(plain):
         from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer
 
         update = DistributedOptimizer.step_with_ready_grads
 
         def updating(optimizer):
             DistributedOptimizer.step_with_ready_grads = update
-            plain(factor)
+            plain()
             return update(optimizer)
 
         DistributedOptimizer.step_with_ready_grads = updating

@@ -16,8 +16,16 @@ _MOE = "megatron.core.transformer.moe"
 _MTP = "megatron.core.transformer.multi_token_prediction"
 _SCHEDULES = "megatron.core.pipeline_parallel.schedules"
 NEEDS_ALL_GPUS: Final = "The job needs a spare for each GPU that it loses."
+REDUCTIONS_END: Final = (
+    "megatron.core.distributed.finalize_model_grads:reset_model_temporary_tensors(model)"
+)
+"""What `finalize_model_grads` calls after its last reduction, and before it divides by the tokens.
+Scripts wrap, copy and extend that function, so its own start and end are no place for a hook."""
 
+_KINDS = "no_pipelining", "pipelining_with_interleaving", "pipelining_without_interleaving"
 _IN_STEPS = {
+    f"{REDUCTIONS_END}?": padding.end_reductions,
+    "megatron.core.rerun_state_machine:RerunDataIterator.__next__": padding.read_batch,
     f"{_SCHEDULES}:forward_step_calc_loss(num_microbatches)": padding.end_forward,
     f"{_SCHEDULES}:backward_step(output_tensor)": padding.backward,
     f"{_SCHEDULES}:backward_step_multimodule(output_tensor)?": padding.backward,
@@ -43,6 +51,10 @@ DUMMY_MICROBATCHES: Final = Feature(
     hooks={
         Padding: {
             "get_forward_backward_func": Padding.schedule,
+            **{
+                f"{_SCHEDULES}:forward_backward_{kind}(num_microbatches)?": Padding.run_directly
+                for kind in _KINDS
+            },
             **{name: Padding.in_steps(hook) for name, hook in _IN_STEPS.items()},
         }
     },

@@ -10,12 +10,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from typing import Any
 
 import torch
 
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
@@ -29,6 +32,10 @@ class _Step:
 
     replicas: Replicas
     full_count: int
+    uncorrected: list[Any]
+    """The model chunks whose gradients are still averages over the remaining replicas."""
+    audit: audit.Audit | None
+    """The record of the plan's first training step. Later steps have none."""
     is_padding: bool = False
     """Whether the current forward or backward pass belongs to a dummy microbatch. Backward passes
     matter because, with recomputation, the router adds its losses and counts its tokens only there.
@@ -57,10 +64,14 @@ class _Step:
 
 
 class Padding:
-    """The hooks that add dummy microbatches to a step. They do nothing outside steps."""
+    """The hooks that add dummy microbatches to a step. They do nothing outside steps.
 
-    def __init__(self, replicas: Callable[[], Replicas]) -> None:
-        self._replicas = replicas
+    For `counts_batches`, see `Audit`.
+    """
+
+    def __init__(self, replicas: Callable[[], Replicas], *, counts_batches: bool = False) -> None:
+        self._replicas, self._audit = replicas, audit.Audit(counts_batches)
+        hooks.replace(audit, "current", self._audit)
         self._step: _Step | None = None
 
     @staticmethod
@@ -76,31 +87,54 @@ class Padding:
     def schedule(self, call: Call) -> Any:
         return partial(self._run_step, call())
 
-    def _run_step(
-        self,
-        schedule: Callable[..., list[Any]],
-        *,
-        forward_step_func: Callable[..., Any],
-        num_microbatches: int,
-        **named: Any,
-    ) -> list[Any]:
-        replicas = self._replicas().evaluating if named.get("forward_only") else self._replicas()
-        self._step = step = _Step(replicas, num_microbatches)
+    def run_directly(self, call: Call) -> Any:
+        """Pad a training step for which a script's own `train_step` has imported the schedule."""
+        from megatron.core.num_microbatches_calculator import get_num_microbatches
+
+        def schedule(**named: Any) -> Any:
+            call.arguments = named
+            return call()
+
+        given = call.arguments
+        if given.get("forward_only") or given["num_microbatches"] != get_num_microbatches():
+            return call()
+        return self._run_step(schedule, **given)
+
+    def _run_step(self, schedule: Callable[..., list[Any]], **named: Any) -> list[Any]:
+        if self._step:  # One schedule may call another.
+            return schedule(**named)
+        trains, full_count = not named.get("forward_only"), named["num_microbatches"]
+        replicas = self._replicas() if trains else self._replicas().evaluating
+        chunks = named["model"] if isinstance(named["model"], list) else [named["model"]]
+        is_first = chunks[0].training and not self._audit.has_begun
+        self._step = step = _Step(
+            replicas, full_count, [*chunks], self._audit if is_first else None
+        )
+        named["forward_step_func"] = partial(_forward, step, named["forward_step_func"])
+        named["num_microbatches"] = replicas.padded_count(full_count)
         try:
-            results = schedule(
-                forward_step_func=partial(_forward, step, forward_step_func),
-                num_microbatches=replicas.padded_count(num_microbatches),
-                **named,
-            )
+            results = schedule(**named)
         finally:
             self._step = None
+        if is_first:
+            self._complete_audit(step, len(chunks))
         if named.get("collect_non_loss_data"):
-            return results[: replicas.own_count(num_microbatches)]
-        if not named.get("forward_only"):
-            _correct_gradient(step, named["model"])
+            return results[: replicas.own_count(full_count)]
+        if trains:
+            # This is left to do only if the script finalizes the gradients without Megatron.
+            _correct_gradient(step, chunks)
         elif _evaluates_means_of_microbatches():
             return [_weighted(report, step.padded_ratio) for report in results]
         return results
+
+    def _complete_audit(self, step: _Step, chunks: int) -> None:
+        from megatron.core.num_microbatches_calculator import get_num_microbatches
+
+        found, full_count = self._audit, get_num_microbatches()
+        found.has_begun, found.must_read = True, torch.distributed.get_rank() == 0
+        found.real = step.replicas.own_count(full_count)
+        found.padded = step.replicas.padded_count(full_count)
+        found.ran = [*step.started.values(), *[0] * (chunks - len(step.started))]
 
 
 def _forward(
@@ -114,6 +148,8 @@ def _forward(
     step.is_padding = step.started[id(model)] >= step.replicas.own_count(step.full_count)
     step.started[id(model)] += 1
     output, loss_function = script(iterator, model, *given, **named)
+    if step.audit and loss_function is not None:
+        loss_function = partial(step.audit.watch_loss, loss_function)
     return output, partial(_padding_loss, loss_function) if step.is_padding else loss_function
 
 
@@ -144,7 +180,15 @@ def _weighted(report: dict[str, Any], weight: float) -> dict[str, Any]:
     return report | {name: torch.stack([it[0] * weight, it[1]]) for name, it in pairs.items()}
 
 
+def read_batch(step: _Step, call: Call) -> Any:
+    if step.audit:
+        step.audit.batches[id(call.arguments["self"])] += 1
+    return call()
+
+
 def end_forward(step: _Step, call: Call) -> Any:
+    if step.audit:
+        step.audit.has_weighted = True
     call.arguments["num_microbatches"] = step.full_count  # Megatron divides each loss by it.
     output, tokens = call()
     if step.is_padding:
@@ -163,14 +207,20 @@ def _first_tensor(output: Any) -> Any:
     return _first_tensor(output[0]) if isinstance(output, list | tuple) else output
 
 
+def end_reductions(step: _Step, call: Call) -> None:
+    """Correct the gradients before a script's own `finalize_model_grads` gets to see them."""
+    call()
+    _correct_gradient(step, call.arguments["model"])
+
+
 def _correct_gradient(step: _Step, chunks: list[Any]) -> None:
     from megatron.core.utils import get_model_config
 
-    # With per-token loss, Megatron sums the replicas and divides by the tokens that they report.
-    if not get_model_config(chunks[0]).calculate_per_token_loss:
-        ratio = torch.full((), step.ratio, device=torch.cuda.current_device())
-        for chunk in chunks:
-            chunk.scale_gradients(ratio)
+    for chunk in (each for each in chunks if each in step.uncorrected):
+        step.uncorrected.remove(chunk)
+        # With per-token loss, Megatron sums the replicas and divides by their tokens.
+        if not get_model_config(chunk).calculate_per_token_loss:
+            chunk.scale_gradients(torch.full((), step.ratio, device=torch.cuda.current_device()))
 
 
 def attach_loss(step: _Step, call: Call) -> Any:
@@ -217,4 +267,5 @@ def average_losses(step: _Step, call: Call) -> Any:
     """
     weight = 0 if step.is_padding else step.padded_ratio
     call.arguments["losses"] = [loss.detach().float() * weight for loss in call.arguments["losses"]]
-    return call()
+    with step.audit.allowing_collectives() if step.audit else nullcontext():
+        return call()

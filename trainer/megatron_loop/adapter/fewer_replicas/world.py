@@ -48,7 +48,8 @@ def attach(
     from megatron.training import training
 
     world = World(full_world_size, int(os.environ["WORLD_SIZE"]), guests or Guests(), degree)
-    hooks.attach(world, Loaders(world.replicas, world.evaluation_count), Padding(world.replicas))
+    padding = Padding(world.replicas, counts_batches=True)
+    hooks.attach(world, Loaders(world.replicas, world.evaluation_count), padding)
     hooks.replace(training, "mpu", _FullParallelState(parallel_state, world))
     return world.replicas
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import REDUCTIONS_END
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import in_module
 from everstep.trainer.megatron_loop.adapter.reduced_tp.loop import GuestLoop
@@ -19,14 +20,16 @@ REDUCED_TP: Final = Feature(
     without="A replica that loses a GPU is dropped, unless there is a spare.",
     hooks={
         # In the full replicas.
-        StepsWithGuests: {"train_step(forward_backward_func, config)": StepsWithGuests.train_step},
+        StepsWithGuests: {
+            "train_step(forward_backward_func, config)": StepsWithGuests.train_step,
+            REDUCTIONS_END: StepsWithGuests.end_reductions,
+        },
         Vocabulary: {f"{_GPT}.__init__(vocab_size)": Vocabulary.build},
         # In a guest.
         PaddedModel: {
             VALIDATE: PaddedModel.resize,
             f"{_GPT}.__init__(vocab_size)": PaddedModel.build,
             f"{_GPT}.forward(input_ids, attention_mask, labels, loss_mask)": PaddedModel.forward,
-            f"{_GPT}.compute_language_model_loss(logits)": PaddedModel.loss,
             f"{_ROUTER}.__init__(config)": PaddedModel.build_router,
             f"{_ROUTER}.forward(input, padding_mask)": PaddedModel.route,
         },
@@ -37,14 +40,18 @@ REDUCED_TP: Final = Feature(
             "get_optimizer_param_scheduler": GuestLoop.without_scheduler,
             "setup_model_and_optimizer": GuestLoop.set_up,
             "train(config, model, forward_step_func, train_data_iterator)": GuestLoop.train,
+            REDUCTIONS_END: GuestLoop.end_reductions,
         },
     },
+    # A script's wrapper of the model then sees neither padded inputs nor padded outputs.
+    inside=(f"{_GPT}.forward",),
     uses=(
         "_seqlen_stats_in_iteration?",  # From 0.18 on.
         "update_train_iters?",  # Up to 0.20.
         f"{_ROUTER}._maintain_float32_expert_bias",
         f"{_ROUTER}.local_tokens_per_expert",
-        "megatron.core.distributed:finalize_model_grads",
+        "finalize_model_grads",
+        f"{_GPT}.compute_language_model_loss(labels, logits)",
         "megatron.core.tensor_parallel:model_parallel_cuda_manual_seed",
         *in_module(
             "megatron.core.distributed.param_and_grad_buffer",

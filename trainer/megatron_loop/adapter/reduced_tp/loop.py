@@ -7,14 +7,16 @@ evaluates or logs. It receives the weights of each step from the replicas at ful
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, NoReturn, Protocol
 
-import torch
 from torch import Tensor
 
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
+from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import NEVER_REDUCED
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress, counters
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.errors import GuestUnfit
 
 _CHANGED: Final[dict[str, Any]] = {
     # Only the full replicas write checkpoints and logs.
@@ -53,6 +55,10 @@ Megatron version has all of them. `limits` lists the arguments that such a repli
 neither support nor override."""
 _SEED_STRIDE: Final = 1_000_003
 """The distance between seeds, which exceeds all per-rank offsets that Megatron adds to a seed."""
+
+
+class _Reduced(BaseException):
+    """Raised to leave `finalize_model_grads` once Megatron has reduced a guest's gradients."""
 
 
 class Listener(Protocol):
@@ -103,10 +109,11 @@ class GuestLoop:
     def compute(
         self, loss_scale: Tensor, added_tokens: int, keep_counts: Callable[[Tensor | None], None]
     ) -> Reports:
-        """Run the step's microbatches, and finalize the gradients.
+        """Run the step's microbatches, and reduce the gradients within the guest.
 
-        With a per-token loss the gradients stay sums, because only the replicas at full TP learn
-        the step's total token count. This replica's own count is passed to `keep_counts`.
+        The script's `finalize_model_grads` runs only up to the end of Megatron's reductions. What
+        follows, such as the division by the tokens or a script's own clipping, is for the gradient
+        of the global batch, which the full replicas have. `keep_counts` gets this rank's tokens.
         """
         from megatron.core import num_microbatches_calculator as batches
         from megatron.training import get_args
@@ -114,9 +121,11 @@ class GuestLoop:
         args, given = get_args(), self._given
         config, model = given["config"], given["model"]
 
-        def finalize(chunks: list[Any], tokens: Tensor | None, **named: Any) -> None:
+        def finalize(chunks: list[Any], tokens: Tensor | None = None, **named: Any) -> None:
             keep_counts(tokens)
-            given["finalize"](chunks, None, **named)
+            with suppress(_Reduced):
+                given["finalize"](chunks, tokens, **named)
+                raise GuestUnfit(NEVER_REDUCED)
 
         config.finalize_model_grads_func = finalize
         config.grad_scale_func = lambda loss: loss_scale * loss
@@ -135,6 +144,10 @@ class GuestLoop:
         )
         counters().consumed_train_samples += batches.get_current_global_batch_size()
         return reports
+
+    def end_reductions(self, call: Call) -> NoReturn:
+        call()
+        raise _Reduced
 
     def change_arguments(self, call: Call) -> Any:
         validated, args = call(), vars(call.arguments["args"])
@@ -157,20 +170,18 @@ class GuestLoop:
 
     def set_up(self, call: Call) -> Any:
         built = call()
-        with torch.no_grad():
-            for parameter in (p for chunk in built[0] for p in chunk.parameters()):
-                parameter.zero_()
         set_progress(self._listener.model_built(built[0]))
         return built
 
     def train(self, call: Call) -> NoReturn:
-        from megatron.core.distributed import finalize_model_grads
-
         given = call.arguments
-        finalize = given["config"].finalize_model_grads_func or finalize_model_grads
+        finalize = given["config"].finalize_model_grads_func or self._training.finalize_model_grads
         self._given = given | {"finalize": finalize}
         for chunk in given["model"]:
             chunk.train()
+            # The padding must be zero, whatever the script has initialized since the set-up.
+            for parameter in chunk.parameters():
+                parameter.detach().zero_()
         self._listener.train()
 
 

@@ -3,7 +3,7 @@
 `ntp.layout.padding` computes the sizes. The added heads and columns only need zero weights. Three
 other things need special handling:
 
-- Logits beyond the vocabulary are masked.
+- No loss may see the logits beyond the vocabulary (logits.py).
 - Routers keep the real number of experts, so no token is routed to a padding expert.
 - With sequence parallelism, a sequence is padded at its end as it enters the model. Attention is
   causal, so no real token sees the padding, and routers and losses exclude it.
@@ -12,7 +12,7 @@ other things need special handling:
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import replace
 from typing import Any, Final
@@ -27,11 +27,10 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import (
     sizes_of,
     why_no_guests,
 )
+from everstep.trainer.megatron_loop.adapter.reduced_tp.logits import PaddedLogits
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.errors import GuestUnfit
 
-_KNOWN_LAYERS: Final = ("megatron.core.", "transformer_engine.", "torch.nn.")
-"""The packages whose modules compute the same results when they are padded with zeros."""
 _PER_TOKEN: Final = {
     "input_ids": 0,
     "position_ids": 0,
@@ -43,32 +42,7 @@ _PER_TOKEN: Final = {
 """The arguments of GPTModel whose last dimension is the sequence, with their padding values."""
 
 
-def why_not_padded(model: Sequence[Any]) -> str:
-    """Return why this model, built at full TP, cannot be padded for reduced TP, or "" if it can."""
-    from megatron.core.utils import unwrap_model
-
-    return next((why for chunk in unwrap_model(list(model)) for why in _obstacles(chunk)), "")
-
-
-def _obstacles(chunk: Any) -> Iterator[str]:
-    from megatron.core.models.gpt import GPTModel
-    from megatron.training import get_args
-
-    if type(chunk) is not GPTModel:
-        yield f"the model is a {type(chunk).__name__}, and everstep can pad only a GPTModel"
-    for name, module in chunk.named_modules():
-        if not type(module).__module__.startswith(_KNOWN_LAYERS):
-            yield f"{name} is a {type(module).__name__}, whose results zero padding might change"
-        mask = getattr(module, "attn_mask_type", None) if name.endswith(".self_attention") else None
-        if mask is not None and "causal" not in mask.name and chunk.config.sequence_parallel:
-            yield f"{name} is not causal, so its tokens would attend to the padding of a sequence"
-    for flag, size in _flags_of(sizes_of(get_args())).items():
-        built = getattr(chunk.config, flag.replace("num_experts", "num_moe_experts"))
-        if built != size and (size or built):
-            yield f"the script builds its model with {flag} {built}, and the flags say {size}"
-
-
-def _flags_of(sizes: Sizes) -> dict[str, int | None]:
+def flags_of(sizes: Sizes) -> dict[str, int | None]:
     flags = {
         "tensor_model_parallel_size": sizes.tensor,
         "num_attention_heads": sizes.heads,
@@ -93,12 +67,12 @@ class PaddedModel:
     """
 
     def __init__(self, degree: int, replicas: int, vocabulary: Callable[[], int]) -> None:
-
         self._degree, self._replicas, self._get_vocabulary = degree, replicas, vocabulary
         self._full: Sizes
         self._own: Sizes
         self._args: Namespace
-        self._vocabulary = 0
+        self._logits: PaddedLogits | None = None
+        self._output_weights: list[Any] = []
 
     @property
     def key_copies(self) -> int:
@@ -119,7 +93,7 @@ class PaddedModel:
             raise GuestUnfit(why)
         self._args, self._full = args, sizes_of(args)
         self._own = own = padded(self._full, self._degree, self._replicas)
-        vars(args).update(_flags_of(own))
+        vars(args).update(flags_of(own))
         args.group_query_attention = own.query_groups != own.heads
         args.sequence_parallel &= own.tensor > 1
         derived = {
@@ -131,10 +105,40 @@ class PaddedModel:
         return validated
 
     def build(self, call: Call) -> None:
-        self._vocabulary = self._get_vocabulary()
-        rows = padded_vocabulary(self._vocabulary, self._full.tensor, self._degree)
-        call.arguments["vocab_size"] = rows
+        from megatron.core import parallel_state
+
+        real = self._get_vocabulary()
+        rows = call.arguments["vocab_size"] = padded_vocabulary(
+            real, self._full.tensor, self._degree
+        )
+        if rows > real:
+            rank = parallel_state.get_tensor_model_parallel_rank()
+            self._logits = PaddedLogits(real, rows, rank, self._degree)
         call()
+
+    def mask_logits(self, model: Sequence[Any]) -> None:
+        """Hide the vocabulary's padding from the cross entropy that the finished `model` has.
+
+        A hook in `GPTModel` would miss what a script assigns in a base class or in the object.
+        """
+        from megatron.core.utils import unwrap_model
+
+        for chunk in unwrap_model(list(model)):
+            if self._logits and chunk.post_process:
+                loss = self._logits.masking(chunk.compute_language_model_loss)
+                chunk.compute_language_model_loss = loss
+                is_tied = chunk.share_embeddings_and_output_weights
+                self._output_weights.append(
+                    chunk.shared_embedding_or_output_weight()
+                    if is_tied
+                    else chunk.output_layer.weight
+                )
+
+    def check_gradients(self) -> None:
+        """Raise GuestUnfit if the step's loss depended on the vocabulary's padding."""
+        for weight in self._output_weights:
+            if self._logits and weight.requires_grad:
+                self._logits.check_gradient(weight.main_grad)
 
     def forward(self, call: Call) -> Any:
         given, model = call.arguments, call.arguments["self"]
@@ -144,7 +148,8 @@ class PaddedModel:
             return output
         if added:
             output = output[:, :-added].contiguous()
-        return output if given.get("labels") is not None else self._masked(model, output)
+        is_loss = given.get("labels") is not None
+        return output if is_loss or not self._logits else self._logits.for_script(output)
 
     def _pad_inputs(self, given: dict[str, Any]) -> int:
         """Pad the model's inputs, and return the number of added tokens.
@@ -169,20 +174,6 @@ class PaddedModel:
         if packed is not None:
             given["packed_seq_params"] = _with_last_document(packed, added)
         return added
-
-    def loss(self, call: Call) -> Any:
-        call.arguments["logits"] = self._masked(call.arguments["self"], call.arguments["logits"])
-        return call()
-
-    def _masked(self, model: Any, logits: Tensor) -> Tensor:
-        """Mask the logits beyond the vocabulary. `logits` may be sharded or gathered."""
-        columns = logits.shape[-1]
-        first = 0 if columns == model.vocab_size else model.pg_collection.tp.rank() * columns
-        if first + columns <= self._vocabulary:
-            return logits
-        is_padding = torch.arange(first, first + columns, device=logits.device) >= self._vocabulary
-        # Minus infinity would give NaN in a kernel whose block has nothing else.
-        return logits.masked_fill(is_padding, torch.finfo(logits.dtype).min)
 
     def build_router(self, call: Call) -> None:
         config = call.arguments["config"] = copy(call.arguments["config"])

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 from unittest.mock import patch
 
 from torch import Tensor
@@ -13,6 +14,12 @@ from torch import Tensor
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.errors import GuestUnfit
+
+NEVER_REDUCED: Final = (
+    "the script does not pass its whole model once through Megatron's finalize_model_grads, in "
+    "which a guest's gradients are added"
+)
 
 
 class Listener(Protocol):
@@ -30,26 +37,11 @@ class Listener(Protocol):
         With --calculate-per-token-loss, `tokens` is this rank's token count. Otherwise it is None.
         """
 
-    def gradients_reduced(self, reports: Reports, full_count: int, factor: Tensor | None) -> None:
-        """Run after the gradient reduction, before reduced-TP replicas' gradients are added.
+    def gradients_reduced(self) -> None:
+        """Run after Megatron's reductions, before it or the script uses the reduced gradients."""
 
-        With a per-token loss, `factor` is one over the token count of the global batch.
-        `full_count` is the number of microbatches per replica at the job's original size.
-        """
-
-
-@dataclass(frozen=True)
-class StepsWithGuests:
-    """The hook that makes Megatron's `train_step` call the `listener`."""
-
-    listener: Listener
-    replicas: Callable[[], Replicas]
-
-    def train_step(self, call: Call) -> Any:
-        schedule, config = call.arguments["forward_backward_func"], call.arguments["config"]
-        passes = _Passes(self.listener, self.replicas(), schedule, config)
-        call.arguments["forward_backward_func"] = passes.run
-        return call()
+    def passes_ended(self, reports: Reports, full_count: int) -> None:
+        """Run after the schedule, for a step of `full_count` microbatches per original replica."""
 
 
 @dataclass(frozen=True)
@@ -63,37 +55,59 @@ class Vocabulary:
         call()
 
 
-class _Passes:
-    """A wrapper of Megatron's forward-backward function that calls a `Listener` during one step."""
+class StepsWithGuests:
+    """The hooks that make Megatron's `train_step` call the `listener`."""
 
-    def __init__(
-        self, listener: Listener, replicas: Replicas, schedule: Callable[..., Reports], config: Any
-    ) -> None:
-        self._listener, self._replicas, self._schedule = listener, replicas, schedule
-        self._config, self._finalize = config, config.finalize_model_grads_func
-        self._tokens: Tensor | None = None
+    def __init__(self, listener: Listener, replicas: Callable[[], Replicas]) -> None:
+        self._listener, self._replicas = listener, replicas
+        self._unreduced: list[Any] | None = None
+        """The model, from the start of the passes until its gradients are reduced."""
+        self._has_run = False
 
-    def run(self, *, forward_step_func: Callable[..., Any], **named: Any) -> Reports:
+    def train_step(self, call: Call) -> Any:
+        schedule, config = call.arguments["forward_backward_func"], call.arguments["config"]
+        call.arguments["forward_backward_func"] = partial(self._run, schedule, config)
+        result = call()
+        if not self._has_run:
+            raise GuestUnfit("the script's train_step ignores its forward_backward_func")
+        return result
+
+    def end_reductions(self, call: Call) -> None:
+        call()
+        if self._unreduced == list(call.arguments["model"]):
+            self._unreduced = None
+            self._listener.gradients_reduced()
+
+    def _run(
+        self,
+        schedule: Callable[..., Reports],
+        config: Any,
+        /,
+        *,
+        forward_step_func: Callable[..., Any],
+        **named: Any,
+    ) -> Reports:
         full_count, started = named["num_microbatches"], count(1)
-        last = self._replicas.padded_count(full_count) * len(named["model"])
+        last = self._replicas().padded_count(full_count) * len(named["model"])
+        finalize = config.finalize_model_grads_func
 
         def forward_step(*given: Any, **more: Any) -> Any:
             if next(started) == last:
                 self._listener.last_microbatch_begins()
             return forward_step_func(*given, **more)
 
+        def count_and_finalize(chunks: Any, tokens: Tensor | None = None, **more: Any) -> None:
+            self._listener.before_counts_summed(tokens)
+            finalize(chunks, tokens, **more)
+
+        self._has_run, self._unreduced = True, list(named["model"])
         # After each message between stages, Megatron would wait for all streams, and so for guests.
         # That wait only guards against a race in old versions of torch.
         with patch.multiple(
-            self._config, batch_p2p_sync=False, finalize_model_grads_func=self._count_and_finalize
+            config, batch_p2p_sync=False, finalize_model_grads_func=count_and_finalize
         ):
-            reports = self._schedule(forward_step_func=forward_step, **named)
-        # Megatron has summed the tokens in place, and divided its own gradients by them.
-        factor = None if self._tokens is None else 1.0 / self._tokens.clamp(min=1)
-        self._listener.gradients_reduced(reports, full_count, factor)
+            reports = schedule(forward_step_func=forward_step, **named)
+        if self._unreduced is not None:
+            raise GuestUnfit(NEVER_REDUCED)
+        self._listener.passes_ended(reports, full_count)
         return reports
-
-    def _count_and_finalize(self, chunks: Any, tokens: Tensor | None, **named: Any) -> None:
-        self._tokens = tokens
-        self._listener.before_counts_summed(tokens)
-        self._finalize(chunks, tokens, **named)

@@ -1,0 +1,113 @@
+"""pretrain_numbered.py with the habits of forks. Each `--habit=NAME` calls the function NAME."""
+
+import runpy
+import sys
+from pathlib import Path
+
+import torch
+from megatron.core import mpu, tensor_parallel
+from megatron.core.models.common.language_module.language_module import LanguageModule
+from megatron.core.models.gpt import GPTModel
+from megatron.core.pipeline_parallel.schedules import forward_backward_no_pipelining
+from megatron.core.utils import unwrap_model
+from megatron.training import get_args, training
+
+OLD_TOKENS = 40
+
+
+def wrap(owner, name):
+    """Like most scripts, this does without `functools.wraps`."""
+    plain = getattr(owner, name)
+    return lambda new: setattr(owner, name, lambda *given, **named: new(plain, *given, **named))
+
+
+def frozen_rows():
+    @wrap(training, "finalize_model_grads")
+    def _(finalize, model, *given, **named):
+        finalize(model, *given, **named)
+        table = unwrap_model(model[0]).embedding.word_embeddings
+        table.weight.main_grad[: max(0, OLD_TOKENS - table.vocab_start_index)] = 0
+
+
+def clipped_values():
+    """This is right only on the gradient of the whole batch, at its final scale."""
+
+    @wrap(training, "finalize_model_grads")
+    def _(finalize, model, *given, **named):
+        finalize(model, *given, **named)
+        for parameter in model[0].parameters():
+            parameter.main_grad.clamp_(-0.01, 0.01)
+
+
+def own_schedule():
+    def schedule(**named):
+        return forward_backward_no_pipelining(**named)
+
+    training.get_forward_backward_func = lambda *_, **__: schedule
+
+
+def imported_schedule():
+    @wrap(training, "train_step")
+    def _(step, *given, **named):
+        return step(*given[:6], forward_backward_no_pipelining, *given[7:], **named)
+
+
+def tempered_loss():
+    @wrap(LanguageModule, "compute_language_model_loss")
+    def _(loss, model, labels, logits):
+        return loss(model, labels, logits / 2)
+
+
+def label_smoothing():
+    @wrap(LanguageModule, "compute_language_model_loss")
+    def _(_, model, labels, logits):
+        whole = tensor_parallel.gather_from_tensor_model_parallel_region(logits).permute(1, 2, 0)
+        return torch.nn.functional.cross_entropy(
+            whole, labels, reduction="none", label_smoothing=0.1
+        )
+
+
+def z_loss_in_model():
+    @wrap(GPTModel, "_postprocess")
+    def _(postprocess, model, *, labels, **named):
+        logits = postprocess(model, labels=None, **named)
+        z = tensor_parallel.gather_from_tensor_model_parallel_region(logits).logsumexp(-1)
+        return (
+            model.compute_language_model_loss(labels, logits.transpose(0, 1).clone()) + 1e-4 * z**2
+        )
+
+
+def gathered_logits():
+    @wrap(GPTModel, "forward")
+    def _(forward, model, *given, labels, **named):
+        scores = forward(model, *given, runtime_gather_output=True, **named).log_softmax(-1)
+        return -0.9 * scores.gather(-1, labels[..., None])[..., 0] - 0.1 * scores.mean(-1)
+
+
+def annealed_argument():
+    @wrap(training, "training_log")
+    def _(log, *given, **named):
+        get_args().init_method_std *= 0.9
+        return log(*given, **named)
+
+
+def tokens_of_all_replicas():
+    @wrap(training, "train")
+    def _(train, forward_step, *given, **named):
+        def forward(*more):
+            output, loss_function = forward_step(*more)
+
+            def normalized(losses):
+                loss, tokens, report = loss_function(losses)
+                torch.distributed.all_reduce(tokens, group=mpu.get_data_parallel_group())
+                return loss, tokens, report
+
+            return output, normalized
+
+        return train(forward, *given, **named)
+
+
+for word in [word for word in sys.argv if word.startswith("--habit=")]:
+    sys.argv.remove(word)
+    globals()[word.removeprefix("--habit=")]()
+runpy.run_path(str(Path(__file__).with_name("pretrain_numbered.py")), run_name="__main__")

@@ -1,0 +1,106 @@
+"""Checks that a script's first step on fewer replicas runs its share of the global batch.
+
+Unlike a comparison of losses, these counts are not blinded by dropout or rounding. They are kept on
+the host, and launch nothing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final
+from unittest.mock import patch
+
+import torch.distributed as dist
+
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
+
+_COLLECTIVES: Final = ("all_reduce", "all_gather", "all_gather_into_tensor", "all_gather_object")
+
+current: Audit | None = None
+"""The audit of this plan, or None if the job has its original size."""
+
+
+def problem() -> str:
+    """Return why this rank's first step of the plan was not its share of the full job's, or "".
+
+    Call this after that step. At the job's original size, the answer is always "".
+    """
+    return next(current.problems(), "") if current else ""
+
+
+@dataclass
+class Audit:
+    """What a rank should do in its first training step, and what it did.
+
+    `counts_batches` is true if each microbatch must be one batch of a loader that Megatron built.
+    """
+
+    counts_batches: bool
+    has_begun: bool = False
+    must_read: bool = False
+    """Whether this rank needs data. Others may get theirs from it, or need none."""
+    real: int = 0
+    padded: int = 0
+    """The expected microbatches, including the dummy ones."""
+    ran: list[int] = field(default_factory=list)
+    """The calls of `forward_step` for each model chunk."""
+    batches: Counter[int] = field(default_factory=Counter)
+    """The batches that were read from each iterator."""
+    has_weighted: bool = False
+    collective: str = ""
+    """A collective among replicas that the loss function has called."""
+
+    def problems(self) -> Iterator[str]:
+        """Yield each difference between the two, as a clause."""
+        if not self.has_begun:
+            yield (
+                "the training step bypassed the schedule that runs the microbatches of lost "
+                "replicas; let train_step call the forward_backward_func that it is given"
+            )
+        for ran in set(self.ran) - {self.padded}:
+            yield (
+                f"forward_step ran {ran} times in a step of {self.real} real and "
+                f"{self.padded - self.real} dummy microbatches; let the schedule run "
+                "get_num_microbatches() of them in one call"
+            )
+        read = set(self.batches.values()) or ({0} if self.must_read else set())
+        for batches in read - {self.padded} if self.counts_batches else ():
+            yield (
+                f"forward_step read {batches} batches from Megatron's data iterator for "
+                f"{self.padded} microbatches; let it read one for each"
+            )
+        if not self.has_weighted:
+            yield (
+                "the schedule weights the losses itself, by a number of microbatches that has "
+                "changed; let it call Megatron's forward_step_calc_loss"
+            )
+        if self.collective:
+            yield (
+                f"the loss function calls {self.collective} across replicas, which now run other "
+                "microbatches together; report losses as pairs of a sum and a count"
+            )
+
+    def watch_loss(self, loss_function: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        """Call the script's loss function, and note any collective among replicas."""
+        watched = {name: self._watched(name) for name in _COLLECTIVES}
+        with patch.multiple(dist, **watched):
+            return loss_function(*given, **named)
+
+    @contextmanager
+    def allowing_collectives(self) -> Iterator[None]:
+        """Ignore the collectives of the `with` block, whose inputs everstep has weighted."""
+        earlier = self.collective
+        yield
+        self.collective = earlier
+
+    def _watched(self, name: str) -> Any:
+        def note(call: Call) -> Any:
+            group: Any = call.arguments.get("group")
+            if group in (None, dist.group.WORLD) or "DATA_PARALLEL" in group.group_desc:
+                self.collective = name
+            return call()
+
+        return wrap(getattr(dist, name), note)

@@ -1,0 +1,124 @@
+"""Finds what a script or a fork does that a guest would not reproduce, where no flag shows it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import sizes_of
+from everstep.trainer.megatron_loop.adapter.reduced_tp.model import flags_of
+
+_LIBRARIES: Final = ("transformer_engine.", "torch.")
+_MEGATRONS_LAYERS: Final = """
+    GPTModel TransformerBlock TransformerLayer MoETransformerLayer IdentityOp IdentityFuncOp
+    MultiTokenPredictionBlock MultiTokenPredictionLayer
+
+    LanguageModelEmbedding VocabParallelEmbedding RotaryEmbedding MultimodalRotaryEmbedding
+    YarnRotaryEmbedding FusedLayerNorm L2Norm TEFusedResidualRMSNorm
+
+    ColumnParallelLinear RowParallelLinear TELinear TEColumnParallelLinear TERowParallelLinear
+    TELayerNormColumnParallelLinear TELMHeadColumnParallelLinear ColumnParallelLinearGathered
+    TELayerNormColumnParallelLinearGathered
+
+    SelfAttention MLASelfAttention FusedMLASelfAttention AbsorbedMLASelfAttention
+    DotProductAttention TEDotProductAttention FusedScaleMaskSoftmax SoftmaxOne
+
+    GatedDeltaNet GatedDeltaNet2 KimiDeltaAttention TEGatedDeltaNetAttention DSAttention DSAIndexer
+    DSGroupedSelfAttention DSGQACoreAttention SimplifiedDSGQAIndexer DSv4HybridSelfAttention
+    CompressedSparseAttention Compressor CSAIndexer
+
+    MLP TEFusedMLP TEFusedMLPWithGroupedLinear MoELayer TopKRouter SequentialMLP TEGroupedMLP
+    TEColumnParallelGroupedLinear TERowParallelGroupedLinear SharedExpertMLP FusedSharedExpertMLP
+
+    HyperConnectionTransformerLayer HyperConnectionModule HyperConnectionResidualConnection
+    WideResidualTransformerLayer LearnedWideResidualRetention StreamwiseSigmoidMap
+    StreamwiseSigmoidResidualReadout StreamwiseSigmoidWideResidualConnection
+    StreamwiseSigmoidWideResidualRead
+"""
+"""The layers of a GPTModel in NVIDIA's releases. They are listed because a fork adds its own to the
+same package. `limits` has the flags of those that cannot be padded."""
+_COUNTER: Final = re.compile("iteration$|^consumed_|^skipped_|_so_far$")
+"""The arguments in which Megatron's loop counts its progress."""
+
+
+def why_not_padded(model: Sequence[Any]) -> str:
+    """Return why this model, built at full TP, cannot be padded for reduced TP, or "" if it can."""
+    from megatron.core.utils import unwrap_model
+
+    return next((why for chunk in unwrap_model(list(model)) for why in _obstacles(chunk)), "")
+
+
+def _obstacles(chunk: Any) -> Iterator[str]:
+    from megatron.core.models.gpt import GPTModel
+    from megatron.training import get_args
+
+    if type(chunk) is not GPTModel:
+        yield f"the model is a {type(chunk).__name__}, and everstep can pad only a GPTModel"
+    for name, module in chunk.named_modules():
+        mask = getattr(module, "attn_mask_type", None) if name.endswith(".self_attention") else None
+        if mask is not None and "causal" not in mask.name and chunk.config.sequence_parallel:
+            yield f"{name} is not causal, so its tokens would attend to the padding of a sequence"
+    for flag, size in flags_of(sizes_of(get_args())).items():
+        built = getattr(chunk.config, flag.replace("num_experts", "num_moe_experts"))
+        if built != size and (size or built):
+            yield f"the script builds its model with {flag} {built}, and the flags say {size}"
+
+
+def unknown_layer(model: Sequence[Any]) -> str:
+    """Describe a layer that is not known to give the same results in a guest, or return ""."""
+    from megatron.core.utils import unwrap_model
+
+    known = set(_MEGATRONS_LAYERS.split())
+    layers = (it for chunk in unwrap_model(list(model)) for it in chunk.named_modules())
+    for name, kind in ((name, type(layer)) for name, layer in layers if name):
+        if kind.__module__.startswith(_LIBRARIES):
+            continue
+        if not kind.__module__.startswith("megatron.core.") or kind.__name__ not in known:
+            return f"{name} is a {kind.__name__}, whose results zero padding might change"
+        source = getattr(kind.forward, "__module__", "")
+        if not source.startswith(("megatron.core.", *_LIBRARIES)):
+            return f"{name} has its forward from {source}, whose results zero padding might change"
+    return ""
+
+
+def skipped_code(callback: str) -> str:
+    """Describe code of the script that only the full replicas would run, or return "".
+
+    `callback` names a training event for which the script has a callback, or is empty.
+    """
+    if callback:
+        return f"the script has an {callback} callback, which guests would not run"
+    if hooks.is_changed_by_script("train_step"):
+        return "the script has its own train_step, which guests would not run"
+    return ""
+
+
+class Constants:
+    """The numbers in Megatron's arguments and the model's config, which stay fixed in a guest.
+
+    A fork's training loop may change them, for example to anneal the coefficient of a loss.
+    """
+
+    def __init__(self, model: Sequence[Any]) -> None:
+        from megatron.core.utils import get_model_config
+        from megatron.training import get_args
+
+        self._holders = {"args": vars(get_args()), "config": vars(get_model_config(model[0]))}
+        self._first = [
+            (holder, name, value)
+            for holder, values in self._holders.items()
+            for name, value in values.items()
+            if isinstance(value, int | float) and not _COUNTER.search(name)
+        ]
+
+    def change(self) -> str:
+        """Describe a number that has changed since this object was created, or return ""."""
+        for holder, name, first in self._first:
+            if (now := self._holders[holder].get(name)) is not first and now != first:
+                return (
+                    f"training changed {holder}.{name} from {first} to {now}, which guests might "
+                    "not follow"
+                )
+        return ""
