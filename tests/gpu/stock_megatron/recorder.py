@@ -10,8 +10,8 @@ from contextlib import nullcontext
 from functools import wraps
 
 import torch
-from megatron.core.utils import unwrap_model
 from megatron.training import training
+from megatron.training.training import unwrap_model
 
 from tests.emulator.trace import traced
 from tests.gpu.stock_megatron import bridge

@@ -1,7 +1,7 @@
 """The adapter's features in the order of their hooks, and the check of the installed Megatron.
 
-A feature whose names Megatron lacks is switched off. If no job can run without it, the job is
-refused, and never moved to everstep's own loop.
+A feature whose names Megatron lacks is switched off. If no job can run without it, the script
+runs without hooks, and is never moved to everstep's own loop.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
 from everstep.trainer.megatron_loop.adapter.reruns.feature import RERUNS
 from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.steps import feature as steps
+from everstep.trainer.megatron_loop.adapter.steps import order
 
-OLDEST: Final = (0, 19)
-REMEDY: Final = "Use megatron-core 0.19 to 0.21 (with Megatron Bridge 0.8, if any)"
+REMEDY: Final = "Use Megatron 0.13 to 0.21 (with Megatron Bridge 0.7 or 0.8, if any)"
 
 
 def in_order() -> tuple[Feature, ...]:
@@ -39,6 +39,7 @@ def in_order() -> tuple[Feature, ...]:
     return (
         *steps.WORKAROUNDS,
         steps.DATA_INDEXES,
+        steps.SCHEDULE_LOOKUP,
         # These hide the lost GPUs, so that all later hooks see the batch of the full job.
         DUMMY_MICROBATCHES,
         *layouts,
@@ -53,18 +54,12 @@ def in_order() -> tuple[Feature, ...]:
         steps.FAULT_INJECTION,
         steps.HANG_DETECTION,
         steps.STRAGGLER_DETECTION,
+        steps.SCHEDULE_ARGUMENT,
     )
 
 
 def check_version() -> None:
-    """Raise ModelRefused if Megatron is too old, or has no training loop."""
-    from megatron.core import package_info
-
-    if (package_info.MAJOR, package_info.MINOR) < OLDEST:
-        raise ModelRefused(
-            f"{_installed()} is too old for Megatron's loop. {REMEDY}, which needs Python 3.12 or "
-            "newer."
-        )
+    """Raise ModelRefused if Megatron has no training loop."""
     try:
         import_module("megatron.training")
     except ImportError as error:
@@ -92,6 +87,14 @@ def joint_features() -> str:
     """Name the features that are on, of those in which all ranks must take part."""
     joint = steps.SAVE_ERRORS, SNAPSHOTS, FSDP_SNAPSHOTS, RERUNS
     return ", ".join(feature.name for feature in joint if not feature.why_off()) or "none"
+
+
+def why_no_hooks() -> str:
+    """Return why everstep cannot follow the script's steps, or "". Ask as it calls `pretrain`."""
+    needed = (feature for feature in in_order() if not feature.without)
+    if why := next(filter(None, map(Feature.why_off, needed)), ""):
+        return f"{why}; u{REMEDY[1:]}, or restore that name in your fork"
+    return order.why_not_followed()
 
 
 def why_no_snapshots(*, has_fsdp: bool) -> str:

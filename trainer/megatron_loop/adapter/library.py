@@ -34,7 +34,9 @@ class Library:
         `call` is a call of `train_step`, of `checkpoint_and_decide_exit`, or of a function that
         saves a checkpoint.
         """
-        return int(call.arguments["iteration"])
+        given = call.arguments.get("iteration")
+        # Up to 0.15, `train_step` has no such parameter.
+        return int(self.arguments().curr_iteration if given is None else given)
 
     def arguments(self) -> Namespace:
         """Return the job's flags."""

@@ -2,8 +2,8 @@
 
 A name is ``module:function``, ``module:Class.method`` or ``module:Class.attribute``. Without a
 module, it is a function of the training loop, wherever Megatron-LM or Bridge has it (`library`).
-The parameters that everstep reads or sets follow in parentheses, and a final ``?`` marks a name
-that it can do without, as in ``megatron.training.training:train_step(config, iteration)?``.
+The parameters that everstep reads or sets follow in parentheses, and a ``?`` marks a name or a
+parameter that it can do without, as in ``megatron.training.training:evaluate(config, verbose?)?``.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Name(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Name:
         """Split a declaration, and look up its module if it names none."""
-        name, _, parameters = text.rstrip(")?").partition("(")
+        name, _, parameters = text.removesuffix("?").rstrip(")").partition("(")
         module, path = (name if ":" in name else library.current().locate(name)).split(":")
         return cls(module, path, tuple(parameters.replace(",", " ").split()), text.endswith("?"))
 
@@ -78,10 +78,9 @@ def _missing(name: Name) -> str:
         return spelled
     if not hasattr(owner, attribute):
         return "" if isinstance(owner, type) and _instances_have(owner, attribute) else spelled
-    if not name.parameters:
-        return ""
-    found = name.signature().parameters
-    return next((f"the parameter {p} of {spelled}" for p in name.parameters if p not in found), "")
+    needed = [p for p in name.parameters if not p.endswith("?")]
+    lacking = (p for p in needed if p not in name.signature().parameters)
+    return next((f"the parameter {p} of {spelled}" for p in lacking), "")
 
 
 def in_module(module: str, *paths: str) -> tuple[str, ...]:

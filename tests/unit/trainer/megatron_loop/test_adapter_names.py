@@ -23,7 +23,7 @@ class Optimizer:
     def __init__(self):
         self.assigned = 1
 
-    def method(self, first):
+    def method(self, first, **others):
         pass
 
 
@@ -51,7 +51,7 @@ def test_hooks_declare_the_parameters_that_they_use(monkeypatch, kind):
     seen = set()
     for text, hook in (entry for table in tables for entry in table.items()):
         used = {*re.findall(r'(?:call\.arguments|given)\["(\w+)"\]', inspect.getsource(hook))}
-        assert used <= {"self", *names.Name.parse(text).parameters}, text
+        assert used <= {"self", *names.Name.parse(text.replace("?", "")).parameters}, text
         seen |= used
     assert "forward_backward_func" in seen
 
@@ -68,6 +68,7 @@ def test_hooks_declare_the_parameters_that_they_use(monkeypatch, kind):
         ("{0}_gone:Optimizer", False),
         ("{0}:Optimizer.method(first)", True),
         ("{0}:Optimizer.method(first, second)", False),
+        ("{0}:Optimizer.method(first, second?)", True),
     ],
 )
 def test_whether_a_name_exists(entry, exists):
@@ -79,11 +80,6 @@ def old_megatron(monkeypatch):
     core = ModuleType("megatron.core")
     core.package_info = Namespace(MAJOR=0, MINOR=18, __file__=__file__, __version__="0.18.3")
     monkeypatch.setitem(sys.modules, "megatron.core", core)
-
-
-def test_an_old_version_is_refused(old_megatron):
-    with pytest.raises(ModelRefused, match=r"0.18.3 in .* is too old"):
-        features.check_version()
 
 
 def test_a_missing_name_refuses_the_job_only_if_every_job_needs_it(monkeypatch, old_megatron):

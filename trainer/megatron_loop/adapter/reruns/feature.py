@@ -31,7 +31,7 @@ RERUNS: Final = Feature(
         "RerunMode.VALIDATE_RESULTS",
         "RerunStateMachine.checkpoint_requested",
         "RerunStateMachine.failed_validation_call",
-        "RerunStateMachine.first_iteration_complete",
+        "RerunStateMachine.first_iteration_complete?",  # From 0.14 on.
         "RerunStateMachine.initial_result",
         "RerunStateMachine.rerun_requested",
         "get_rerun_state_machine",

@@ -128,8 +128,8 @@ def spike_history() -> tuple[dict[str, int], dict[str, float]]:
     """Return the history of Megatron's checks for large values, such as loss spikes."""
     from megatron.core.rerun_state_machine import get_rerun_state_machine
 
-    machine = get_rerun_state_machine()
-    return dict(machine.large_value_counts), dict(machine.max_values)
+    held = vars(get_rerun_state_machine())
+    return dict(held.get("large_value_counts", {})), dict(held.get("max_values", {}))
 
 
 def load_spike_history(counts: dict[str, int], largest: dict[str, float]) -> None:
@@ -148,5 +148,6 @@ def _kind_of(machine: Any) -> AnomalyKind:
         value = 0.0
     if not math.isfinite(value):
         return AnomalyKind.NAN if math.isnan(value) else AnomalyKind.INF
-    is_of_gradient = "grad" in machine.failed_validation_call.caller.message
+    # Older versions identify a check by its file, and newer ones by its message.
+    is_of_gradient = "grad" in machine.failed_validation_call.caller[0].rpartition("/")[2]
     return AnomalyKind.GRAD_NORM if is_of_gradient else AnomalyKind.SPIKE

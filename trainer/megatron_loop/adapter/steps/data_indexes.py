@@ -50,7 +50,9 @@ def build(call: Call) -> Any:
     dataset = call.arguments["self"]
     config = dataset.config
     # With these options the user vouches for the cache, and Megatron builds nothing.
-    is_trusted = config.fast_cache_load or config.defer_npy_index_mmap
+    is_trusted = any(
+        getattr(config, it, False) for it in ("fast_cache_load", "defer_npy_index_mmap")
+    )
     if not is_trusted and (not dist.is_initialized() or dist.get_rank() == 0):
         for path in _files_in(_cache_of(dataset)).pop(dataset.unique_description_hash, ()):
             if path.suffix == ".partial" or _is_truncated(path):

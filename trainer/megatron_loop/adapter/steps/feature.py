@@ -18,6 +18,7 @@ from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
 from everstep.trainer.megatron_loop.adapter.steps.loop import MegatronLoop, TrainingLoop
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
+from everstep.trainer.megatron_loop.adapter.steps.schedules import ScheduleLookup
 from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
@@ -26,7 +27,10 @@ _BUILDER = f"{_DATASETS}.blended_megatron_dataset_builder:BlendedMegatronDataset
 _DDP = "megatron.core.distributed:DistributedDataParallel"
 _ITERATOR = "megatron.core.rerun_state_machine:RerunDataIterator"
 _OPTIMIZER = "megatron.core.optimizer.distrib_optimizer"
-_SAMPLER = "megatron.training.datasets.data_samplers:MegatronPretrainingSampler"
+_SAMPLERS = (
+    "megatron.training.datasets.data_samplers:MegatronPretrainingSampler",
+    "megatron.legacy.data.data_samplers:MegatronPretrainingSampler",  # Up to 0.15.
+)
 _SCHEDULER = "megatron.core.optimizer_param_scheduler:OptimizerParamScheduler"
 _STRATEGY = (
     "megatron.core.dist_checkpointing.strategies.fully_parallel:FullyParallelSaveStrategyWrapper"
@@ -52,7 +56,7 @@ STEPS: Final = Feature(
         TrainingLoop: {
             "build_train_valid_test_data_iterators": TrainingLoop.build_iterators,
             "train": TrainingLoop.train,
-            "train_step(forward_backward_func)": TrainingLoop.train_step,
+            "train_step(forward_backward_func?)": TrainingLoop.train_step,
             "evaluate": TrainingLoop.evaluate,
             "save_checkpoint_and_time": TrainingLoop.save_checkpoint,
             "checkpoint_and_decide_exit": TrainingLoop.end_step,
@@ -63,8 +67,8 @@ STEPS: Final = Feature(
     inside=("train",),
     uses=(
         f"{_ITERATOR}.iterable",
-        "megatron.core.optimizer.optimizer:param_group_identifier_keys",
-        "megatron.core.utils:unwrap_model",
+        "megatron.core.optimizer.optimizer:param_group_identifier_keys?",  # From 0.13 on.
+        "megatron.training.training:unwrap_model",
         *in_module(
             "megatron.core.parallel_state",
             "get_context_parallel_rank",
@@ -89,18 +93,19 @@ MEGATRON_LM: Final = Feature(
         MegatronLoop: {
             "setup_model_and_optimizer": MegatronLoop.set_up,
             "train": MegatronLoop.keep_time_limit,
-            "train_step(iteration)": MegatronLoop.count_samples,
+            "train_step": MegatronLoop.count_samples,
             "num_floating_point_operations?": MegatronLoop.count_flops,
             "training_log(iteration, loss_dict, grad_norm, skipped_iter, learning_rate, "
             "loss_scale)": MegatronLoop.log,
             "checkpoint_and_decide_exit(iteration, num_floating_point_operations_so_far)": (
                 MegatronLoop.count_step
             ),
-            "maybe_finalize_async_save(terminate)": MegatronLoop.finalize_saves,
+            "maybe_finalize_async_save(terminate?)": MegatronLoop.finalize_saves,
         },
         MegatronLoads: {VALIDATE: MegatronLoads.validate, "load_checkpoint": MegatronLoads.load},
         FinishedData: {
-            f"{_SAMPLER}.__init__(total_samples, consumed_samples)": FinishedData.create_sampler
+            f"{sampler}.__init__(total_samples, consumed_samples)?": FinishedData.create_sampler
+            for sampler in _SAMPLERS
         },
         LoggerHooks: {
             "megatron.training.global_vars:_set_tensorboard_writer": LoggerHooks.set_writer
@@ -118,7 +123,7 @@ MEGATRON_LM: Final = Feature(
         *in_module(
             "megatron.training.async_utils",
             "is_empty_async_queue",
-            "maybe_finalize_async_save(blocking, terminate)",
+            "maybe_finalize_async_save(blocking, terminate?)",
         ),
         *in_module(
             "megatron.training.checkpointing",
@@ -126,6 +131,21 @@ MEGATRON_LM: Final = Feature(
             "get_checkpoint_name(return_base_dir)",
         ),
     ),
+)
+
+SCHEDULE_LOOKUP: Final = Feature(
+    "passing the schedule to a step",
+    hooks={ScheduleLookup: {"train_step(forward_backward_func?)": ScheduleLookup.remove_argument}},
+)
+
+SCHEDULE_ARGUMENT: Final = Feature(
+    "finding the schedule of a step",
+    hooks={
+        ScheduleLookup: {
+            "train_step(forward_backward_func?)": ScheduleLookup.add_argument,
+            "get_forward_backward_func": ScheduleLookup.look_up,
+        }
+    },
 )
 
 SAVE_ERRORS: Final = Feature(
@@ -155,7 +175,7 @@ FAULT_INJECTION: Final = Feature(
     hooks={
         FaultPoints: {
             "setup_model_and_optimizer": FaultPoints.set_up,
-            "train_step(forward_backward_func, optimizer)": FaultPoints.train_step,
+            "train_step(forward_backward_func?, optimizer)": FaultPoints.train_step,
             "evaluate(forward_step_func)": FaultPoints.evaluate,
             "save_checkpoint": FaultPoints.save,
             "maybe_save_dataloader_state": FaultPoints.before_tracker,
@@ -203,7 +223,7 @@ WORKAROUNDS: Final = (
     Feature(
         "the workaround for Python 3.13",
         _AS_STOCK,
-        uses=("megatron.core.safe_globals:SafeUnpickler._SAFE_CLASSES",),
+        uses=("megatron.core.safe_globals:SafeDCPUnpickler._SAFE_CLASSES?",),
         set_up=workarounds.allow_paths_in_checkpoints,
     ),
     Feature(

@@ -60,7 +60,7 @@ def _match_groups_without(ignored: tuple[str, ...]) -> None:
     """
     from megatron.core.optimizer import distrib_optimizer, optimizer
 
-    keys = optimizer.param_group_identifier_keys
+    keys = getattr(optimizer, "param_group_identifier_keys", ())
     keys = tuple(f"no {key}" if key in ignored else key for key in keys)
     for module in optimizer, distrib_optimizer:
         hooks.replace(module, "param_group_identifier_keys", keys)

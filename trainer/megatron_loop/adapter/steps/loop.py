@@ -13,10 +13,11 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import warn_of_checkpoint
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, counters
+from everstep.trainer.megatron_loop.adapter.steps.schedules import ScheduleLookup
 from everstep.trainer.megatron_loop.adapter.steps.tokens import tokens_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
@@ -101,12 +102,13 @@ class TrainingLoop(ABC):
         self._state: TrainingState
         self._train_arguments: dict[str, Any] = {}
         self._library = library.current()
+        hooks.attach(ScheduleLookup())
 
     @property
     def training_callback(self) -> str:
         """The name of the first training event for which the script registered a callback.
 
-        It is "" if there is none, as always with Megatron 0.19, which has no callbacks.
+        It is "" if there is none, as always up to Megatron 0.19, which has no callbacks.
         """
         callbacks = self._train_arguments.get("callback_manager")
         events = ("on_train_start", "on_train_step_start", "on_train_step_end")
@@ -203,7 +205,9 @@ class MegatronLoop(TrainingLoop):
         """Wait for asynchronous saves before everstep ends the loop. All ranks must call this."""
         from megatron.training.async_utils import maybe_finalize_async_save
 
-        maybe_finalize_async_save(blocking=True, terminate=True)
+        # Before 0.12, each save has its own process, which ends with it.
+        has_saver = "terminate" in Name.parse("maybe_finalize_async_save").signature().parameters
+        maybe_finalize_async_save(blocking=True, **{"terminate": True} if has_saver else {})
 
     def set_up(self, call: Call) -> Any:
         built = call()

@@ -12,7 +12,7 @@ def tokens_of(samples: int, packed: float | None, args: Namespace, model: Sequen
 
     `packed` is Megatron's token count for packed sequences, if the step had any.
     """
-    from megatron.core.utils import unwrap_model
+    from megatron.training.training import unwrap_model
 
     # Without a scheduler, that count includes the evaluation before the step.
     if packed and getattr(args, "sequence_packing_scheduler", None):

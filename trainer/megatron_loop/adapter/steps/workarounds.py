@@ -54,11 +54,11 @@ def allow_paths_in_checkpoints() -> None:
     Megatron allows pathlib.PosixPath in a checkpoint's metadata, but Python 3.13 writes that class
     as pathlib._local.PosixPath.
     """
-    from megatron.core import safe_globals
-
     # Only 0.21 and later restrict what the metadata may contain.
-    if reader := getattr(safe_globals, "SafeDCPUnpickler", None):
-        reader._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
+    with suppress(ImportError):
+        from megatron.core.safe_globals import SafeDCPUnpickler
+
+        SafeDCPUnpickler._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
 
 
 def adam_state_dict(call: Call) -> Any:
