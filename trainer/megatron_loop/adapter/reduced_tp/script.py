@@ -39,8 +39,10 @@ _MEGATRONS_LAYERS: Final = """
 """
 """The layers of a GPTModel in NVIDIA's releases. They are listed because a fork adds its own to the
 same package. `limits` has the flags of those that cannot be padded."""
-_COUNTER: Final = re.compile("iteration$|^consumed_|^skipped_|_so_far$")
-"""The arguments in which Megatron's loop counts its progress."""
+_MEGATRONS_OWN: Final = re.compile(
+    "iteration$|^consumed_|^skipped_|_so_far$|^eval_iters$|^num_query_groups$"
+)
+"""The arguments that Megatron's loop changes: its counters, and a default in its count of FLOPs."""
 
 
 def why_not_padded(model: Sequence[Any]) -> str:
@@ -110,7 +112,7 @@ class Constants:
             (holder, name, value)
             for holder, values in self._holders.items()
             for name, value in values.items()
-            if isinstance(value, int | float) and not _COUNTER.search(name)
+            if isinstance(value, int | float) and not _MEGATRONS_OWN.search(name)
         ]
 
     def change(self) -> str:
