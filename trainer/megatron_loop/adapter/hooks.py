@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -37,16 +36,18 @@ class Feature:
     """The hooks that are plain functions, and stay for as long as the process."""
     hooks: Mapping[type, Table] = field(default_factory=dict)
     """The hooks that are methods, by class. They run while an object of that class is attached."""
+    inner_hooks: Mapping[type, Table] = field(default_factory=dict)
+    """Like `hooks`, but around Megatron's own function, which a script's may or may not call."""
     uses: tuple[str, ...] = ()
     """The names that the feature reads, sets or calls, but does not hook."""
     inside: tuple[str, ...] = ()
-    """The hooked functions for which the hooks of all features stay inside a script's wrapper."""
+    """The functions whose hooks, of all features, move around a replacement but not a wrapper."""
     set_up: Callable[[], None] | None = None
     """A change to Megatron that is not a hook, and is made once."""
 
     def names(self) -> list[Name]:
         """Return all declared names."""
-        declared = self.permanent, *self.hooks.values(), self.uses
+        declared = self.permanent, *self.hooks.values(), *self.inner_hooks.values(), self.uses
         return [Name.parse(text) for texts in declared for text in texts]
 
     def why_off(self) -> str:
@@ -70,9 +71,11 @@ def install(features: Iterable[Feature]) -> None:
         if feature.set_up is not None:
             feature.set_up()
         for kind, table in (None, feature.permanent), *feature.hooks.items():
-            for text, hook in table.items():
-                if not (name := Name.parse(text)).missing():
-                    _patch_of(name).declared.append((kind, hook))
+            for function, hook in _found(table):
+                function.declared.append((kind, hook))
+        for kind, table in feature.inner_hooks.items():
+            for function, hook in _found(table):
+                function.declared_inner.append((kind, hook))
         for text in feature.inside:
             _patch_of(Name.parse(text)).stays_inside = True
     _activate()
@@ -119,6 +122,11 @@ def detach_all() -> None:
     _activate()
 
 
+def _found(table: Table) -> list[tuple[Patch, Callable[..., Any]]]:
+    named = ((Name.parse(text), hook) for text, hook in table.items())
+    return [(_patch_of(name), hook) for name, hook in named if not name.missing()]
+
+
 def _patch_of(name: Name) -> Patch:
     if (place := name.place()) not in _patches:
         _patches[place] = Patch(name, follow_script)
@@ -127,10 +135,4 @@ def _patch_of(name: Name) -> Patch:
 
 def _activate() -> None:
     for function in _patches.values():
-        function.activate(
-            [
-                hook if kind is None else partial(hook, _attached[kind])
-                for kind, hook in function.declared
-                if kind is None or kind in _attached
-            ]
-        )
+        function.activate(_attached)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import inspect
 import threading
-from collections.abc import Callable
-from functools import wraps
+from collections.abc import Callable, Mapping
+from functools import partial, wraps
 from types import FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -17,6 +17,10 @@ from weakref import WeakKeyDictionary
 from everstep.trainer.megatron_loop.adapter import origins
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, positional_names
+
+Declared = list[tuple[type | None, Callable[..., Any]]]
+"""Hooks with their classes, from the innermost to the outermost. A permanent one has no class."""
+Hooks = list[Callable[[Call], Any]]
 
 _entries: WeakKeyDictionary[object, Patch] = WeakKeyDictionary()
 
@@ -30,25 +34,28 @@ class Patch:
     """One function of Megatron. `on_call` runs before and after each of its hooked calls."""
 
     def __init__(self, name: Name, on_call: Callable[[], None]) -> None:
-        self.declared: list[tuple[type | None, Callable[..., Any]]] = []
-        """The hooks with their classes, from the innermost to the outermost."""
+        self.declared: Declared = []
+        self.declared_inner: Declared = []
+        """The hooks that stay around Megatron's own function."""
         self.stays_inside = self.is_reassigned = False
         self._name, self._on_call = name, on_call
         self._parameters = positional_names(name.signature())
         self._is_method = isinstance(name.place()[0], type)
-        self._active: list[Callable[[Call], Any]] = []
+        self._outer: Hooks = []
+        self._inner: Hooks = []
         self._assigned: dict[tuple[object, str], object] = {}
         """What each of the function's places held when it was last seen."""
         self._running = _Running()
 
-    def activate(self, hooks: list[Callable[[Call], Any]]) -> None:
-        """Pass the function's calls through `hooks`, of which the last is the outermost."""
-        self._active = hooks
+    def activate(self, attached: Mapping[type, object]) -> None:
+        """Pass the function's calls through the permanent hooks and those of attached objects."""
+        self._outer = _bound(self.declared, attached)
+        self._inner = _bound(self.declared_inner, attached)
         # A script may import a function by name, so it is patched before the script can.
         # A method can wait until a plan needs it, which keeps a healthy job's layers unpatched.
-        if not self._assigned and (hooks or not self._is_method):
+        if not self._assigned and (self._outer or self._inner or not self._is_method):
             for place in self._name.places():
-                self._cover(place)
+                self._cover(place, is_megatrons=True)
 
     def follow_script(self) -> None:
         """Put the hooks around what the script has assigned since the last call."""
@@ -58,7 +65,7 @@ class Patch:
                 if self._is_scripts(function):
                     self.is_reassigned = True
                     if not (self.stays_inside and self._leads_to_hooks(function)):
-                        self._cover(place)
+                        self._cover(place, is_megatrons=False)
 
     def _is_scripts(self, function: object) -> bool:
         if origins.is_observer(function):
@@ -70,7 +77,7 @@ class Patch:
     def _leads_to_hooks(self, function: object) -> bool:
         return self in map(_patch_of, origins.callees(function))
 
-    def _cover(self, place: tuple[object, str]) -> None:
+    def _cover(self, place: tuple[object, str], *, is_megatrons: bool) -> None:
         function, running = getattr(*place), self._running
         names = _merged(positional_names(inspect.signature(function)), self._parameters)
         # Layers are called too often to look for the script's assignments each time.
@@ -78,13 +85,13 @@ class Patch:
 
         @wraps(function)
         def entry(*given: Any, **named: Any) -> Any:
-            outer = running.function
+            inner, outer = self._inner if is_megatrons else [], running.function
             if outer is not None and outer is not function:
-                return function(*given, **named)
+                return Call.of(function, names, given, named, inner)()
             on_call()
             running.function = function
             try:
-                return Call.of(function, names, given, named, self._active)()
+                return Call.of(function, names, given, named, inner + self._outer)()
             finally:
                 running.function = outer
                 on_call()
@@ -92,6 +99,14 @@ class Patch:
         _entries[entry] = self
         self._assigned[place] = entry
         setattr(*place, entry)
+
+
+def _bound(declared: Declared, attached: Mapping[type, object]) -> Hooks:
+    return [
+        hook if kind is None else partial(hook, attached[kind])
+        for kind, hook in declared
+        if kind is None or kind in attached
+    ]
 
 
 def _patch_of(function: object) -> Patch | None:

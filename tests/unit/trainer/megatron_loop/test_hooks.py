@@ -135,6 +135,14 @@ def test_an_inside_hook_moves_only_around_a_replacement(fork, change):
     assert fork.run() == ("inner(own)" if change is replacement else "own(inner(step))")
 
 
+def test_an_inner_hook_stays_around_megatrons_function(fork):
+    hook_loop(Outer, inner_hooks={Inner: {"megatron.fork:step": Inner.mark}})
+    hooks.attach(Inner())
+    assert fork.run() == "outer(inner(step))"
+    fork.step = closure(fork.step)
+    assert fork.run() == "outer(own(inner(step)))"
+
+
 def test_a_displaced_function_keeps_its_hooks_and_can_be_put_back(fork):
     hook_loop()
     plain, fork.step = fork.step, closure(fork.step)
