@@ -24,7 +24,7 @@ from everstep.elastic.allocation.allocation import Allocation
 OF_A_RANK = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "TORCHELASTIC_USE_AGENT_STORE")
 REFUSED = {
     "virtual-local-rank": "Remove it. Each worker picks its own GPU from CUDA_VISIBLE_DEVICES.",
-    "numa-binding": "Remove it, and put numactl before torchrun.",
+    "numa-binding": "Give it to `everstep megatron` instead, which binds each rank.",
 }
 """The torchrun options that would apply the first worker's settings to all workers of a node, with
 the remedy for each."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from msgspec import UNSET, UnsetType, structs
+from msgspec import UNSET, UnsetType, structs, to_builtins
 
 from everstep.elastic.agent.processes import NodeSpec, WorkerMain
 from everstep.elastic.config.checkpoint import CheckpointConfig
@@ -34,6 +34,7 @@ from everstep.elastic.launch.restart import Restart
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.checkpoint_location import FolderLocation, SaveLocation
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices
+from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.entry import FORMAT
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
@@ -86,6 +87,8 @@ class RunSpec:
     """The directory in which the script saves its own checkpoints (Megatron's --save), if any."""
     loop: str | UnsetType = UNSET
     """The name of the training loop, for the journal. everstep's loop records none."""
+    obstacles: Obstacles | None = None
+    """What limits the level of protection on Megatron's loop, for the journal."""
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:
@@ -175,6 +178,7 @@ def _start_fields(run: RunSpec, clock: JobClock) -> dict[str, Any]:
         "workers": len(run.devices),
         "booted_at": clock.booted_at,
         "loop": run.loop,
+        "obstacles": UNSET if run.obstacles is None else to_builtins(run.obstacles),
     }
 
 

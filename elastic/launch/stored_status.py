@@ -9,13 +9,17 @@ from __future__ import annotations
 
 from operator import attrgetter
 
+from msgspec.structs import replace
+
 from everstep.elastic.controller.journal_entries import guests_of
 from everstep.elastic.controller.slow_user_code import describe_wait
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.launch.stored_job import NoJob
+from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.keys import controller_key, decode, job_prefix, leader_key
 from everstep.elastic.protocol.messages import NodeProgress, RecoveryPhase, StepDone, UserCodeSlow
 from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.recovery_checks import RecoveryKind, why_ruled_out
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.status import (
     SHOWN_FAILURES,
@@ -28,8 +32,13 @@ from everstep.elastic.store.port import Store
 from everstep.ntp.layout.groups import Coordinate
 
 
-async def stored_status(store: Store, job: str, now: float) -> JobStatus:
-    """Return a job's status at the current time `now`. Raises NoJob if the job does not exist."""
+async def stored_status(
+    store: Store, job: str, now: float, obstacles: Obstacles | None = None
+) -> JobStatus:
+    """Return a job's status at the current time `now`. Raises NoJob if the job does not exist.
+
+    `obstacles` are what limits the level of protection according to the job file.
+    """
     found = (await store.get_prefix(job_prefix(job))).values
     if not found:
         raise NoJob(f"The store has no job {job}.")
@@ -53,6 +62,13 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
     placed = {assignment.member for assignment in plan.placement} if plan is not None else set()
     snapshots = plan.snapshots if plan is not None else None
     asked = snapshot.scale if snapshot.scale and snapshot.scale.wanted else None
+    why_no_guests = _why_no_guests(snapshot, snapshots.why_no_guests if snapshots else "")
+    verdicts = snapshots.verdicts if snapshots else ()
+    if obstacles is not None:
+        mismatches = {kind: why_ruled_out(kind, verdicts) for kind in RecoveryKind}
+        obstacles = replace(obstacles, reduced_tp=why_no_guests or obstacles.reduced_tp).after(
+            mismatches
+        )
     return JobStatus(
         job=job,
         condition=condition,
@@ -87,7 +103,10 @@ async def stored_status(store: Store, job: str, now: float) -> JobStatus:
         loop="everstep" if snapshots is None else "megatron",
         snapshot_copies=None if snapshots is None else 2 if snapshots.buddies else 1,
         guests=tuple(guests_of(plan)) if plan is not None else (),
-        why_no_guests=_why_no_guests(snapshot, snapshots.why_no_guests if snapshots else ""),
+        why_no_guests=why_no_guests,
+        protection=obstacles.protection if obstacles else None,
+        recovery_checks={verdict.kind.value: verdict.outcome for verdict in verdicts},
+        sees_steps=not (obstacles and obstacles.hooks),
         replicas=plan.full_replicas or None if plan is not None else None,
         wanted_replicas=asked.wanted if asked else None,
         wanted_reason=asked.reason if asked else None,

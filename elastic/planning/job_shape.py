@@ -147,6 +147,8 @@ class MegatronRules:
     """The modules of a MIMO model, if each has its own GPUs (`megatron.module_choice`)."""
     shares_save: bool = False
     """Whether --save may have checkpoints that the run does not continue, as with --finetune."""
+    only_restarts: bool = False
+    """Whether the command runs without hooks, so that its steps and checkpoints are unknown."""
 
     @property
     def keeps_every_guest(self) -> bool:

@@ -12,6 +12,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
+from msgspec.structs import replace
+
+from everstep.elastic.planning.protection import Obstacles, Protection
 from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointEntry,
     CheckpointGivenUpEntry,
@@ -41,6 +44,7 @@ from everstep.elastic.protocol.journal.recovery import (
     PhaseDoneEntry,
     PlanEntry,
     QuiesceEntry,
+    RecoveryCheckedEntry,
     ResumedEntry,
     RunningEntry,
     WaitingForDevicesEntry,
@@ -57,6 +61,7 @@ from everstep.elastic.protocol.journal.training import (
     UserCodeReturnedEntry,
     UserCodeSlowEntry,
 )
+from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, TimeBreakdown
 
@@ -165,6 +170,10 @@ class JobStats:
     """The latest error of the script since the job's last start."""
     why_no_guests: str | None = None
     """The reason why Megatron's loop drops replicas that lost a GPU, or None if it keeps them."""
+    obstacles: Obstacles | None = None
+    """What limited the level of protection at the job's last start."""
+    checks: dict[RecoveryKind, RecoveryCheckedEntry] = field(default_factory=dict)
+    """The latest check of each kind of recovery since then."""
     updated: Mapping[str, Any] = field(default_factory=dict)
     """The settings that `everstep update` has changed, by their dotted names."""
     replicas: int | None = None
@@ -183,6 +192,26 @@ class JobStats:
     _first_replicas: int | None = None
     _journal_at: float = 0.0
     _hour: deque[tuple[float, dict[State, float]]] = field(default_factory=deque)
+
+    @property
+    def sees_steps(self) -> bool:
+        """Whether everstep follows the job's steps, instead of only restarting its command."""
+        return not (self.obstacles and self.obstacles.hooks)
+
+    @property
+    def protection(self) -> Protection | None:
+        """The level of protection, given all that the job has found out since its start."""
+        if (first := self.obstacles) is None:
+            return None
+        now = replace(
+            first,
+            snapshots=self.why_no_snapshots or first.snapshots,
+            fewer_replicas=self.updated.get("megatron.why_not_fewer", first.fewer_replicas) or "",
+            reduced_tp=self.why_no_guests
+            or ("" if "megatron.guests" in self.updated else first.reduced_tp),
+        )
+        failed = (check for check in self.checks.values() if check.outcome == Outcome.MISMATCH)
+        return now.after({RecoveryKind(check.kind): check.reason for check in failed}).protection
 
     def add(self, entry: JournalEntry | StepLine) -> None:
         """Update the statistics with a journal entry or a step line. Raises NewerJournal."""
@@ -257,6 +286,8 @@ class JobStats:
                 self.ready.pop(entry.node, None)
             case GuestsRefusedEntry():
                 self.why_no_guests = entry.reason
+            case RecoveryCheckedEntry():
+                self.checks[RecoveryKind(entry.kind)] = entry
             case WaitingForDevicesEntry():
                 self.waits_until = at + entry.seconds
                 self.reason = f"The job is waiting for GPUs: {entry.reason}"
@@ -304,6 +335,7 @@ class JobStats:
             reason = "The job was restarted."
         self.loop = entry.loop or "everstep"
         self.script_error = self.why_no_guests = self.why_no_snapshots = None
+        self.obstacles, self.checks = Obstacles.at(entry), {}
         self.workers = entry.workers or self.workers
         self.started_at = entry.at
         for known in (

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from everstep.elastic.planning.protection import Protection
 from everstep.elastic.protocol.journal.recovery import PlannedGuest
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.progress import Progress
@@ -98,6 +99,12 @@ class JobStatus(msgspec.Struct, frozen=True):
     failed_saves: int = 0
     """The number of saves in a row that have failed. `save_error` has the latest reason."""
     save_error: str | None = None
+    protection: Protection | None = None
+    """The level of protection on Megatron's loop, why it is not higher, and what would raise it."""
+    recovery_checks: dict[str, str] = {}
+    """The outcome of the latest check of each kind of recovery that the job has used."""
+    sees_steps: bool = True
+    """Whether everstep follows the job's steps, instead of only restarting its command."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -121,7 +128,8 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         if worker and slot.startswith(slowest)
     )
     copies, error = plan.snapshot_copies or None if plan else None, stats.script_error
-    copies = 0 if stats.why_no_snapshots else copies
+    copies = 0 if stats.why_no_snapshots or not stats.sees_steps else copies
+    when = f"in step {error.step} " if error and stats.sees_steps else ""
     return JobStatus(
         job=stats.job,
         condition=condition,
@@ -140,7 +148,9 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
             Quarantined(device, entry.release_at, entry.reason)
             for device, entry in stats.quarantined.items()
         ),
-        failures=tuple(summarize_failures(tuple(stats.told))[-SHOWN_FAILURES:]),
+        failures=tuple(
+            summarize_failures(tuple(stats.told), sees_steps=stats.sees_steps)[-SHOWN_FAILURES:]
+        ),
         goodput=goodput(seconds),
         goodput_last_hour=(
             None if condition in ENDED else goodput(stats.seconds_of_last_hour(now))
@@ -157,7 +167,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         loop=stats.loop,
         snapshot_copies=copies,
         snapshot_interval=stats.snapshot_interval if copies else None,
-        script_error=f"in step {error.step} on {error.member}: {error.error}" if error else None,
+        script_error=f"{when}on {error.member}: {error.error}" if error else None,
         guests=tuple(plan.guests or ()) if plan is not None else (),
         why_no_guests=stats.why_no_guests,
         why_no_snapshots=stats.why_no_snapshots,
@@ -166,6 +176,9 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         wanted_reason=stats.asked.reason if stats.asked else None,
         failed_saves=failed.failures if failed else 0,
         save_error=failed.reason if failed else None,
+        protection=stats.protection,
+        recovery_checks={kind.value: check.outcome for kind, check in stats.checks.items()},
+        sees_steps=stats.sees_steps,
     )
 
 
@@ -179,7 +192,7 @@ def _condition(stats: JobStats, now: float) -> tuple[Condition, float, str]:
     # On Megatron's loop, steps are committed with their snapshots.
     steps = SILENT_STEPS * stats.snapshot_interval
     limit = max(SILENT_SECONDS, steps * stats.time_breakdown.usual_seconds)
-    if stats.condition in (Condition.STARTING, Condition.RECOVERING):
+    if stats.condition in (Condition.STARTING, Condition.RECOVERING) or not stats.sees_steps:
         limit = max(limit, LONGEST_RECOVERY)
     if now - max(stats.last_at, stats.waits_until) <= limit:
         return found

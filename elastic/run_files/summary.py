@@ -43,6 +43,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 from msgspec.structs import asdict, replace
 
+from everstep.elastic.planning.protection import has_hooks
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry, HangEntry
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
@@ -90,6 +91,7 @@ def summarize(
     lost = {plan.generation: plan.lost_steps for plan in plans}
     # These entries also count steps of an earlier start, which the controller does not know.
     lost |= {entry.generation: entry.steps for entry in _of(TakenBackEntry, entries)}
+    starts = [entry for entry in entries if isinstance(entry, StartEntry | RestartEntry)]
     restores = _of(RestoredEntry, entries)
     runs = [entry.difference for entry in _of(RunsComparedEntry, entries)]
     differ = bool(_of(ReplicasDifferEntry, entries))
@@ -107,7 +109,7 @@ def summarize(
         "skipped_updates": _skipped_updates(entries),
         "anomalies": [_anomaly(entry) for entry in _of(AnomalyEntry, entries)],
         "generations": len(plans),
-        "failures": summarize_failures(entries),
+        "failures": summarize_failures(entries, sees_steps=not starts or has_hooks(starts[-1])),
         "hangs": [
             {"step": hang.step, "cause": hang.cause, "devices": hang.devices, "reason": hang.reason}
             for hang in _of(HangEntry, entries)
@@ -145,7 +147,9 @@ def _of_megatron_loop(
     }
 
 
-def summarize_failures(entries: Sequence[JournalEntry]) -> list[dict[str, Any]]:
+def summarize_failures(
+    entries: Sequence[JournalEntry], *, sees_steps: bool = True
+) -> list[dict[str, Any]]:
     """Return the summary's entry for each failure, in order of detection."""
     plans = _ByGeneration(_of(PlanEntry, entries))
     resumed = _ByGeneration(_of(ResumedEntry, entries))
@@ -154,13 +158,16 @@ def summarize_failures(entries: Sequence[JournalEntry]) -> list[dict[str, Any]]:
         # Failures that one plan handles follow from the first of them, or share its cause.
         before = first.setdefault(entry.generation, entry) if entry.placed else entry
         failure = _failure(entry, plans, resumed) | {"log": entry.log or []}
+        failure["at_step"] = entry.at_step if sees_steps else None
         failure["after"] = None if before is entry else before.id
         found.append(failure | {"line": _line(failure, entry.evidence)})
     return found
 
 
 def _line(failure: Mapping[str, Any], evidence: str) -> str:
-    what = f"{failure['kind']} of {failure['device'] or 'the program'} in step {failure['at_step']}"
+    what = f"{failure['kind']} of {failure['device'] or 'the program'}"
+    if failure["at_step"] is not None:
+        what += f" in step {failure['at_step']}"
     after = f", after {failure['after']}" if failure["after"] else ""
     answer = f"; then {failure['action']}" if failure["action"] else ""
     took = f" in {duration(failure['recover_seconds'])}" if failure["recover_seconds"] else ""

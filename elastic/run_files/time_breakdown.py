@@ -27,6 +27,7 @@ from itertools import accumulate
 from operator import itemgetter, sub
 from typing import Any, NamedTuple
 
+from everstep.elastic.planning.protection import has_hooks
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, SnapshotIntervalEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry
@@ -195,6 +196,7 @@ class TimeBreakdown:
     _next: _Commit | None = None
     _last_at: float = -math.inf
     _is_over: bool = False
+    _sees_steps: bool = True
     _is_in_user_code: bool = False
     _failures: list[FailureEntry] = field(default_factory=list)
     # The seconds for which a save blocked each step.
@@ -242,6 +244,11 @@ class TimeBreakdown:
         if not isinstance(entry, JournalEntry):
             self._commit(entry)
             self._last_at = max(self._last_at, entry["at"])
+            return
+        if isinstance(entry, StartEntry | RestartEntry):
+            self._sees_steps = has_hooks(entry)
+        if not self._sees_steps:
+            # Without steps, nothing tells productive time from lost time.
             return
         match entry:
             case PlanEntry():

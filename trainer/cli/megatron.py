@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import sys
+import textwrap
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -71,7 +73,8 @@ DryRun = Annotated[
     bool,
     typer.Option(
         "--dry-run",
-        help="Print the job file, the chosen loop and the cost of a lost GPU, without training. "
+        help="Print the job file, the chosen loop, the level of protection and the cost of a lost "
+        "GPU, without training. "
         "The dry run assumes that the job will have GPUs, but needs none itself.",
     ),
 ]
@@ -89,8 +92,12 @@ WhichLoop = Annotated[
 def megatron(
     context: typer.Context,
     script: Annotated[
-        Path,
-        typer.Argument(help="The training script, such as pretrain_gpt.py.", show_default=False),
+        str,
+        typer.Argument(
+            help="The training script, such as pretrain_gpt.py. With -m it is a module, and with "
+            "--no-python a program.",
+            show_default=False,
+        ),
     ],
     arguments: Annotated[
         list[str] | None, typer.Argument(help="The arguments of the script.")
@@ -113,7 +120,8 @@ def megatron(
     On GPUs, the job runs Megatron's own training loop. It is stock Megatron while nothing fails,
     and it recovers from snapshots in host memory. `--set cluster.spare_devices=N` keeps N of the
     GPUs as spares. Without a spare, a data-parallel replica that loses a GPU continues on its other
-    GPUs, or is dropped.
+    GPUs, or is dropped. A command that does not call Megatron's `pretrain` is only restarted. The
+    start names the job's level of protection, and what would raise it.
 
     A multi-node job needs a `--run-dir` that all nodes see. Give `--nnodes`, `--node-rank` and
     `--master-addr` on each node, or use `srun everstep megatron --slurm ...` or `torchrun OPTIONS
@@ -136,6 +144,7 @@ def megatron(
         per_node=torchrun.nproc_per_node or nproc_per_node,
         nodes=nnodes or 1,
         loop=Loop.EVERSTEP if loop is Loop.AUTO and context.info_name == "script" else loop,
+        form=torchrun.form,
         overrides=overrides or [],
         faults=faults,
         run_dir=run_dir,
@@ -153,8 +162,15 @@ def _run_node(launch: Launch, allocation: Allocation) -> int:
     from everstep.trainer.launch.allocation_node import run_node
     from everstep.trainer.launch.script_job_file import job_notes, job_to_run
 
-    run_dir = launch.run_dir or Path("runs", launch.path.stem)
-    launch = replace(launch, per_node=launch.per_node or allocation.devices or 0, run_dir=run_dir)
+    with refusing(ValueError):
+        name = launch.script.module or Path(launch.script.path).stem
+    run_dir = launch.run_dir or Path("runs", name)
+    launch = replace(
+        launch,
+        per_node=launch.per_node or allocation.devices or 0,
+        run_dir=run_dir,
+        is_allocated=True,
+    )
 
     def read_job() -> tuple[RunConfig, tuple[Fault, ...]]:
         job = launch.job()
@@ -172,10 +188,17 @@ def _run_here(launch: Launch) -> None:
             job = launch.job()
         if launch.is_dry_run:
             typer.echo(job_file(job, launch), nl=False)
+            if not sys.stdout.isatty():
+                _warn(job.warning)
             return
         typer.echo(job_notes(job, launch), nl=False)
         config, faults = job_to_run(job, launch)
         run_and_exit(config, faults, launch.run_dir or job.default_run_dir)
+
+
+def _warn(banner: str) -> None:
+    """Repeat a warning on standard error, as YAML comments in case that goes into the file too."""
+    typer.secho(textwrap.indent(banner, "# "), err=True, nl=bool(banner), fg="red", bold=True)
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import re
 import socket
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from typer.core import TyperCommand, TyperOption
 
@@ -15,6 +15,8 @@ from everstep.trainer.cli.options import refusing
 
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
+    from everstep.trainer.config.script import NumaBinding
+    from everstep.trainer.launch.command_form import Form
 
 GIVEN = "everstep.torchrun_options"
 """The key of the `TorchrunOptions` in the `meta` of a command's context."""
@@ -27,7 +29,8 @@ RENDEZVOUS = (
     *("node_rank", "master_addr", "master_port"),
     *("rdzv_backend", "rdzv_endpoint", "rdzv_id", "rdzv_conf"),
 )
-USED = ("nnodes", "nproc_per_node", "standalone", "local_addr", "run_path", *RENDEZVOUS)
+FORM = ("module", "no_python", "numa_binding")
+USED = ("nnodes", "nproc_per_node", "standalone", "local_addr", "run_path", *FORM, *RENDEZVOUS)
 WITHOUT_EFFECT = {
     "everstep starts, monitors and replaces its workers itself": (
         *("max_restarts", "monitor_interval", "start_method", "role"),
@@ -39,9 +42,6 @@ WITHOUT_EFFECT = {
     ),
 }
 REMEDIES = {
-    "module": "Give the path of the script's file instead.",
-    "no_python": "Give the path of a Python script instead.",
-    "numa_binding": "Remove it, and put numactl before everstep.",
     "virtual_local_rank": "Remove it. Each worker selects its own GPU from CUDA_VISIBLE_DEVICES.",
 }
 
@@ -115,6 +115,8 @@ class TorchrunOptions:
             for name in self.given
             if name not in harmless
         ]
+        if "module" in self.given and "no_python" in self.given:
+            problems.append("--no-python: It cannot go with -m. Write `python -m MODULE` after it.")
         if self.nproc_per_node is None:
             count = self.given["nproc_per_node"]
             problems.append(f"--nproc-per-node {count}: Give a number, gpu, cpu or auto.")
@@ -150,6 +152,14 @@ class TorchrunOptions:
         for why, names in WITHOUT_EFFECT.items():
             if ignored := [_option(name) for name in names if name in self.given]:
                 yield f"Ignoring {', '.join(ignored)}, because {why}."
+
+    @property
+    def form(self) -> Form:
+        """The options that say how a rank's command is started."""
+        from everstep.trainer.launch.command_form import Form
+
+        binding = cast("NumaBinding | None", self.given.get("numa_binding"))
+        return Form("module" in self.given, "no_python" in self.given, binding)
 
     @property
     def nproc_per_node(self) -> int | None:

@@ -32,6 +32,15 @@ def megatron_problems(config: RunConfig) -> Iterator[str]:
             f"but the job has {parallel.devices}. Run `everstep megatron` with the "
             "--nproc-per-node, --nnodes and --set cluster.spare_devices that you want."
         )
+    megatron = config.megatron
+    if (script.is_program or megatron.protection == "restarts") and not megatron.why_no_hooks:
+        yield (
+            "megatron.protection: This job file was not written for the level `restarts`. Generate "
+            "it with `everstep megatron --dry-run --set megatron.protection=restarts`."
+        )
+    if megatron.why_no_hooks and checkpoint.is_on:
+        yield "checkpoint: At the level `restarts`, only the script saves. Remove the interval."
+        return
     is_save = "://" in checkpoint.location or Path(checkpoint.location).is_absolute()
     if checkpoint.is_on and not is_save:
         yield "checkpoint: Megatron saves no checkpoints without --save. Give --save to the script."
@@ -56,12 +65,24 @@ def settings_of_other_loop(config: RunConfig) -> Iterator[str]:
             yield f"{name}: {problem} {scope.advice}".rstrip()
 
 
+def lost_hooks(why: str) -> str:
+    """Return the error for a job file that was written for a higher level than `restarts`."""
+    return (
+        f"Here the script could only be restarted, because {why}. To accept that, generate the job "
+        "file again with `everstep megatron --dry-run`."
+    )
+
+
 def disagreements(config: RunConfig, of_flags: RunConfig) -> Iterator[str]:
     """Yield an error for each setting that differs from the value that the script's flags imply."""
+    if (why := of_flags.megatron.why_no_hooks) and not config.megatron.why_no_hooks:
+        yield lost_hooks(why)
+        return
     for name, source in FROM_FLAGS.items():
         section, setting = name.split(".")
         given, meant = (getattr(job, section).model_dump()[setting] for job in (config, of_flags))
-        if given != meant:
+        # Another version of everstep may word a reason differently, or no longer have it.
+        if given != meant and not (setting.startswith("why_") and given):
             yield (
                 f"{name}: The value is {given}, but on Megatron's loop it follows from {source}, "
                 f"and would be {meant}. Change the command line instead, and generate the job file "

@@ -34,6 +34,26 @@ class Script:
         target = ("-m", self.module) if self.module else (self.path,)
         return *self.wrapper, python, "-u", *target, *self.arguments
 
+    def first_rank_variables(self) -> dict[str, str]:
+        """Return torchrun's variables for reading the script, which never opens this port."""
+        ranks = dict.fromkeys(("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"), "0")
+        sizes = "WORLD_SIZE", "LOCAL_WORLD_SIZE", "ROLE_WORLD_SIZE"
+        return {
+            **ranks,
+            **dict.fromkeys(sizes, str(self.world_size or 1)),
+            "GROUP_WORLD_SIZE": "1",
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": "29500",
+            "TORCHELASTIC_RUN_ID": "none",
+            "TORCHELASTIC_RESTART_COUNT": "0",
+            "TORCHELASTIC_MAX_RESTARTS": "0",
+        }
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the command is just a Python file with arguments, as everstep's loop needs."""
+        return not (self.module or self.wrapper or self.is_program or self.numa_binding)
+
     def settings(self) -> dict[str, Any]:
         """Return the `script` section of a job file, without the options that were not given."""
         values = ((field, getattr(self, field.name)) for field in fields(self))

@@ -12,49 +12,54 @@ from typing import Any
 
 import msgspec
 
-from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.config.megatron import LACKS
+from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.config.script import Script
 from everstep.trainer.inspection.megatron_modules import add_grids, of_language_model
 from everstep.trainer.inspection.megatron_sizes import expert_layers, model_sizes
-from everstep.trainer.launch.megatron.flags import Flags
+from everstep.trainer.launch.megatron.flags import Flags, without_hooks
 from everstep.trainer.megatron_loop.adapter import features, hooks, installation, library, reading
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
-from everstep.trainer.megatron_loop.adapter.mimo.feature import FINDING_GRIDS, MIMO
+from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
 from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
+from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
 
 
 def read(question: bytes) -> Flags:
     """Return the job settings that follow from the flags of a JSON-encoded Script."""
+    script = msgspec.json.decode(question, type=Script)
     try:
-        return _read(msgspec.json.decode(question, type=Script))
+        return _read(script)
+    except NoHooks as error:
+        why = str(error)
     except AttributeError as error:
         if not isinstance(error.obj, Namespace):
             raise
-        raise ModelRefused(
-            f"everstep cannot read the flags, because {LACKS} args.{error.name}. {features.REMEDY}."
-        ) from None
+        why = f"this Megatron has no args.{error.name}; {reading.NEWER_MEGATRON}"
+    flags, args = without_hooks(script, why), reading.parsed_flags()
+    save, load = (_absolute(getattr(args, name, None)) for name in ("save", "load"))
+    if args is not None and not (save and is_same_folder(load, save)):
+        flags.notes.append(
+            "WARNING: A restart repeats the command unchanged, so it loses all steps unless --save "
+            "and --load name the same directory."
+        )
+    return msgspec.structs.replace(flags, own_save=save)
 
 
 def _read(script: Script) -> Flags:
     before, notes = set(sys.modules), list[str]()
-    features.check_version()
-    features.require(reading.READING)
-    # Like a rank, look at Megatron before the script changes it. What is needed is known later.
-    for feature in features.in_order():
-        feature.why_off()
-    hooks.install([FINDING_GRIDS])
     hooks.attach(grids := Grids())
-    args = reading.flags_of(script, notes)
+    args, imports = reading.flags_of(script, notes)
     if getattr(args, "bridge", False):
         library.use(Bridge())
+    if why := features.why_no_hooks():
+        raise NoHooks(why)
+    if grids.all and (why := MIMO.why_off()):
+        raise NoHooks(f"{why}; use megatron-core 0.19 or newer for a MIMO model")
     notes += features.check()
-    if grids.all:
-        features.require(MIMO)
     args = of_language_model(args, grids)
     train = _train(args, notes)
     tensor, pipeline = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
@@ -79,7 +84,8 @@ def _read(script: Script) -> Flags:
     files = tuple(
         path for namespace in modules if isinstance(path := namespace.get("__file__"), str)
     )
-    return Flags(settings, notes, files, tuple(map(str, sys.path)), installation.missing_here(args))
+    missing = installation.missing_here(args)
+    return Flags(settings, notes, files, tuple(map(str, sys.path)), missing, imports)
 
 
 def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:

@@ -42,7 +42,9 @@ def reply(function: str, question: bytes, _doing: str = "") -> bytes:
     exception was `Inconclusive`.
     """
     snapshot.install()
-    import_megatron()
+    # A script on Megatron's loop chooses its Megatron itself, and may have none.
+    if not function.startswith("everstep.trainer.inspection.megatron_script:"):
+        import_megatron()
     try:
         return msgspec.json.encode(
             [None, *in_forked_children(1, lambda _: resolve_name(function)(question))]

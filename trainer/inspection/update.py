@@ -26,7 +26,7 @@ from everstep.trainer.config.updated import (
     value_of,
     with_settings,
 )
-from everstep.trainer.launch.megatron.flags import config_of_flags, read_flags
+from everstep.trainer.launch.megatron.flags import config_of_flags, keeping_save, read_flags
 from everstep.trainer.launch.script_job import open_script
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script import code_changes, command_line, snapshot, user_files
@@ -118,6 +118,8 @@ def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
     asked = load_settings(tree, "the update", request.overrides)
     if request.keeps_code and asked.script.path != config.script.path:
         raise ValueError("--set script.path selects new code. Remove --keep-code.")
+    if asked.script.module and asked.script.path != config.script.path:
+        raise ValueError(f"--set script.path: The job runs -m {config.script.module}. {RESTART}")
     return asked
 
 
@@ -133,21 +135,23 @@ def _read(asked: RunConfig, code: Snapshot, *, keeps_code: bool) -> tuple[RunCon
     sys.path_importer_cache.clear()
     if keeps_code:
         snapshot.hold(code)
-    open_script(script.path)
+    open_script(script)
     new_code = snapshot.current()
     assert new_code is not None
     _check_syntax(code, new_code)
-    flags = read_flags(script)
+    flags = keeping_save(script, read_flags(script), asked.checkpoint.location)
     meant = config_of_flags(script, flags)
     _check_state_fits(asked, meant)
     config = with_settings(asked, {name: value_of(meant, name) for name in BY_FLAGS})
     if not keeps_code:
-        new_code = user_files.completed(new_code, flags.files, flags.search_path)
+        new_code = user_files.completed(new_code, flags.files, flags.search_path, flags.imports)
     return config, new_code
 
 
 def _check_state_fits(running: RunConfig, meant: RunConfig) -> None:
     """Raise ValueError if the job with the new flags cannot load the running job's snapshot."""
+    if why := meant.megatron.why_no_hooks:
+        raise ValueError(f"The new command could only be restarted, because {why}.")
     # --load and similar flags only determine how a new run starts.
     free = {*BY_FLAGS, "megatron.load"}
     if not (running.checkpoint.is_on or meant.checkpoint.is_on):

@@ -326,10 +326,8 @@ def _end_of_job(result: JobOver | End, job: Prepared, work: NodeWork, *, has_tra
         return End(ExitCode.COMPLETED if by_user else code, says)
     if code in FINAL or by_user:
         return End(code, says)
-    now = loop_of(job.config).newest_saved(job.run.run_dir)
-    has_progressed = now is not None and now.step > max(
-        info.saved for info in work.membership.node_infos
-    )
+    before = max(info.saved for info in work.membership.node_infos)
+    has_progressed = loop_of(job.config).may_have_saved_after(before, job.run.run_dir, code)
     # Slurm takes minutes to notice that a node is lost.
     lost_servers = code == NODES_LOST and has_trained
     if (

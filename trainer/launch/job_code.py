@@ -23,6 +23,7 @@ from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.trainer.config.bridged import BRIDGE_MODEL
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.script import Script
 from everstep.trainer.script import snapshot, user_files
 
 STORE_SECONDS = 10.0
@@ -30,35 +31,37 @@ STORE_SECONDS = 10.0
 """
 
 
-def keep_script(script: str) -> None:
+def keep_script(script: Script) -> None:
     """Snapshot a script's source before it first runs, unless this process has a code snapshot."""
-    if not _has(snapshot.absolute(script)):
+    if not _has(snapshot.absolute(script.path)):
         snapshot.release()
         # An unreadable script is reported when it is run.
         with suppress(OSError):
-            snapshot.hold(user_files.of_script(script))
+            snapshot.hold(user_files.of_script(script.path, script.module))
 
 
 def keep_code(config: RunConfig) -> None:
     """Snapshot the source of a job's script or model provider, unless this process already has."""
-    if config.script.path:
-        keep_script(config.script.path)
+    if script := config.script.called:
+        keep_script(script)
     elif not (provider := config.model.provider) or provider == BRIDGE_MODEL:
         snapshot.release()
     elif not _has(entry := f"{provider} in {Path.cwd()}"):
         snapshot.hold(user_files.of_module(entry, provider.partition(":")[0]))
 
 
-def final_code(files: Iterable[str], search_path: Sequence[str]) -> Code | None:
+def final_code(
+    files: Iterable[str], search_path: Sequence[str], imports: Sequence[snapshot.Import] = ()
+) -> Code | None:
     """Add the imported modules to the snapshot of the user's code, and return the job's `Code`.
 
     Returns None if the job has no user code. `files` are the modules that the code imported in its
-    test run, and `search_path` was its `sys.path`.
+    test run, `search_path` was its `sys.path`, and `imports` are those that may be preloaded.
     """
     if (kept := snapshot.current()) is None:
         return None
     if not kept.is_complete:
-        kept = user_files.completed(kept, files, search_path)
+        kept = user_files.completed(kept, files, search_path, imports)
     path = snapshot.hold(kept)
     return Code(kept.digests(), path)
 

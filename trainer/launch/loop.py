@@ -38,8 +38,6 @@ class Prepared(NamedTuple):
 class Loop(ABC, Generic[Found]):
     """The training loop of the job that `config` describes."""
 
-    accepts_any_checkout: ClassVar[bool]
-    """Whether a script's Megatron checkout may differ in version from the installed package."""
     restarts_ranks: ClassVar[bool]
     """Whether a new plan ends the training processes."""
     campaign: ClassVar[CampaignRules]
@@ -89,6 +87,11 @@ class Loop(ABC, Generic[Found]):
     @abstractmethod
     def newest_saved(self, run_dir: Path) -> CheckpointId | None:
         """Return the checkpoint from which the job would resume if it were started again now."""
+
+    def may_have_saved_after(self, step: int, run_dir: Path, code: int) -> bool:
+        """Return whether a job that ended with this exit code would now resume beyond `step`."""
+        newest = self.newest_saved(run_dir)
+        return newest is not None and newest.step > step
 
     # Commands for a running job
 

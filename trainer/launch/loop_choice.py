@@ -18,7 +18,6 @@ from everstep.elastic.faults.faults_file import load_faults
 from everstep.elastic.faults.schema import Fault, FaultsError
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import ConfigError, overridden
-from everstep.trainer.config.megatron import LACKS
 from everstep.trainer.config.megatron_checks import is_of_own_loop
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loops import loop_named
@@ -42,6 +41,8 @@ class ScriptJob(NamedTuple):
     """A phrase that says why this training loop was chosen, or "" if the command named the loop."""
     is_default: bool = False
     """Whether Megatron's loop was chosen only because it is the default."""
+    is_resumed: bool = False
+    """Whether the job has the loop that its run began on."""
 
     @property
     def default_run_dir(self) -> Path | None:
@@ -58,6 +59,18 @@ class ScriptJob(NamedTuple):
         """A sentence that names the job's loop and the reason for it."""
         name = "Megatron" if self.config.on_megatron_loop else "everstep"
         return f"The job runs on {name}'s loop, because {self.why.removesuffix('.')}."
+
+    @property
+    def warning(self) -> str:
+        """A banner if a new run on GPUs gets everstep's loop without having asked, or else ""."""
+        if self.config.on_megatron_loop or self.is_resumed or self.why in ("", NO_GPUS):
+            return ""
+        return (
+            f"{'!' * 78}\nWARNING: THIS JOB DOES NOT TRAIN AS IT WOULD UNDER TORCHRUN.\n"
+            f"{self.choice}\n"
+            "That loop has other initial weights, numerics and checkpoints than Megatron's.\n"
+            f"Give --loop megatron to rule it out, or --loop everstep to confirm it.\n{'!' * 78}"
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,23 +93,32 @@ class Command(ABC):
         Raises ModelRefused or ConfigError if that loop cannot run the job.
         """
 
+    def needs_megatron(self) -> bool:
+        """Return whether everstep's loop is out of the question, without running the script."""
+        return False
+
 
 def chosen_job(command: Command) -> ScriptJob:
     """Choose Megatron's or everstep's loop for a command, and return the job. Raises ValueError."""
     if command.run_dir is not None and (begun := loop_of_run(command.run_dir)):
-        return command.on(begun)._replace(why=f"the run in {command.run_dir} began on it")
+        why = f"the run in {command.run_dir} began on it"
+        return command.on(begun)._replace(why=why, is_resumed=True)
+    if command.needs_megatron():
+        return command.on("megatron")
     job = _new_job(command)
     # Only the flags say where the checkpoints and the default run directory are.
     if (kept := _kept_loop(command, job)) is None:
         return job
     loop, why = kept
     job = job if loop == job.config.script.loop else command.on(loop)
-    return job._replace(why=why, is_default=False)
+    return job._replace(why=why, is_default=False, is_resumed=True)
 
 
 def _kept_loop(command: Command, job: ScriptJob) -> tuple[str, str] | None:
     """Return the loop that the run must stay on and the reason, or None for a new run."""
     run_dir, save = command.run_dir or job.default_run_dir, job.config.checkpoint.location
+    if job.flags and job.flags.own_save:
+        run_dir, save = command.run_dir or Path(job.flags.own_save, "run"), job.flags.own_save
     if run_dir is not None and (begun := loop_of_run(run_dir)):
         return begun, f"the run in {run_dir} began on it"
     if has_everstep_checkpoints(save):
@@ -119,6 +141,9 @@ def _new_job(command: Command) -> ScriptJob:
         ) from None
     except (ModelRefused, ConfigError) as error:
         return _after_refusal(command, str(error))
+    if job.config.megatron.why_no_hooks:
+        # What a fork lacks must not give a new run other numerics and checkpoints.
+        return job
     if why := next(_obstacles(job.config, command.faults), ""):
         return _on_everstep(command, why)
     if job.flags and job.flags.missing and not command.is_dry_run:
@@ -139,12 +164,6 @@ def _on_everstep(command: Command, why: str) -> ScriptJob:
 
 def _after_refusal(command: Command, refusal: str) -> ScriptJob:
     """Fall back to everstep's own training loop for a job that cannot run on Megatron's."""
-    if LACKS in refusal:
-        # A name that a fork lacks must not give a new run other numerics and checkpoints.
-        with suppress(ModelRefused, ConfigError):
-            if _kept_loop(command, job := command.on("everstep")):
-                return job
-        raise ModelRefused(refusal)
     try:
         return command.on("everstep")._replace(why=f"Megatron's loop refuses it: {refusal}")
     except (ModelRefused, ConfigError) as error:

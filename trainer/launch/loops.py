@@ -10,6 +10,10 @@ from everstep.trainer.launch.loop import Loop
 
 def loop_of(config: RunConfig) -> Loop[Any]:
     """Return the training loop that a job runs on."""
+    if config.megatron.why_no_hooks:
+        from everstep.trainer.launch.megatron.restarts import RestartsLoop
+
+        return RestartsLoop(config)
     return loop_named(config.script.loop)(config)
 
 

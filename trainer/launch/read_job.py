@@ -43,8 +43,8 @@ def with_faults(
     not accept the faults.
     """
     loop = loop_of(loaded)
-    if loaded.script.path:
-        use_checkout(loaded.script.path, any_version=loop.accepts_any_checkout)
+    if loaded.script.path and not loaded.on_megatron_loop:
+        use_checkout(loaded.script.path)
     injected = load_faults(faults) if faults is not None else ()
     if injected and allocation and not loaded.faults.allowed:
         raise ValueError(

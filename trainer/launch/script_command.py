@@ -3,16 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from everstep.trainer.config.file import load_settings, overridden
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
+from everstep.trainer.launch.command_form import Form
 from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
-from everstep.trainer.launch.megatron.flags import check_against_flags, job_settings, read_flags
+from everstep.trainer.launch.megatron.first_save import first_save
+from everstep.trainer.launch.megatron.flags import (
+    Flags,
+    check_against_flags,
+    job_settings,
+    keeping_save,
+    read_flags,
+    why_unread,
+    without_hooks,
+)
 from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.launch.script_job import job_of, open_script, read_script
 
@@ -21,23 +32,42 @@ from everstep.trainer.launch.script_job import job_of, open_script, read_script
 class Launch(Command):
     """A command line of ``everstep megatron``. `per_node` is 0 without --nproc-per-node."""
 
-    path: Path
+    path: Path | str
+    """The script, or the module or program if `form` says so."""
     arguments: Sequence[str]
     per_node: int = 0
     nodes: int = 1
     loop: str = "auto"
+    form: Form = field(default_factory=Form)
+    is_allocated: bool = False
+    """Whether each node runs this command line, as under srun."""
+
+    @cached_property
+    def script(self) -> Script:
+        """The command of a rank, as yet without a world size. Raises ValueError."""
+        return self.form.script(str(self.path), self.arguments)
 
     def job(self) -> ScriptJob:
         """Return the command's job, on the training loop of --loop or else the one that fits.
 
         Raises ValueError.
         """
-        open_script(str(self.path.absolute()))
+        if not self.script.is_program:
+            open_script(self.script)
         job = chosen_job(self) if self.loop == "auto" else self.on(self.loop)
-        if job.flags and not self.is_dry_run:
+        if job.flags and not (self.is_dry_run or job.config.megatron.why_no_hooks):
             # With the complete snapshot, preparing the run does not read the script again.
-            final_code(job.flags.files, job.flags.search_path)
+            final_code(job.flags.files, job.flags.search_path, job.flags.imports)
         return job
+
+    def needs_megatron(self) -> bool:
+        """Return whether the command can only be restarted, or is more than a Python file."""
+        return bool(self._why_unread) or not self.script.is_plain
+
+    @cached_property
+    def _why_unread(self) -> str:
+        megatron = overridden(self.overrides).get("megatron", {})
+        return why_unread(self.script, megatron.get("protection", "auto"))
 
     def on(self, loop: str) -> ScriptJob:
         """Return the command's job for the training loop `loop`, Megatron's or everstep's."""
@@ -47,7 +77,7 @@ class Launch(Command):
                 f"--nnodes {self.nodes}: No GPUs were found to count the workers of a node. Give "
                 "--nproc-per-node too."
             )
-        script = Script(str(self.path.absolute()), tuple(self.arguments), workers)
+        script = replace(self.script, world_size=workers)
         if loop == "megatron":
             return self._on_megatron(script)
         found = job_of(script, self.nodes, read_script(script))
@@ -63,13 +93,22 @@ class Launch(Command):
             )
         # Spares do not count in Megatron's world size.
         script = replace(script, world_size=max(0, devices - spares))
-        flags = read_flags(script)
+        flags = self._flags(script)
         settings = job_settings(script, flags, overridden(self.overrides).get("health", {}))
         settings["cluster"] = {name: count for name, count in cluster.items() if count}
         config = self._loaded(settings)
         check_against_flags(config, script, flags)
         missing = [f"On this machine, {flags.missing}."] if flags.missing else []
         return ScriptJob(config, [*flags.notes, *missing], flags)
+
+    def _flags(self, script: Script) -> Flags:
+        if self._why_unread:
+            return without_hooks(script, self._why_unread)
+        flags = read_flags(script)
+        if self.run_dir is None:
+            return flags
+        first = first_save(script, flags.settings, self.run_dir, has_other_nodes=self.is_allocated)
+        return keeping_save(script, flags, first)
 
     def _cluster(self) -> dict[str, int]:
         """Return the numbers of nodes, devices and spares that the options and overrides give."""

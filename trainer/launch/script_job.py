@@ -48,20 +48,26 @@ class Tried(msgspec.Struct, frozen=True):
     """Whether the loss function uses the global random generators."""
 
 
-def open_script(path: str) -> None:
+def open_script(script: Script) -> None:
     """Take a snapshot of a script's source code before it first runs. Raises ModelRefused."""
-    keep_script(path)
-    if not snapshot.exists(path):
-        raise ModelRefused(f"{path} is not a file. Give the path of a Python script.")
+    keep_script(script)
+    if not snapshot.exists(script.path):
+        raise ModelRefused(f"{script.path} is not a file. Give the path of a Python script.")
 
 
-def job_name(path: str) -> str:
-    """Return the default job name for a script, which is derived from its file name."""
-    return re.sub("[^a-z0-9]+", "-", Path(path).stem.lower())[:63].strip("-") or "script"
+def job_name(script: Script) -> str:
+    """Return the default job name for a script, which is derived from its file or module."""
+    name = script.module or Path(script.path).stem
+    return re.sub("[^a-z0-9]+", "-", name.lower())[:63].strip("-") or "script"
 
 
 def read_script(script: Script) -> Read:
     """Run a script in a subprocess, and return its settings. Raises ModelRefused."""
+    if not script.is_plain:
+        raise ModelRefused(
+            "everstep's loop does not take -m, --no-python or --numa-binding. Give the path of a "
+            "Python script, or use `everstep megatron --loop megatron`."
+        )
     use_checkout(script.path)
     return run_in_subprocess(
         f"{READING}:read", msgspec.json.encode(script), Read, f"reading {script.path}"
@@ -74,7 +80,7 @@ def job_of(script: Script, nodes: int, found: Read) -> Read:
     This adds the job's name, the script's command line and the cluster size, for a job on
     everstep's own training loop.
     """
-    settings: dict[str, Any] = {"job": job_name(script.path), "script": {}} | found.settings
+    settings: dict[str, Any] = {"job": job_name(script), "script": {}} | found.settings
     settings["script"] = script.settings() | settings["script"]
     settings.setdefault("data", {})["kind"] = "script"
     if script.world_size:
@@ -102,11 +108,11 @@ def tried(config: RunConfig, checked: bool) -> Tried:
     return found
 
 
-def use_checkout(script: str, *, any_version: bool = False) -> None:
+def use_checkout(script: str) -> None:
     """Make all processes import the Megatron checkout next to a script, as Python would.
 
-    Raises ModelRefused if the checkout's version differs from the installed one, unless
-    `any_version` is set, as it is on Megatron's loop.
+    Raises ModelRefused if the checkout's version differs from the installed one. Only
+    everstep's loop needs this, because it imports Megatron before the script does.
     """
     folder = snapshot.script_folder(script)
     info = folder / "megatron/core/package_info.py"
@@ -116,7 +122,7 @@ def use_checkout(script: str, *, any_version: bool = False) -> None:
     text = snapshot.source(info).decode()
     theirs = ".".join(re.findall(r"^(?:MAJOR|MINOR|PATCH) = (\d+)", text, re.M))
     with suppress(ImportError):
-        if not any_version and not (installed := version("megatron-core")).startswith(theirs):
+        if not (installed := version("megatron-core")).startswith(theirs):
             raise ModelRefused(
                 f"{folder} has Megatron {theirs}, but megatron-core {installed} is installed. "
                 f"Install version {theirs}, or select the checkout with PYTHONPATH={folder}."

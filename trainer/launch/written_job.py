@@ -19,6 +19,7 @@ from pydantic import ValidationError
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.config.yaml_file import as_number
 from everstep.trainer.config.file import load_settings, overridden, read_settings
+from everstep.trainer.config.megatron_checks import lost_hooks
 from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script, ScriptConfig
@@ -79,9 +80,9 @@ def load_for(
     else:
         job = chosen_job(written)
     if job.flags:
-        final_code(job.flags.files, job.flags.search_path)
+        final_code(job.flags.files, job.flags.search_path, job.flags.imports)
     if not job.config.on_megatron_loop:
-        print(job.choice, file=sys.stderr)
+        print(job.warning if use.trains and job.warning else job.choice, file=sys.stderr)
     return job.config
 
 
@@ -105,9 +106,12 @@ class _WrittenJob(Command):
     def on(self, loop: str) -> ScriptJob:
         if loop == "megatron" and self.is_dry_run:
             return ScriptJob(self._loaded(self.settings), [])
-        open_script(self.script.path)
+        open_script(self.script)
         if loop == "megatron":
             config, flags = self._loaded(self.settings), read_flags(self.script)
+            if why := flags.settings["megatron"].get("why_no_hooks"):
+                # Unlike a ModelRefused, this does not move the job to everstep's loop.
+                raise ValueError(lost_hooks(why))
             check_against_flags(config, self.script, flags)
             return ScriptJob(config, [], flags)
         settings = job_of(self.script, 1, read_script(self.script)).settings

@@ -6,6 +6,7 @@ import errno
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from typing import TypeVar
 
 import msgspec
@@ -35,32 +36,40 @@ def refusal_for(error: BaseException, message: str) -> ModelRefused:
     return Inconclusive(message) if is_io else ModelRefused(message)
 
 
-def run_in_subprocess(function: str, question: bytes, kind: type[Result], doing: str) -> Result:
+def run_in_subprocess(
+    function: str, question: bytes, kind: type[Result], doing: str, wrapper: Sequence[str] = ()
+) -> Result:
     """Call ``module:function`` with `question` in a subprocess, and return its result as `kind`.
 
     `doing` describes the work to the user, as in "checking the model". Any exception of the
-    function is raised as ModelRefused.
+    function is raised as ModelRefused. `wrapper` is a command that starts Python.
     """
-    refusal, result = msgspec.json.decode(_ask(function, question, doing))
+    refusal, result = msgspec.json.decode(_ask(function, question, doing, *wrapper))
     if refusal:
         raise Inconclusive(refusal) if result else ModelRefused(refusal)
     return msgspec.convert(result, kind)
 
 
-def _ask(function: str, question: bytes, doing: str) -> bytes:
+def _ask(function: str, question: bytes, doing: str, *wrapper: str) -> bytes:
     activity = doing[:1].upper() + doing[1:]
     print(f"{activity}, which takes a few seconds.", file=sys.stderr, flush=True)
+    # A wrapper may add to PYTHONPATH, and select a GPU.
     command = (
-        f"import sys; sys.path[:] = {sys.path!r}; "
+        f"import os, sys; sys.path[:] = {'sys.path[1:] + ' * bool(wrapper)}{sys.path!r}; "
+        "os.environ['CUDA_VISIBLE_DEVICES'] = ''; "
         f"from everstep.elastic.linux.system_calls import end_with; end_with({os.getpid()}); "
         f"from everstep.trainer.inspection.model import main; main({function!r})"
     )
     cpu_only = {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "TORCHDYNAMO_DISABLE": "1"}
     environment = os.environ | cpu_only | snapshot.environment()
     ended = subprocess.run(
-        [sys.executable, "-c", command], input=question, capture_output=True, env=environment
+        [*wrapper, sys.executable, "-c", command],
+        input=question,
+        capture_output=True,
+        env=environment,
     )
-    if ended.returncode:
+    answers = [line for line in ended.stdout.splitlines() if line.startswith((b"[null,", b'["'))]
+    if ended.returncode or not answers:
         errors = ended.stderr.decode(errors="replace")[-2000:]
         raise Inconclusive(f"{activity} failed with exit code {ended.returncode}:\n{errors}")
-    return ended.stdout.splitlines()[-1]
+    return answers[-1]

@@ -13,6 +13,7 @@ from everstep.elastic.planning.job_shape import (
 )
 from everstep.elastic.planning.megatron_model import MegatronModel
 from everstep.elastic.planning.module_grids import ModuleGrid
+from everstep.elastic.planning.protection import Obstacles
 from everstep.ntp.layout.padding import Sizes
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.ramp import samples_before
@@ -65,6 +66,7 @@ def shape_from_flags(config: RunConfig) -> JobShape:
             model=_megatron_model(config),
             modules=module_grids(config),
             shares_save=_shares_save(config),
+            only_restarts=bool(megatron.why_no_hooks),
         ),
         start_seconds=cluster.start_timeout_seconds,
         return_seconds=cluster.return_timeout_seconds,
@@ -73,6 +75,26 @@ def shape_from_flags(config: RunConfig) -> JobShape:
     ramp = (ramp_steps, samples_before(train, ramp_steps))
     # Megatron decides what skipped updates mean: with float16, a run begins with many.
     return replace(shape, ramp=ramp, chunks=megatron.virtual_stages, max_skipped_updates=MOST_STEPS)
+
+
+def obstacles_of(config: RunConfig) -> Obstacles:
+    """Return what limits the job's level of protection, as far as its settings show."""
+    megatron, rules = config.megatron, shape_from_flags(config).megatron
+    assert rules is not None
+    if megatron.why_no_hooks:
+        return Obstacles(hooks=megatron.why_no_hooks)
+    why_not_fewer = megatron.why_not_fewer or ""
+    if not why_not_fewer and rules.fewest_replicas >= config.parallel.replicas:
+        why = rules.why_not_fewer or "the job has a single replica"
+        why_not_fewer = f"{why}; run more data-parallel replicas"
+    why_no_guests, tensor = rules.why_no_guests, config.parallel.tensor
+    # Expert-parallel replicas can also continue without one of them, at the same TP degree.
+    shares_experts = megatron.replicas_together > megatron.context
+    if not (why_no_guests or shares_experts) and min(megatron.guests.degrees) >= tensor:
+        why_no_guests = megatron.guests.why_no_other_degrees or (
+            "there is no lower TP degree than 1; use tensor parallelism, if the model needs it"
+        )
+    return Obstacles("", megatron.without_snapshots, why_not_fewer, why_no_guests)
 
 
 def module_grids(config: RunConfig) -> tuple[ModuleGrid, ...]:

@@ -27,9 +27,9 @@ def shown_job(
     above the live panel.
     """
     from everstep.trainer.views.console import console
-    from everstep.trainer.views.live import view
+    from everstep.trainer.views.live import RESTARTS, view
 
-    output, loop = console(), config.script.loop
+    output, loop = console(), RESTARTS if config.megatron.why_no_hooks else config.script.loop
 
     def write(text: str) -> None:
         output.out(text.removesuffix("\n"), highlight=False)

@@ -25,6 +25,7 @@ from rich.text import Text
 from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
 from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointAlarmEntry,
@@ -73,6 +74,7 @@ from everstep.elastic.protocol.journal.recovery import (
     GuestsRefusedEntry,
     PlanEntry,
     PlannedGuest,
+    RecoveryCheckedEntry,
     ReplacementAwaitedEntry,
     RestoredEntry,
     RunningEntry,
@@ -100,6 +102,7 @@ from everstep.elastic.protocol.journal.training import (
     ScriptErrorEntry,
     UserCodeSlowEntry,
 )
+from everstep.elastic.protocol.recovery_checks import Outcome
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.time_breakdown import StepLine
@@ -119,6 +122,8 @@ from everstep.trainer.views.progress_text import (
 )
 from everstep.trainer.views.update_text import sentence_of
 
+RESTARTS = "restarts"
+"""The `loop` of a job whose command is only restarted, and which has no steps to show."""
 PLAIN_EVERY_STEPS = 10
 WAITING_LINES = 10_000
 """The number of log lines that are buffered for a slow reader. Further lines are dropped and
@@ -195,6 +200,7 @@ SENTENCES: dict[type[JournalEntry], str] = {
 LONG = (
     CallbackOutputEntry,
     AnomalyEntry,
+    RecoveryCheckedEntry,
     ScriptErrorEntry,
     UpdateCheckedEntry,
     UpdateRefusedEntry,
@@ -210,7 +216,7 @@ def view(
 ) -> Iterator[Listener]:
     """Show the job's progress during the `with` block, and yield a listener for journal entries."""
     lines = _Lines(console, title, steps, loop)
-    if not console.is_terminal or console.is_dumb_terminal:
+    if not console.is_terminal or console.is_dumb_terminal or loop == RESTARTS:
         with lines.writing():
             yield lines.listen
         return
@@ -220,6 +226,9 @@ def view(
         is_long = isinstance(entry, LONG)
         is_long |= isinstance(entry, PlanEntry) and bool(entry.has_warning)
         (lines if is_long else panel).listen(entry)
+        # The panel would cut off the level of protection, and soon drop it.
+        if loop == "megatron" and isinstance(entry, StartEntry | RestartEntry):
+            lines.listen(entry)
 
     with Live(panel, console=console, refresh_per_second=8, transient=False), lines.writing():
         yield listen
@@ -343,7 +352,7 @@ class _Panel:
             case FinishEntry():
                 self._decision = entry.outcome
         if (sentence := describe(entry, self._loop)) is not None:
-            self._events = (*self._events, sentence)[-RECENT_EVENTS:]
+            self._events = (*self._events, sentence.partition("\n")[0])[-RECENT_EVENTS:]
 
     def _count_ready(self) -> None:
         ready, workers = sum(self._ready.values()), counted(self._workers, "worker")
@@ -469,12 +478,23 @@ def _sentence(entry: JournalEntry, loop: str) -> str | None:
     match entry:
         case StartEntry() | RestartEntry():
             workers = counted(entry.workers, "worker")
-            return f"Starting {workers}. Importing torch takes a few seconds"
+            level = f".\n{found.protection}" if (found := Obstacles.at(entry)) else ""
+            return f"Starting {workers}. Importing torch takes a few seconds{level}"
+        case RecoveryCheckedEntry():
+            is_bad = entry.outcome in (
+                Outcome.MISMATCH,
+                Outcome.RETRIED,
+                Outcome.OLD_RESULT_SUSPECT,
+            )
+            return f"{'WARNING: ' * is_bad}The{str(entry).removeprefix('the')}"
+        case ScriptErrorEntry() if loop == RESTARTS:
+            return f"The command failed on {entry.member} with {entry.error}"
         case FailureEntry():
             # If no worker ended, the job continues unchanged.
             verb = "failed" if entry.member else "has a problem"
+            when = "" if loop == RESTARTS else f" (step {entry.at_step})"
             subject = entry.device or "The program"
-            return f"{subject} {verb}: {gist(entry.evidence)} (step {entry.at_step})"
+            return f"{subject} {verb}: {gist(entry.evidence)}{when}"
         case AnomalyEntry() if entry.kind == AnomalyKind.USER_CODE:
             # Other anomalies are shown as the reason for a failure or for the job's end.
             is_warning = entry.action in (Remedy.REDO, Remedy.CONTINUE)

@@ -14,6 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from everstep.elastic.planning.explain import few
+from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
@@ -21,7 +22,7 @@ from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
 from everstep.elastic.store.job_clock import HostClocks
-from everstep.health.formatting import duration
+from everstep.health.formatting import counted, duration
 from everstep.trainer.views.console import console
 from everstep.trainer.views.progress_text import (
     delays_of,
@@ -81,6 +82,7 @@ def read_store(config: RunConfig) -> JobStatus:
     """
     from everstep.elastic.launch.stored_status import stored_status
     from everstep.elastic.store.open import open_store
+    from everstep.trainer.model.megatron_shape import obstacles_of
 
     if not config.store.endpoints:
         raise ValueError(
@@ -88,9 +90,11 @@ def read_store(config: RunConfig) -> JobStatus:
             "set. Give its run directory instead."
         )
 
+    obstacles = obstacles_of(config) if config.on_megatron_loop else None
+
     async def read() -> JobStatus:
         async with open_store(config.store, Path(os.devnull)) as store:
-            return await stored_status(store, config.job, HostClocks("").wall())
+            return await stored_status(store, config.job, HostClocks("").wall(), obstacles)
 
     return asyncio.run(read())
 
@@ -154,8 +158,12 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
     else:
         yield "reason", status.reason
     is_megatrons = status.loop == "megatron"
-    if is_megatrons:
+    if is_megatrons and status.sees_steps:
         yield "loop", "Megatron's training loop"
+    if status.protection is not None:
+        yield "protection", status.protection.description
+    for kind, outcome in status.recovery_checks.items():
+        yield "recovery check", f"{RecoveryKind(kind).phrase}: {outcome.replace('_', ' ')}"
     if status.leader is not None or status.standbys:
         others = f" (standby: {', '.join(status.standbys)})" if status.standbys else ""
         yield "leader", f"{status.leader or 'none'}{others}"
@@ -167,7 +175,9 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
     if status.replicas or status.wanted_replicas:
         size = status.replicas or len(status.degrees)
         yield "size", size_of(size, status.wanted_replicas, status.wanted_reason)
-    if status.degrees and is_megatrons:
+    if not status.sees_steps:
+        yield "layout", f"{counted(len(status.degrees), 'rank')}, generation {status.generation}"
+    elif status.degrees and is_megatrons:
         yield "layout", replicas_of(status.degrees, status.guests)
         for guest in few(map(guest_of, status.guests)):
             yield "guest", guest

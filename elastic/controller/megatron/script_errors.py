@@ -20,6 +20,17 @@ from everstep.elastic.protocol.messages import ScriptRaised
 from everstep.health.events import DeviceId
 
 
+def error_entry(raised: ScriptRaised) -> ScriptErrorEntry:
+    """Return the journal entry for a rank's exception."""
+    return ScriptErrorEntry(
+        step=raised.step,
+        generation=raised.generation,
+        member=str(raised.member),
+        error=raised.error,
+        traceback=raised.traceback,
+    )
+
+
 @dataclass(slots=True)
 class ScriptError:
     """An exception that the training script raised at one step, possibly several times.
@@ -55,19 +66,7 @@ class ScriptErrors:
         is_new = not error.generations
         error.generations.add(raised.generation)
         error.devices.add(raised.member.device)
-        return (
-            [
-                ScriptErrorEntry(
-                    step=raised.step,
-                    generation=raised.generation,
-                    member=str(raised.member),
-                    error=raised.error,
-                    traceback=raised.traceback,
-                )
-            ]
-            if is_new
-            else []
-        )
+        return [error_entry(raised)] if is_new else []
 
     def recall(self, journaled: Journaled, generations: Collection[int]) -> None:
         """Restore from the journal the script errors raised under these plan `generations`."""

@@ -29,6 +29,15 @@ USABLE_FRACTION = 0.9
 """The part of health.drain_timeout_seconds within which a job must have ended."""
 
 
+def without_nodes(situation: Situation, nodes: Collection[int]) -> Situation:
+    """Return the planner's input without the workers of `nodes`."""
+    if not nodes:
+        return situation
+    workers = {gpu: m for gpu, m in situation.workers.items() if gpu.node not in nodes}
+    idle = situation.idle and {m for m in situation.idle if m.device.node not in nodes}
+    return dataclasses.replace(situation, workers=workers, idle=idle)
+
+
 class Terminations:
     """The draining nodes of `job`, and what their exit would cost."""
 
@@ -65,11 +74,7 @@ class Terminations:
 
     def without_them(self, situation: Situation) -> Situation:
         """Return the planner's input without the workers of the draining nodes."""
-        if not (nodes := self.nodes):
-            return situation
-        workers = {gpu: m for gpu, m in situation.workers.items() if gpu.node not in nodes}
-        idle = situation.idle and {m for m in situation.idle if m.device.node not in nodes}
-        return dataclasses.replace(situation, workers=workers, idle=idle)
+        return without_nodes(situation, self.nodes)
 
     def check(self, now: float) -> list[Effect]:
         """Stop the ranks if the state must be saved now, and show the agents that a leader acts."""

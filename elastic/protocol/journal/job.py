@@ -21,6 +21,9 @@ class StartEntry(JournalEntry, frozen=True, kw_only=True, tag="start"):
     """The boot time of the host whose clock provides the job's timestamps."""
     loop: str | UnsetType = UNSET
     """`megatron` on Megatron's loop. Absent on everstep's loop."""
+    obstacles: Mapping[str, str] | UnsetType = UNSET
+    """On Megatron's loop, why the job has no `hooks`, `snapshots`, `fewer_replicas` or
+    `reduced_tp`. The level of protection follows from these reasons."""
     settings: Mapping[str, Any] | UnsetType = UNSET
     """The settings that determine the training result. A resumed job is compared with them."""
     code: Mapping[str, str] | UnsetType = UNSET
@@ -38,6 +41,9 @@ class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
     """The boot time of the host whose clock provides the job's timestamps."""
     loop: str | UnsetType = UNSET
     """`megatron` on Megatron's loop. Absent on everstep's loop."""
+    obstacles: Mapping[str, str] | UnsetType = UNSET
+    """On Megatron's loop, why the job has no `hooks`, `snapshots`, `fewer_replicas` or
+    `reduced_tp`. The level of protection follows from these reasons."""
     committed_steps: int | UnsetType = UNSET
     """The number of steps that the run had committed before this start."""
     checkpoint: str | UnsetType | None = UNSET
@@ -64,6 +70,13 @@ class WorkersReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="workers_re
     """All workers that are ready on the node."""
     host: str | UnsetType = UNSET
     """The node's host name, or the name of its Kubernetes node."""
+
+
+class StillRunningEntry(JournalEntry, frozen=True, kw_only=True, tag="still_running"):
+    """A command whose steps everstep cannot see is still running. Written every five minutes."""
+
+    generation: int
+    """The generation that started the command."""
 
 
 class LateStartEntry(JournalEntry, frozen=True, kw_only=True, tag="late_start"):

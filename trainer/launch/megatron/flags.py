@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any, Final
 
 import msgspec
@@ -11,10 +12,13 @@ from everstep.elastic.launch.code import Code
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.megatron_checks import disagreements
 from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
-from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.run import MOST_STEPS, RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL, Script
+from everstep.trainer.launch.command_form import python_prefix
 from everstep.trainer.launch.job_code import final_code
-from everstep.trainer.launch.script_job import job_name, open_script, use_checkout
+from everstep.trainer.launch.megatron.first_save import with_first_save
+from everstep.trainer.launch.megatron.source_search import may_use_megatron
+from everstep.trainer.launch.script_job import job_name, open_script
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.script import snapshot
 
@@ -33,14 +37,67 @@ class Flags(msgspec.Struct, frozen=True, tag="Flags"):
     """`sys.path` as the script left it."""
     missing: str = ""
     """A phrase that says what this machine lacks to run the script's flags, or an empty string."""
+    imports: tuple[snapshot.Import, ...] = ()
+    """The script's imports of libraries, which a standby process may make in advance."""
+    own_save: str | None = None
+    """The --save of a script that runs without hooks, if it is known. everstep never uses it."""
+
+
+def why_unread(script: Script, protection: str) -> str:
+    """Return why an opened script is not even read, and can only be restarted, or ""."""
+    if protection == "restarts":
+        return "megatron.protection is restarts; remove that setting"
+    if script.is_program:
+        return (
+            f"everstep cannot look into the program {script.path}; end the command with `python "
+            "SCRIPT ARGS`, using the Python that has everstep"
+        )
+    if (code := snapshot.current()) is not None and not may_use_megatron(code):
+        return "the script does not import Megatron; train with megatron.training.pretrain"
+    return ""
+
+
+def without_hooks(script: Script, why: str) -> Flags:
+    """Return the settings of a job that everstep can only restart, with a replica for each rank."""
+    ranks = script.world_size or 1
+    settings: dict[str, dict[str, Any]] = {
+        "script": {"world_size": ranks},
+        "parallel": {"tensor": 1, "pipeline": 1, "replicas": ranks},
+        "megatron": {"why_no_hooks": why, "why_not_fewer": "everstep only restarts its command"},
+        # The planner needs some batch.
+        "train": {
+            "steps": MOST_STEPS,
+            "global_batch_size": ranks,
+            "micro_batch_size": 1,
+            "seq_length": 1,
+        },
+        "checkpoint": {"every_seconds": None},
+    }
+    return Flags(settings, [], (), ())
 
 
 def read_flags(script: Script) -> Flags:
     """Have Megatron parse and validate the flags of a script. Raises ModelRefused."""
-    use_checkout(script.path, any_version=True)
-    return run_in_subprocess(
-        f"{READING}:read", msgspec.json.encode(script), Flags, f"reading {script.path}"
+    wrapper, notes = list[str](), []
+    if script.wrapper and python_prefix((*script.wrapper, sys.executable)):
+        variables = map("=".join, script.first_rank_variables().items())
+        wrapper = ["env", *variables, *script.wrapper]
+    elif script.wrapper:
+        notes = [f"{script.wrapper[0]} does not work here, so the script was read without it."]
+    flags = run_in_subprocess(
+        f"{READING}:read", msgspec.json.encode(script), Flags, f"reading {script.path}", wrapper
     )
+    flags.notes.extend(notes)
+    return flags
+
+
+def keeping_save(script: Script, flags: Flags, first: str) -> Flags:
+    """Return `flags` with the run's `first` --save, if the script names a new one each time."""
+    settings = with_first_save(script, flags.settings, first, lambda: read_flags(script).settings)
+    if settings is None:
+        return flags
+    note = f"The script names a new --save at each start, but this run keeps {first}."
+    return msgspec.structs.replace(flags, settings=settings, notes=[*flags.notes, note])
 
 
 def job_settings(script: Script, flags: Flags, health: dict[str, Any]) -> dict[str, Any]:
@@ -50,7 +107,7 @@ def job_settings(script: Script, flags: Flags, health: dict[str, Any]) -> dict[s
     """
     found = flags.settings
     return {
-        "job": job_name(script.path),
+        "job": job_name(script),
         **found,
         "script": script.settings() | found["script"] | {"loop": "megatron"},
         "model": {"provider": SCRIPT_MODEL},
@@ -70,6 +127,7 @@ def config_of_flags(script: Script, flags: Flags) -> RunConfig:
 
 def check_against_flags(config: RunConfig, script: Script, flags: Flags) -> None:
     """Raise ModelRefused if job settings contradict the script's flags, which Megatron follows."""
+    flags = keeping_save(script, flags, config.checkpoint.location)
     if problems := list(disagreements(config, config_of_flags(script, flags))):
         raise ModelRefused("\n".join(problems))
 
@@ -82,12 +140,12 @@ def job_code(config: RunConfig) -> Code | None:
     """
     script = config.script.called
     assert script is not None
-    open_script(script.path)
+    open_script(script)
     if (kept := snapshot.current()) is not None and kept.is_complete:
         return final_code((), ())
     flags = read_flags(script)
     check_against_flags(config, script, flags)
-    return final_code(flags.files, flags.search_path)
+    return final_code(flags.files, flags.search_path, flags.imports)
 
 
 def _deadlines(given: dict[str, Any]) -> dict[str, float]:

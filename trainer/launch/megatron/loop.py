@@ -10,10 +10,12 @@ from pathlib import Path
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.command_form import missing_program
 from everstep.trainer.launch.loop import Loop, Prepared
 from everstep.trainer.launch.megatron.faults import CAMPAIGN, unsupported
 from everstep.trainer.launch.megatron.flags import job_code
@@ -23,6 +25,7 @@ from everstep.trainer.launch.resume import BRIEF_SECONDS, NotResumable
 from everstep.trainer.launch.run_spec import common_spec, for_workers
 from everstep.trainer.megatron_loop import entry
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.model.megatron_shape import obstacles_of
 from everstep.trainer.views.plan_formatting import after_a_loss
 from everstep.trainer.views.progress_text import no_snapshots
 
@@ -30,7 +33,6 @@ from everstep.trainer.views.progress_text import no_snapshots
 class MegatronLoop(Loop[MegatronStart]):
     """Megatron's loop, in which the script trains, and the agents keep snapshots of its state."""
 
-    accepts_any_checkout = True
     restarts_ranks = True
     campaign = CAMPAIGN
 
@@ -69,7 +71,7 @@ class MegatronLoop(Loop[MegatronStart]):
     ) -> tuple[Prepared, list[str]]:
         """Build the run without opening the data or the model, which the ranks do themselves."""
         config, found = self.config, found or MegatronStart()
-        code = job_code(config)
+        code = self._code()
         # torchrun sets this too. The fork server imports torch, so it must inherit the variable.
         if config.cluster.devices_per_node > 1:
             os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -81,17 +83,25 @@ class MegatronLoop(Loop[MegatronStart]):
             has_snapshots=True,
             save=run.checkpoint.location if run.checkpoint.is_on else "",
             loop="megatron",
+            obstacles=obstacles_of(config),
         )
         problems = [] if role.is_launched else list(start_problems(found, config, run_dir))
+        assert config.script.called is not None
+        if role.nodes and (missing := missing_program(config.script.called)):
+            problems.append(missing)
         return Prepared(config, run, found), problems
+
+    def _code(self) -> Code | None:
+        return job_code(self.config)
 
     def config_for_children(self, run: RunSpec) -> RunConfig:
         """Return the job's settings, which a resume does not change."""
         return self.config
 
     def dry_run_notes(self) -> Iterator[str]:
-        """Say what a lost GPU would cost."""
+        """Name the level of protection, and say what a lost GPU would cost."""
         config = self.config
+        yield str(obstacles_of(config).protection)
         yield after_a_loss(job_shape(config), cluster_devices(config), config.checkpoint.is_on)
         if why := config.megatron.without_snapshots:
             yield no_snapshots(why, config.checkpoint.is_on)

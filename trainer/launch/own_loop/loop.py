@@ -42,7 +42,6 @@ from everstep.trainer.model.stage_record import may_have_other_stages
 class OwnLoop(Loop[OwnStart]):
     """everstep's loop, in which the replicas restore each other's state."""
 
-    accepts_any_checkout = False
     restarts_ranks = False
     campaign = CAMPAIGN
 

@@ -2,12 +2,13 @@
 
 This works on a login node. It builds no model and no data set, and needs neither a GPU nor the
 packages with GPU kernels. It changes the process permanently, so the launcher runs it in a
-subprocess.
+subprocess. The script imports its Megatron itself, and only then are the hooks installed.
 """
 
 from __future__ import annotations
 
 import inspect
+import linecache
 import os
 import re
 import sys
@@ -22,68 +23,111 @@ from typing import Any, Final, NoReturn
 
 import torch
 
+from everstep.health.formatting import gist
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.script import Script
-from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter import features, hooks, imports, preloading
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
-from everstep.trainer.megatron_loop.adapter.names import in_module
+from everstep.trainer.megatron_loop.adapter.mimo.feature import FINDING_GRIDS
+from everstep.trainer.megatron_loop.adapter.names import Name, in_module
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.steps.feature import WORKAROUNDS
+from everstep.trainer.megatron_loop.adapter.tripwires import CALL_PRETRAIN, NoHooks, Tripwires
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.model.in_subprocess import refusal_for
 from everstep.trainer.script import snapshot
 from everstep.trainer.script.recipe import RUNNING, Called
-from everstep.trainer.script.tracebacks import users_traceback
+from everstep.trainer.script.tracebacks import users_frames, users_traceback
 
+NEWER_MEGATRON: Final = "restore that in your fork, or use megatron-core 0.13 or newer"
 _LACKS_HERE: Final = re.compile(
     r"CUDA|NVIDIA driver|Transformer.?Engine|\bTE\b|\binstall|not available", re.IGNORECASE
 )
 """The errors that mean that this machine lacks something, and not that the job is invalid."""
+_NEEDS_GPU: Final = re.compile("CUDA|NCCL|NVIDIA driver|HIP GPUs", re.IGNORECASE)
+_NEWER_FLAGS: Final = (
+    *("heterogeneous_layers_config_path", "experimental_attention_variant", "use_megatron_fsdp"),
+    *("overlap_moe_expert_parallel_comm", "optimizer_cpu_offload", "step_batch_size_schedule"),
+    *("use_precision_aware_optimizer", "use_torch_fsdp2"),
+)
+"""The flags that everstep reads, and whose absence means that Megatron lacks their feature."""
 
 
 class _Pretrain(BaseException):
     """Raised to end the script, with the configuration that the script passed to `pretrain`."""
 
 
-def flags_of(script: Script, notes: list[str]) -> Namespace:
-    """Return the validated flags of a script. Appends to `notes`, and raises ModelRefused."""
-    from megatron.training import global_vars
+def flags_of(script: Script, notes: list[str]) -> tuple[Namespace, tuple[snapshot.Import, ...]]:
+    """Return a script's validated flags and its imports of libraries, and append to `notes`.
 
-    os.environ.update({RUNNING: "1", "RANK": "0", "LOCAL_RANK": "0"})
-    os.environ["WORLD_SIZE"] = str(script.world_size or 1)
-    sys.argv = [script.path, *script.arguments]
-    sys.path.insert(0, str(snapshot.script_folder(script.path)))
+    Raises NoHooks if the script can only be restarted, and ModelRefused if it cannot run at all.
+    """
+    os.environ.update({RUNNING: "1"} | script.first_rank_variables())
     _simulate_gpu()
-    hooks.install((*WORKAROUNDS, READING))
-    hooks.attach(_Reader(script, notes))
     around(ArgumentParser, "error", lambda call: sys.exit(call.arguments["message"]))
+    reader = _Reader(script, notes, Tripwires(script.arguments))
+    imports.when_imported(imports.MEGATRON_LOOP, reader.install)
     bridge_config.intercept(partial(_set_world_size, script), notes)
+    with preloading.recorded_imports() as seen:
+        flags = vars(_run(script, notes))
+    renamed = {"hybrid_layer_pattern": flags.get("hybrid_override_pattern")}
+    return Namespace(**dict.fromkeys(_NEWER_FLAGS) | renamed | flags), tuple(seen)
+
+
+def parsed_flags() -> Namespace | None:
+    """Return the flags if the script has had Megatron validate them, without importing it."""
+    return getattr(sys.modules.get("megatron.training.global_vars"), "_GLOBAL_ARGS", None)
+
+
+def _run(script: Script, notes: list[str]) -> Namespace:
     try:
-        snapshot.run_script(script.path)
-        problem = "ended without calling Megatron's pretrain. The script must call it."
+        snapshot.run_command(script)
     except _Pretrain as called:
-        return _as_configured(global_vars.get_args(), called.args[0])
+        return _as_configured(*called.args)
     except bridge_config.Configured as configured:
         return configured.flags
     except Called:
         problem = "calls everstep.train, which needs --loop everstep."
+        raise ModelRefused(f"{script.path} {problem}") from None
     except ModelRefused:
         raise
     except SystemExit as exit:
         problem = f"exited before training began: {exit.code or 0}"
         raise refusal_for(exit, f"{script.path} {problem}") from None
     except Exception as error:
-        is_ours = traceback.extract_tb(error.__traceback__)[-1].filename == __file__
-        if is_ours and isinstance(error, AttributeError):
-            # Megatron lacks a flag that a hook reads, which is no fault of the script.
-            raise
-        is_missing = isinstance(error, ImportError) or _LACKS_HERE.search(str(error))
-        if is_missing and global_vars._GLOBAL_ARGS is not None:
-            said = " ".join(str(error).split())
-            notes.append(f"The flags are valid, but the script was not checked to its end: {said}")
-            return Namespace(**vars(global_vars.get_args()))
-        raise refusal_for(error, f"{script.path} raised:\n{users_traceback(error)}") from None
-    raise ModelRefused(f"{script.path} {problem}")
+        return _despite(error, script, notes)
+    raise NoHooks(f"the script ended without calling pretrain; {CALL_PRETRAIN}")
+
+
+def _despite(error: Exception, script: Script, notes: list[str]) -> Namespace:
+    """Return the flags of a script that stopped only for what this machine lacks, or raise."""
+    is_ours = traceback.extract_tb(error.__traceback__)[-1].filename == __file__
+    if is_ours and isinstance(error, AttributeError):
+        # Megatron lacks a flag that a hook reads, which is no fault of the script.
+        raise error
+    said, frames, args = " ".join(str(error).split()), users_frames(error), parsed_flags()
+    if args is not None and (isinstance(error, ImportError) or _LACKS_HERE.search(said)):
+        if not _precede_pretrain(frames):
+            raise NoHooks(f"the script has its own training loop; {CALL_PRETRAIN}")
+        notes.append(f"The flags are valid, but the script was not checked to its end: {said}")
+        return args
+    is_invalid = any(frame.name == "validate_args" for frame in frames)
+    if frames and not is_invalid and _NEEDS_GPU.search(f"{said} {frames[-1].line}"):
+        raise NoHooks(
+            f"the script cannot be read without a GPU ({gist(said)}, in line {frames[-1].lineno} "
+            f"of {frames[-1].filename}); {CALL_PRETRAIN}, and use CUDA only once the flags are "
+            "parsed"
+        )
+    hint = "\nIf torchrun runs it, --set megatron.protection=restarts starts it without this check."
+    problem = f"{script.path} raised:\n{users_traceback(error)}{'' if is_invalid else hint}"
+    raise refusal_for(error, problem) from None
+
+
+def _precede_pretrain(frames: list[traceback.FrameSummary]) -> bool:
+    """Return whether a script that stopped in `frames` seems about to call Megatron's loop."""
+    lines = (line for frame in frames for line in linecache.getlines(frame.filename))
+    is_in_copy = any(frame.name == "pretrain" for frame in frames)
+    return not is_in_copy and any(re.search(r"\bpretrain\b", line) for line in lines)
 
 
 def ranks_together(args: Namespace) -> int:
@@ -116,37 +160,65 @@ def batch_sizes(args: Namespace) -> list[tuple[int, int]]:
         return int(calculator.get_current_global_batch_size())
 
     replica = args.tensor_model_parallel_size * args.pipeline_model_parallel_size
+    reconfigure = calculator.reconfigure_num_microbatches_calculator
+    ramp_flags: tuple[str, ...] = "step_batch_size_schedule", "seq_length"
+    if ramp_flags[0] not in inspect.signature(reconfigure).parameters:
+        ramp_flags = ("rampup_batch_size",)  # Up to 0.17.
     try:
-        calculator.reconfigure_num_microbatches_calculator(
+        reconfigure(
             rank=0,
             global_batch_size=args.global_batch_size,
             micro_batch_size=args.micro_batch_size,
             data_parallel_size=args.world_size // (replica * args.context_parallel_size),
             decrease_batch_size_if_needed=args.decrease_batch_size_if_needed,
-            step_batch_size_schedule=args.step_batch_size_schedule,
-            seq_length=args.seq_length,
+            **{name: getattr(args, name) for name in ramp_flags},
         )
     except (AssertionError, ValueError) as error:
         raise ModelRefused(f"Megatron rejects the batch sizes: {error}") from None
-    if args.step_batch_size_schedule is None or not (args.train_iters or args.train_samples):
+    if getattr(args, ramp_flags[0]) is None or not (args.train_iters or args.train_samples):
         steps = args.train_iters or (args.train_samples or 0) // args.global_batch_size
         return [(size_after(0), steps)]
     sizes: list[tuple[int, int]] = []
     steps = samples = 0
     while steps < args.train_iters if args.train_iters else samples < args.train_samples:
         size = size_after(samples)
+        is_ramped_up = "rampup_batch_size" in ramp_flags and samples > int(
+            args.rampup_batch_size[2]
+        )
+        if is_ramped_up and not args.train_iters and samples + size > args.train_samples:
+            # After this kind of ramp, Megatron drops an incomplete last batch.
+            break
         before = sizes.pop()[1] if sizes and sizes[-1][0] == size else 0
         sizes.append((size, before + 1))
         steps, samples = steps + 1, samples + size
     return sizes
 
 
-@dataclass(frozen=True)
+@dataclass
 class _Reader:
     """The hooks that stop the script when it calls `pretrain`."""
 
     script: Script
     notes: list[str]
+    tripwires: Tripwires
+    is_in_pretrain: bool = False
+
+    def install(self) -> None:
+        """Hook into the Megatron that the script has just imported."""
+        if why := READING.why_off():
+            raise NoHooks(f"{why}; {NEWER_MEGATRON}")
+        # Like a rank, look at Megatron before the script changes it. What is needed is known later.
+        for feature in features.in_order():
+            feature.why_off()
+        _simulate_engine()
+        hooks.install((FINDING_GRIDS, *WORKAROUNDS, READING))
+        hooks.attach(self)
+        # Unlike hooks, these stay on Megatron's own functions if the script replaces them.
+        for name in "", ".training", ".initialize":
+            module = sys.modules[f"megatron.training{name}"]
+            for wrapper in self.pretrain, self.initialize_megatron:
+                if hasattr(module, wrapper.__name__):
+                    around(module, wrapper.__name__, wrapper)
 
     def parse(self, call: Call) -> Any:
         self.notes.extend(arguments.switch_off(args := call()))
@@ -158,14 +230,35 @@ class _Reader:
             _set_world_size(self.script, call.arguments["args"])
         return call()
 
-    def pretrain(self, call: Call) -> NoReturn:
-        from megatron.training import pretrain
+    def pretrain(self, call: Call) -> Any:
+        if (args := parsed_flags()) is not None:
+            given = Name.parse("pretrain").signature().bind(**call.arguments)
+            raise _Pretrain(args, given.arguments.get("cfg_container"))
+        # Up to 0.17, `pretrain` has `initialize_megatron` parse the flags.
+        self.is_in_pretrain = True
+        return call()
 
-        given = inspect.signature(pretrain).bind(**call.arguments)
-        raise _Pretrain(given.arguments.get("cfg_container"))
+    def initialize_megatron(self, call: Call) -> Any:
+        """Let Megatron validate the flags, also for a script with its own loop, and then stop."""
+        from megatron.training import initialize
 
-    def skip_logger(self, _: Call) -> None:
-        """Start no logger. Up to 0.20, parsing the flags would log an empty run."""
+        def stop_after(set_globals: Call) -> NoReturn:
+            set_globals()
+            self._stop()
+
+        if parsed_flags() is not None or not hasattr(initialize, "set_global_variables"):
+            self._stop()
+        around(initialize, "set_global_variables", stop_after)
+        call.arguments["allow_no_cuda"] = True
+        return call()
+
+    def _stop(self) -> NoReturn:
+        if self.is_in_pretrain and (args := parsed_flags()) is not None:
+            raise _Pretrain(args, None)
+        self.tripwires.trip("has its own training loop")
+
+    def skip(self, _: Call) -> None:
+        """Start no logger or process. Up to 0.20, parsing the flags would log an empty run."""
 
 
 READING: Final = hooks.Feature(
@@ -174,22 +267,23 @@ READING: Final = hooks.Feature(
         _Reader: {
             "megatron.training.arguments:parse_args": _Reader.parse,
             "megatron.training.arguments:validate_args(args)": _Reader.validate,
-            "megatron.training:pretrain": _Reader.pretrain,
-            "megatron.training.training:pretrain": _Reader.pretrain,
-            "megatron.training.global_vars:_set_tensorboard_writer?": _Reader.skip_logger,
-            "megatron.training.global_vars:_set_wandb_writer?": _Reader.skip_logger,
-            "megatron.training.global_vars:_set_one_logger?": _Reader.skip_logger,
+            "megatron.training.initialize:init_persistent_async_worker?": _Reader.skip,
+            "megatron.training.global_vars:_set_tensorboard_writer?": _Reader.skip,
+            "megatron.training.global_vars:_set_wandb_writer?": _Reader.skip,
+            "megatron.training.global_vars:_set_one_logger?": _Reader.skip,
         }
     },
     uses=(
+        "megatron.training.training:pretrain",
+        "megatron.training.initialize:initialize_megatron(allow_no_cuda)",
         *in_module(
             "megatron.core.num_microbatches_calculator",
             "get_current_global_batch_size",
-            "reconfigure_num_microbatches_calculator(step_batch_size_schedule, seq_length)",
+            "reconfigure_num_microbatches_calculator(decrease_batch_size_if_needed)",
             "update_num_microbatches(consistency_check)",
         ),
         *in_module("megatron.core.utils", "PkgVersion", "_te_version?"),
-        *in_module("megatron.training.global_vars", "_GLOBAL_ARGS", "get_args"),
+        "megatron.training.global_vars:_GLOBAL_ARGS",
     ),
 )
 
@@ -207,12 +301,10 @@ def _set_world_size(script: Script, args: Namespace) -> None:
 
 
 def _simulate_gpu() -> None:
-    """Simulate the newest GPU and Transformer Engine, with which Megatron rejects the fewest flags.
+    """Simulate the newest GPU, with which Megatron rejects the fewest flags.
 
     The ranks validate the flags again on the real GPUs.
     """
-    from megatron.core import utils
-
     gpu = SimpleNamespace(major=10, minor=0, name="GPU", total_memory=0)
     vars(torch.cuda).update(
         get_device_properties=lambda *_: gpu,
@@ -222,8 +314,6 @@ def _simulate_gpu() -> None:
     )
     # Megatron requires this variable only on the simulated GPU.
     os.environ["CUDA_GRAPHS_USE_NODE_PRIORITY"] = "1"
-    if find_spec("transformer_engine") is None:
-        utils._te_version = utils.PkgVersion("99")
 
     def join_fake_group(call: Call) -> Any:
         """Use the fake backend, for scripts that create process groups before `pretrain`."""
@@ -237,6 +327,14 @@ def _simulate_gpu() -> None:
     around(torch.distributed, "init_process_group", join_fake_group)
 
 
+def _simulate_engine() -> None:
+    """Simulate the newest Transformer Engine, if this machine has none."""
+    from megatron.core import utils
+
+    if find_spec("transformer_engine") is None:
+        utils._te_version = utils.PkgVersion("99")
+
+
 def _as_configured(args: Namespace, container: Any) -> Namespace:
     """Return the flags, updated with the values that the script set in its config container.
 
@@ -245,7 +343,7 @@ def _as_configured(args: Namespace, container: Any) -> Namespace:
     from megatron.core import package_info
 
     flags, version = dict(vars(args)), (package_info.MAJOR, package_info.MINOR)
-    if version >= (0, 21):
+    if version >= (0, 21) and container is not None:
         for section in (container.train, container.checkpoint):
             names = {field.name for field in fields(section)} & flags.keys()
             flags |= {name: getattr(section, name) for name in names}

@@ -73,7 +73,7 @@ def test_one_refusal_names_all_options_that_cannot_be_used():
     ended = CliRunner().invoke(app, line.split())
     named = {each.split()[0].rstrip(":") for each in ended.stderr.splitlines()[1:]}
     assert ended.exit_code == 2
-    assert named == {"--nnodes", "--nproc-per-node", "--module", "--no-python", "--dryrun"}
+    assert named == {"--nnodes", "--nproc-per-node", "--no-python", "--dryrun"}
 
 
 def test_every_option_of_torchrun_is_used_ignored_or_refused_with_a_remedy():

@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 import yaml
+from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.launch import loop_choice, script_command, written_job
-from everstep.trainer.launch.megatron.flags import Flags
+from everstep.trainer.launch.megatron.flags import Flags, without_hooks
 from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.launch.script_job import Read
 from everstep.trainer.launch.script_job_file import job_file
@@ -28,7 +29,8 @@ class Machine:
     def __init__(self, folder):
         self.folder, self.save, self.script = folder, folder / "save", folder / "pretrain.py"
         self.gpus, self.refusals, self.missing, self.load = 8, {}, "", {}
-        self.script.touch()
+        self.why_no_hooks = ""
+        self.script.write_text("import megatron")
 
     def sections(self, loop):
         if loop in self.refusals:
@@ -40,7 +42,9 @@ class Machine:
             "checkpoint": {"location": str(self.save), "every_steps": 10},
         }
 
-    def read_flags(self, _script):
+    def read_flags(self, script):
+        if self.why_no_hooks:
+            return replace(without_hooks(script, self.why_no_hooks), own_save=str(self.save))
         own = {"script": {"world_size": 8}, "megatron": {"load": self.load}}
         return Flags(self.sections("megatron") | own, [], (), (), self.missing)
 
@@ -151,12 +155,27 @@ def test_a_script_that_megatrons_loop_refuses_gets_eversteps_or_both_refusals(ma
         machine.loop()
 
 
-def test_a_name_that_megatron_lacks_never_changes_the_loop(machine, monkeypatch):
-    machine.refusals["megatron"] = "the installed Megatron lacks train_step"
-    with pytest.raises(ModelRefused, match="lacks train_step"):
-        machine.loop()
-    monkeypatch.setattr("everstep.trainer.launch.loop_choice.loop_of_run", lambda _: "everstep")
+def test_a_name_that_megatron_lacks_never_changes_the_loop(machine):
+    machine.why_no_hooks = "the installed Megatron lacks train_step"
+    assert machine.loop() == "megatron"
+    assert "fallback" not in machine.written().read_text()
+    machine.has_run(machine.save / "run", {"script": {"path": "pretrain.py"}})
     assert machine.loop() == "everstep"
+
+
+def test_only_a_new_run_on_gpus_is_warned_that_it_gets_eversteps_loop(machine):
+    assert "# WARNING: THIS JOB DOES NOT TRAIN AS" in machine.written("train.steps=7").read_text()
+    assert not machine.launch().job().warning
+    assert not machine.launch(loop="everstep").job().warning
+    assert not machine.launch(run_dir=RELEASED_RUN).job().warning
+    machine.gpus = 0
+    assert not machine.launch().job().warning
+
+
+def test_a_job_file_is_refused_where_its_script_can_only_be_restarted(machine):
+    path, machine.why_no_hooks = machine.written(), "the installed Megatron lacks train_step"
+    with pytest.raises(ValueError, match="could only be restarted, because the installed"):
+        load_for(Use(trains=True), path, [])
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])

@@ -1,0 +1,249 @@
+"""The controller's state of a job whose command everstep can only restart. This module is pure.
+
+The command runs untouched, so no step and no checkpoint is known. Every plan starts it again on the
+same number of GPUs, and the job is complete once it has exited with 0 on all of them. Only time
+tells progress from a crash loop: a command that ran for long is assumed to have trained.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Iterable, Sequence
+
+from msgspec.structs import replace
+
+from everstep.elastic.controller import journal_entries
+from everstep.elastic.controller.draining import let_go
+from everstep.elastic.controller.ending import end
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
+from everstep.elastic.controller.megatron.command_updates import CommandUpdates
+from everstep.elastic.controller.megatron.replacements import Replacements
+from everstep.elastic.controller.megatron.saves import MegatronSaves
+from everstep.elastic.controller.megatron.script_errors import error_entry
+from everstep.elastic.controller.megatron.terminations import without_nodes
+from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.planner import MegatronPlanner, Restart, State, plan_restart
+from everstep.elastic.planning.planner import Planner
+from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.job import HaltEntry, StillRunningEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import PlanEntry, WaitingForDevicesEntry
+from everstep.elastic.protocol.messages import (
+    Anomaly,
+    SaveRequested,
+    ScriptEnded,
+    ScriptRaised,
+    StepDone,
+    WorkerStatus,
+)
+from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.updates import Update
+from everstep.health.formatting import counted, duration
+
+CRASHES = 3
+"""The number of early exits in a row, with no failed worker to explain them, that halt the job."""
+STILL_RUNNING_SECONDS = 300.0
+
+
+class RestartsJob(Job):
+    """The controller's state of a job at the level `restarts`, built from the store."""
+
+    def __init__(self, inputs: JobInputs, now: float) -> None:
+        super().__init__(inputs, now, commit_lag=0)
+        self.updates = CommandUpdates(self.plans, self.shape)
+        saves = MegatronSaves(inputs.checkpoints, rules_of(self.shape), self.shape.workers, now)
+        self._track_saves(saves, inputs, now)
+        self._replacements = Replacements(self)
+        self._finished: set[Member] = set()
+        self._error: ScriptRaised | None = None
+        """The first exit with an error under the latest plan, until it has been judged."""
+        self._crashes: list[ScriptRaised] = []
+        self._noted_at = now
+
+    @property
+    def planner(self) -> Planner:
+        """The planner, for which each rank is a replica that the job cannot do without."""
+        return MegatronPlanner(self.shape)
+
+    # How the command ends.
+
+    def record_report(self, note: LoopReport, now: float) -> list[Effect]:
+        """Record that the command has exited on one GPU, unless it was told to."""
+        if isinstance(note, ScriptEnded) and note.generation == self.generation:
+            self._finished.add(note.member)
+            if note.is_early and self.ending is None:
+                # Slurm signals all processes, so this may precede the request to stop.
+                deadline = now + self.checkpoint_settings.grace_seconds
+                self.begin_ending("interrupted", "the command exited after a signal", -1, deadline)
+        if isinstance(note, ScriptRaised) and note.generation == self.generation:
+            is_first, self._error = self._error is None, self._error or note
+            return [error_entry(note)] if is_first else []
+        return []
+
+    def recall(
+        self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
+    ) -> list[Effect]:
+        """Restore where the command has exited, after a change of leader."""
+        reports = (status.script for status in statuses if status.script is not None)
+        return [effect for report in reports for effect in self.record_report(report, now)]
+
+    def complete_if_done(self, now: float) -> list[Effect]:
+        """End the job if the command has succeeded everywhere, or restart it after an error."""
+        if self.is_announced or self.ending is not None:
+            return self.end_if_saved(now)
+        if self._error is not None:
+            where, error = self._error.member.device, self._error.error
+            return self.announce(f"the command failed on {where} with {error}", True, now)
+        if self._finished >= self.placed:
+            return end(self.phases, "completed", "the command exited with 0 on every rank")
+        return []
+
+    def announce(
+        self,
+        cause: str,
+        urgent: bool,
+        now: float,
+        *,
+        ask_agents: bool = False,
+        abort_all: bool = False,
+    ) -> list[Effect]:
+        """Stop the command, and forget earlier failures if it has run for long since."""
+        seconds = 0.0 if self.is_announced else now - self.planned_at
+        if seconds >= self.limits.flap_window_seconds:
+            self.recoveries.forget_fruitless()
+        # A bug may show only after a slow start, or as the timeout of a collective.
+        if seconds >= self.limits.progress_initial_seconds:
+            self._error, self._crashes = None, []
+        return super().announce(cause, urgent, now, ask_agents=ask_agents, abort_all=abort_all)
+
+    # Plans.
+
+    def situation(self, now: float) -> Situation:
+        """Return the planner's input. A spare replaces a GPU on which the command keeps failing."""
+        situation = super().situation(now)
+        devices = {crash.member.device for crash in self._crashes}
+        suspects = devices - situation.leaving if len(self._crashes) > len(devices) else set()
+        return dataclasses.replace(
+            situation, leaving=situation.leaving | suspects, degraded=situation.degraded | suspects
+        )
+
+    def plan_now(self, now: float) -> list[Effect]:
+        """Start the command again. If that is impossible or pointless, wait or end the job."""
+        if self.ending is not None:
+            return end(self.phases, self.ending.outcome, self.ending.reason)
+        # When a worker dies, the other ranks exit with errors of their own.
+        if self._error is not None and self.placed <= self.members.alive():
+            self._crashes.append(self._error)
+        self._error = None
+        if len(self._crashes) >= CRASHES:
+            last, soon = self._crashes[-1], duration(self.limits.progress_initial_seconds)
+            return self.halt(
+                f"the command failed {CRASHES} times in a row within {soon} of its start "
+                f"(health.progress_initial_seconds), last with {last.error}; see "
+                f"logs/{last.member.log_name}",
+                now,
+            )
+        leaving = {agent.node for agent in self.members.draining}
+        situation = without_nodes(self.situation(now), leaving)
+        restart = Restart(State(-1), -1, self.members.agents)
+        plan = plan_restart(self.shape, situation, restart)
+        if (waits := self._replacements.wait(situation, restart, plan, now)) is not None:
+            return waits
+        if isinstance(plan, NoPlan):
+            return self._await_devices(len(situation.workers), now)
+        self._replacements, self._finished = Replacements(self), set()
+        return self._publish(replace(plan, reason=self._describe(plan)), now)
+
+    def _describe(self, plan: Plan) -> str:
+        ranks = counted(len(plan.placement), "rank")
+        if not self.plans:
+            return f"the command starts on {ranks}"
+        before = {member.device for member in self.placed}
+        new = ", ".join(few(str(m.device) for _, m in plan.placement if m.device not in before))
+        return f"the command starts again on {ranks}{new and f', now with {new}'}"
+
+    def _await_devices(self, usable: int, now: float) -> list[Effect]:
+        reason = f"the command needs {counted(self.shape.workers, 'GPU')}, but has only {usable}"
+        if self.members.draining and self.shape.return_seconds is None:
+            return end(self.phases, "interrupted", f"nodes are leaving: {reason}")
+        seconds = self.shape.return_seconds or self.limits.spawn_timeout_seconds
+        # Their successors, such as the pods of a StatefulSet, start only once they are gone.
+        result = [effect for agent in self.members.draining for effect in let_go(self, agent)]
+        if self._short_since is None:
+            self._short_since = now
+            result.append(WaitingForDevicesEntry(step=-1, reason=reason, seconds=seconds))
+        if now < self._short_since + seconds:
+            return result
+        return result + self.halt(f"{reason}, and no more arrived within {duration(seconds)}", now)
+
+    def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
+        """Return the journal entry for `plan`."""
+        return journal_entries.plan_entry(plan, before, self.shape.sizes, lost_steps)
+
+    def running_checks(self) -> Sequence[Check]:
+        """Return the check that shows `everstep status` that the job is alive."""
+        return (self._note_running,)
+
+    def _note_running(self, now: float) -> list[Effect]:
+        if now < self._noted_at + STILL_RUNNING_SECONDS:
+            return []
+        self._noted_at = now
+        return [StillRunningEntry(generation=self.generation)]
+
+    # The end. A stop that is not urgent reaches the command as SIGTERM, so that it may save.
+
+    def save_before_drain(self, now: float) -> list[Effect]:
+        """Stop the command, because nodes that it needs are leaving."""
+        return self.announce("nodes that the command needs are leaving", False, now)
+
+    def end_if_saved(self, now: float) -> list[Effect]:
+        """Stop the command of a job that was asked to end, and wait for it until the deadline."""
+        if (ending := self.ending) is None:
+            return []
+        if not self.plans or now >= ending.deadline:
+            return end(self.phases, ending.outcome, ending.reason)
+        return [] if self.is_announced else self.announce(ending.reason, False, now)
+
+    def halt(self, reason: str, now: float) -> list[Effect]:
+        """End a job that cannot continue."""
+        reason = self.failures.with_first_failure(reason)
+        return [HaltEntry(reason=reason), *end(self.phases, "halted", reason)]
+
+    def resume_ending(self, request: SaveRequested | None) -> None:
+        """Do nothing, because a new leader receives the request to stop again."""
+
+    # Without steps, there are no deadlocks to see, no states to choose from and no updates to try.
+
+    def unfinished(self) -> Iterable[Member]:
+        """Return no worker."""
+        return ()
+
+    def record_step(self, done: StepDone, is_timed: bool) -> None:
+        """Do nothing."""
+
+    def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
+        """Do nothing."""
+        return []
+
+    def _awaits_nodes(self, now: float) -> bool:
+        return False
+
+    def _reported(self, plan: Plan) -> int:
+        return -1
+
+    def _restored_entry(self, plan: Plan) -> JournalEntry:
+        return journal_entries.restored_entry(plan)
+
+    def recall_updates(self, journaled: Journaled) -> list[Effect]:
+        """Restore which updates were refused."""
+        return self.updates.recall(journaled)
+
+    def _update_problem(self, update: Update, now: float) -> str:
+        return "everstep only restarts this command; stop the job, and start the new command"
+
+    def _with_update(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
+        return plan, []

@@ -1,0 +1,99 @@
+"""The level of protection of a job on Megatron's loop, and why it is not higher. Pure.
+
+Nothing stores a level. It follows from the obstacles that the read of the script or the running job
+has found. Each is a clause that fits after "because", and may have its own remedy after "; ".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
+from everstep.elastic.protocol.recovery_checks import RecoveryKind
+
+
+class Level(StrEnum):
+    """What a job does about a failure, from the least to the most."""
+
+    RESTARTS = "restarts"
+    SNAPSHOTS = "snapshots"
+    FEWER_REPLICAS = "fewer_replicas"
+    REDUCED_TP = "reduced_tp"
+
+
+_DESCRIPTIONS: Final = {
+    Level.RESTARTS: "restarts (a failure costs the steps since the script's last checkpoint)",
+    Level.SNAPSHOTS: "snapshots (a failure costs no steps, but a lost GPU needs a spare)",
+    Level.FEWER_REPLICAS: "fewer replicas (a lost GPU costs no steps, and its replica is dropped)",
+    Level.REDUCED_TP: "reduced TP (a lost GPU costs no steps, and its replica can continue)",
+}
+_RULED_OUT: Final = {
+    RecoveryKind.SAME_LAYOUT: "snapshots",
+    RecoveryKind.FEWER_REPLICAS: "fewer_replicas",
+    RecoveryKind.REDUCED_TP: "reduced_tp",
+}
+
+
+class Protection(msgspec.Struct, frozen=True):
+    """A job's level, with the reason and the remedy unless it is the highest."""
+
+    level: Level
+    why_not_higher: str | None = None
+    remedy: str | None = None
+
+    @property
+    def description(self) -> str:
+        """The level with what it means, followed by the reason and the remedy."""
+        text = f"{_DESCRIPTIONS[self.level]}."
+        if self.why_not_higher:
+            text += f" It is not higher because {self.why_not_higher}. To raise it, {self.remedy}."
+        return text
+
+    def __str__(self) -> str:
+        return f"Level of protection: {self.description}"
+
+
+class Obstacles(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The reason why a job lacks each of these, or "" if it has it."""
+
+    hooks: str = ""
+    snapshots: str = ""
+    fewer_replicas: str = ""
+    reduced_tp: str = ""
+
+    @classmethod
+    def at(cls, start: StartEntry | RestartEntry) -> Obstacles | None:
+        """Return those at a job's start, or None on everstep's loop and in an older journal."""
+        return None if start.obstacles is msgspec.UNSET else msgspec.convert(start.obstacles, cls)
+
+    def after(self, mismatches: Mapping[RecoveryKind, str]) -> Obstacles:
+        """Add the kinds of recovery that have failed their check, given the reason for each."""
+        found = {
+            name: f"the recovery {kind.phrase} failed its check: {mismatches[kind]}; fix the "
+            "script, or overrule the check with --set megatron.protection=trusted"
+            for kind, name in _RULED_OUT.items()
+            if mismatches.get(kind)
+        }
+        return replace(self, **found)
+
+    @property
+    def protection(self) -> Protection:
+        """The level below the first obstacle."""
+        above = self.hooks or self.snapshots, self.fewer_replicas, self.reduced_tp
+        for level, obstacle in zip(Level, above, strict=False):
+            if obstacle:
+                why, _, remedy = obstacle.rstrip(".").rpartition("; ")
+                if not why:
+                    why, remedy = remedy, "change that, and start the job again"
+                return Protection(level, why, remedy)
+        return Protection(Level.REDUCED_TP)
+
+
+def has_hooks(start: StartEntry | RestartEntry) -> bool:
+    """Return whether everstep sees the steps of the job that this journal entry starts."""
+    return not (Obstacles.at(start) or Obstacles()).hooks

@@ -1,0 +1,104 @@
+"""Finds the script in what torchrun is asked to run: a file, a module, or any program."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cache
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
+from itertools import dropwhile
+from pathlib import Path
+from typing import Final
+
+from everstep.trainer.config.script import NumaBinding, Script
+
+_PYTHON: Final = re.compile(r"(.*/)?python[\d.]*")
+WRAPPER_SECONDS: Final = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Form:
+    """torchrun's options -m, --no-python and --numa-binding."""
+
+    is_module: bool = False
+    is_program: bool = False
+    numa_binding: NumaBinding | None = None
+
+    def script(self, target: str, arguments: Sequence[str]) -> Script:
+        """Return the script for the words after torchrun's options. Raises ValueError."""
+        if self.is_program:
+            script = _in_program(target, arguments)
+        elif not self.is_module:
+            script = Script(str(Path(target).absolute()), tuple(arguments), 0)
+        elif path := _file_of(target):
+            script = Script(path, tuple(arguments), 0, module=target)
+        else:
+            raise ValueError(
+                f"-m {target}: There is no such module, or no package with a __main__.py. Check "
+                "the working directory and PYTHONPATH."
+            )
+        return replace(script, numa_binding=self.numa_binding)
+
+
+def _in_program(program: str, arguments: Sequence[str]) -> Script:
+    """Return the script in `WRAPPER python SCRIPT`, or else the program as a whole."""
+    words = (str(Path(program).absolute()) if "/" in program else program, *arguments)
+    whole = Script(words[0], words[1:], 0, is_program=True)
+    at = next((at for at, word in enumerate(words) if _PYTHON.fullmatch(word)), len(words))
+    match [*dropwhile("-u".__eq__, words[at + 1 :])]:
+        case ["-m", module, *rest] if path := _file_of(module):
+            script = Script(path, tuple(rest), 0, module, words[:at])
+        case [file, *rest] if Path(file).is_file():
+            script = Script(str(Path(file).absolute()), tuple(rest), 0, wrapper=words[:at])
+        case _:
+            return whole
+    # The wrapper may enter another environment. It may also work only on the compute nodes.
+    prefix = python_prefix(words[: at + 1]) or python_prefix(words[at : at + 1])
+    return script if prefix == os.path.realpath(sys.prefix) else whole
+
+
+@cache
+def python_prefix(command: tuple[str, ...]) -> str | None:
+    """Return the environment of the Python that `command` starts, or None if it fails here."""
+    asks = "import os, sys; print('prefix:', os.path.realpath(sys.prefix))"
+    with suppress(OSError, subprocess.SubprocessError):
+        said = subprocess.run(
+            [*command, "-c", asks],
+            env=os.environ | Script("", (), 1).first_rank_variables(),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=WRAPPER_SECONDS,
+        ).stdout
+        if found := re.search(rb"^prefix: (.*)", said, re.M):
+            return os.fsdecode(found[1])
+    return None
+
+
+def missing_program(script: Script) -> str | None:
+    """Return an error if this machine lacks the program that a rank starts with."""
+    program = script.command(sys.executable)[0]
+    if not shutil.which(program):
+        return f"--no-python {program}: This is not an executable file, and is not on PATH."
+    return None
+
+
+def _file_of(module: str) -> str | None:
+    """Return the file that `python -m` would run, without importing the packages above it."""
+    top, *below = module.split(".")
+    with suppress(ImportError, ValueError):
+        # An editable install may have a finder of its own.
+        spec = PathFinder.find_spec(top, [str(Path.cwd()), *sys.path]) or find_spec(top)
+        for name in below:
+            spec = spec and PathFinder.find_spec(name, [*(spec.submodule_search_locations or ())])
+        if spec and spec.submodule_search_locations:
+            spec = PathFinder.find_spec("__main__", [*spec.submodule_search_locations])
+        if spec and spec.has_location:
+            return spec.origin
+    return None

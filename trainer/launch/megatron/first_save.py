@@ -1,0 +1,67 @@
+"""Keeps one --save for a run whose script names a new directory each time, as with a timestamp."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from xxhash import xxh3_64_hexdigest
+
+from everstep.elastic.run_files.earlier_run import read_config
+from everstep.trainer.config.script import Script
+
+Sections = dict[str, dict[str, Any]]
+
+
+def first_save(script: Script, read: Sections, run_dir: Path, *, has_other_nodes: bool) -> str:
+    """Return the --save of the run's earlier start, or else of the first node that read it."""
+    own, given = _save_in(read), _given(script)
+    if earlier := _save_in(dict(read_config(run_dir))):
+        return earlier
+    if own and own != given and has_other_nodes:
+        link = run_dir / "allocations" / f"save-{xxh3_64_hexdigest(msgspec.json.encode(script))}"
+        # Nodes that cannot agree here are refused at their rendezvous.
+        with suppress(OSError):
+            link.parent.mkdir(parents=True, exist_ok=True)
+            with suppress(FileExistsError):
+                link.symlink_to(own)
+            return str(link.readlink())
+    return own
+
+
+def with_first_save(
+    script: Script, read: Sections, first: str, read_again: Callable[[], Sections]
+) -> Sections | None:
+    """Return the settings with `first` as --save, or None unless the script alone changed it."""
+    now, given = _save_in(read), _given(script)
+    if now in ("", first, given) or not Path(first).is_absolute():
+        return None
+    extends_flag = bool(given) and now.startswith(given) and first.startswith(given)
+    if not extends_flag and _save_in(read_again()) == now:
+        return None
+    megatron = dict(read["megatron"])
+    if "load" in megatron:
+        megatron["load"] = {name: _moved(it, now, first) for name, it in megatron["load"].items()}
+    return read | {"checkpoint": read["checkpoint"] | {"location": first}, "megatron": megatron}
+
+
+def _moved(value: Any, old: str, new: str) -> Any:
+    is_inside = isinstance(value, str) and Path(value).is_relative_to(old)
+    return new + value.removeprefix(old) if is_inside else value
+
+
+def _save_in(settings: Sections) -> str:
+    return str(settings.get("checkpoint", {}).get("location", ""))
+
+
+def _given(script: Script) -> str:
+    """Return the --save on the command line as an absolute path, or ""."""
+    given = ""
+    for before, word in pairwise(("", *script.arguments)):
+        if before == "--save" or word.startswith("--save="):
+            given = str(Path(word.removeprefix("--save=")).absolute())
+    return given

@@ -1,0 +1,44 @@
+"""Tells from its source that a script cannot reach Megatron, so that it is never run to be read.
+
+In doubt the script is read, and `adapter.tripwires` stops it if it trains by itself.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from everstep.trainer.script.snapshot import Snapshot
+
+_MAY_LEAD_THERE: Final = re.compile(
+    rb"(?i:megatron)|everstep|sys\.path|\b(runpy|importlib|pkgutil|hydra|__import__|exec)\b"
+)
+_IMPORTS_IT: Final = re.compile(rb"""(import |from |["'])(megatron|everstep)\b""")
+_IMPORT: Final = re.compile(rb"(?:^|[;:])[ \t]*(?:from +(\w+)\S* +import|import +([\w., ]+))", re.M)
+_UNRELATED: Final = sys.stdlib_module_names | {"torch", "numpy"}
+
+
+def may_use_megatron(code: Snapshot) -> bool:
+    """Return whether the script of `code` may call Megatron or `everstep.train`."""
+    own = {name: at for name, at in code.imported.items() if not name.startswith("megatron/")}
+    source = b"\n".join(code.files[path] for path in own.values())
+    if _MAY_LEAD_THERE.search(source):
+        return True
+    listed = (name for found in _IMPORT.findall(source) for name in b"".join(found).split(b","))
+    packages = {re.split(r"\W", name.decode().strip())[0] for name in listed}
+    packages -= {"", *_UNRELATED, *(re.split(r"\W", name)[0] for name in own)}
+    # A module that was given with -m may itself be installed, and import its neighbors.
+    return b"from ." in code.files[code.entry] or any(map(_may_import_megatron, sorted(packages)))
+
+
+def _may_import_megatron(package: str) -> bool:
+    with suppress(ImportError, ValueError, OSError):
+        if (spec := find_spec(package)) is not None and spec.origin:
+            first = Path(spec.origin)
+            files = first.parent.rglob("*.py") if spec.submodule_search_locations else [first]
+            return any(_IMPORTS_IT.search(file.read_bytes()) for file in files)
+    return True
