@@ -23,6 +23,7 @@ from everstep.elastic.protocol.recovery_checks import (
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import repeatability
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.votes import Votes
@@ -95,9 +96,10 @@ class RecoveryCheck:
         self, check: Check, own_result: Callable[[], StepResult], state: TrainingState
     ) -> Evidence:
         """Share the last rank's result, and what any rank knows against it, among all ranks."""
-        vote = self._votes.cast("check", (), lambda: msgspec.msgpack.encode(own_result())).result()
+        ballot = [audit.problem()], lambda: msgspec.msgpack.encode(own_result())
+        vote = self._votes.cast("check", *ballot).result()
         result = msgspec.msgpack.decode(vote.news, type=StepResult)
-        seen = Evidence(result, repeatability.precision(), defect=min(vote.words, default=""))
+        seen = Evidence(result, repeatability.precision(), defect=max(vote.words))
         if seen.defect or not differs(check, result, seen.precision):
             return seen
         why = repeatability.why_model_is_random(state.model) if check.has_other_layout else ""
