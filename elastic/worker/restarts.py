@@ -1,16 +1,18 @@
 """The decisions of a worker on Megatron's loop, as a pure state machine from events to actions.
 
-Such a worker is a standby process that has done all imports and never touches the GPU. For each
-plan that includes the worker, it forks a *rank*, a process that runs the user's script. A new plan
-ends the rank, because all state that matters is in the agents' memory (`elastic.snapshots`). The
-worker holds no state, and answers the controller's order to stop as soon as its rank has exited.
+The worker never touches the GPU. For each plan that includes it, it starts a *rank*, a process that
+runs the user's script. A new plan ends the rank, because all state that matters is in the agents'
+memory (`elastic.snapshots`) or in checkpoints. The worker answers the controller's order to stop as
+soon as its rank has exited.
 
 If that order is not urgent, the ranks may first finish and commit their step. They get only
 `pause_seconds` for that, because an evaluation or a save may take longer than the controller waits.
+An urgent order leaves them `grace_seconds`, in which a command without hooks handles SIGTERM.
 """
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -64,10 +66,10 @@ class Restarts:
     `now` is a time on the job's clock.
     """
 
-    def __init__(self, member: Member, pause_seconds: float) -> None:
+    def __init__(self, member: Member, pause_seconds: float, grace_seconds: float = 0.0) -> None:
         self.has_rank = False
         self._member = member
-        self._pause_seconds = pause_seconds
+        self._pause_seconds, self._grace_seconds = pause_seconds, grace_seconds
         self._generation = 0
         """The latest generation that was announced or planned."""
         self._planned = 0
@@ -81,8 +83,9 @@ class Restarts:
             case Quiesce(generation, urgent) if generation > self._generation:
                 self._generation = self._unanswered = generation
                 self._next = None
-                if self.has_rank and not urgent:
-                    self._kill_at = self._kill_at or now + self._pause_seconds
+                seconds = self._grace_seconds if urgent else self._pause_seconds
+                if self.has_rank and seconds:
+                    self._kill_at = min(self._kill_at or math.inf, now + seconds)
                     return [PauseRank()]
             case Adopt(plan) if plan.generation >= max(self._generation, self._planned + 1):
                 self._generation = self._planned = plan.generation

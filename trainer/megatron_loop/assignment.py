@@ -77,6 +77,11 @@ class Assignment:
         return self.plan.snapshots
 
     @property
+    def title(self) -> str:
+        """The name of the rank's process, as `ps` shows it."""
+        return f"everstep {self.config.job} {self.spec.member} rank {self.rank}"
+
+    @property
     def logs(self) -> Path:
         """The run's `logs` directory."""
         return self.spec.error_file.parent

@@ -29,18 +29,15 @@ class Child:
     def __init__(self, main: Callable[[Connection], None], others: Collection[Connection]) -> None:
         self.connection, theirs = Pipe()
         parent, self.pid = os.getpid(), os.fork()
+
+        def run() -> None:
+            for inherited in (self.connection, *others):
+                inherited.close()
+            if end_with(parent):
+                main(theirs)
+
         if self.pid == 0:
-            status = 1
-            try:
-                for inherited in (self.connection, *others):
-                    inherited.close()
-                if end_with(parent):
-                    main(theirs)
-                    status = 0
-            except BaseException:
-                traceback.print_exc()
-            finally:
-                os._exit(status)
+            run_and_exit(run)
         theirs.close()
         self.sentinel = pidfd_open(self.pid)
         self.is_killed = False
@@ -63,6 +60,18 @@ class Child:
         os.close(self.sentinel)
         self.connection.close()
         return os.waitstatus_to_exitcode(status)
+
+
+def run_and_exit(main: Callable[[], None]) -> NoReturn:
+    """Call `main`, and end the process at once, with 1 if it raised."""
+    status = 1
+    try:
+        main()
+        status = 0
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(status)
 
 
 def end_orphans(but: Collection[Child]) -> None:

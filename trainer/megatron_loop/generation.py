@@ -1,7 +1,7 @@
 """What a rank has for as long as one plan lasts: its world, batch split, votes and snapshots.
 
 `prepare` only opens connections, so it does not disturb a generation that still trains. `activate`
-sets the environment and hooks into Megatron, `run` runs the script, and `close` takes the hooks out
+hooks into Megatron, `running` surrounds the rest of the script, and `close` takes the hooks out
 again. Megatron's own globals and process groups are not reset, so workers start a new process for
 each plan.
 """
@@ -13,15 +13,15 @@ import gc
 import sys
 import traceback
 from abc import ABC, abstractmethod
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 import torch
-from setproctitle import setproctitle
 
 from everstep.elastic.faults.in_worker import InjectedFault
-from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.trainer.megatron_loop.adapter import features, hooks, library
+from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
 from everstep.trainer.megatron_loop.assignment import Assignment
@@ -34,8 +34,17 @@ from everstep.trainer.megatron_loop.steps import Steps
 from everstep.trainer.megatron_loop.votes import Votes
 from everstep.trainer.megatron_loop.watch import Watch
 from everstep.trainer.megatron_loop.worlds import World, divide_global_batch
-from everstep.trainer.script import snapshot as user_code
 from everstep.trainer.script.tracebacks import is_device_error
+
+
+def install_hooks(*, is_bridge: bool) -> None:
+    """Patch the script's Megatron, once for all generations of this process."""
+    if is_bridge:
+        library.use(Bridge())
+    # This node may have another Megatron than the machine that read the script's flags.
+    for note in features.check():
+        print(f"everstep: {note}")
+    hooks.install(features.in_order())
 
 
 def prepare(assignment: Assignment, link: AgentLink, watch: Watch) -> Generation:
@@ -49,24 +58,18 @@ class Generation(ABC):
     def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch) -> None:
         self._assignment, self._link, self._watch = assignment, link, watch
         self._world, self._resources = World(assignment), ExitStack()
-        self._resources.callback(self._world.close)
 
-    def activate(self, gpu: int) -> None:
+    def activate(self) -> None:
         """Make this process the plan's rank. Any earlier generation must be closed."""
-        assignment, rank = self._assignment, self._assignment.rank
-        setproctitle(f"everstep {assignment.config.job} {assignment.spec.member} rank {rank}")
-        how = RESTARTS if assignment.snapshots.holders else STARTS
-        print(mark_of(rank, assignment.plan.generation, how))
-        self._world.set_variables(gpu)
         self._resources.callback(hooks.detach_all)
-        is_updated = assignment.snapshots.command is not None
+        is_updated = self._assignment.snapshots.command is not None
         hooks.attach(library.current(), Hyperparameters(is_updated=is_updated))
         self._attach()
         self._watch.attach()
 
     @abstractmethod
-    def run(self) -> None:
-        """Run the script, until it ends or the ranks pause."""
+    def running(self) -> AbstractContextManager[None]:
+        """Return the context in which the rest of the script runs, and which handles its end."""
 
     @abstractmethod
     def receive(self, message: Received) -> None:
@@ -117,9 +120,10 @@ class _InFullReplica(Generation):
                 "Install the same Megatron on all nodes."
             )
 
-    def run(self) -> None:
+    @contextmanager
+    def running(self) -> Iterator[None]:
         try:
-            _run_script(self._assignment)
+            yield
         except torch.OutOfMemoryError as error:
             if not self._assignment.plan.guests:
                 raise
@@ -140,9 +144,10 @@ class _InGuest(Generation):
         rendezvous, replicas = self._meet_guests(), divide_global_batch(self._assignment)
         self._guest = GuestRank(self._assignment, self._link, self._watch, rendezvous, replicas)
 
-    def run(self) -> None:
+    @contextmanager
+    def running(self) -> Iterator[None]:
         try:
-            _run_script(self._assignment)
+            yield
             raise RuntimeError("the script ended without training")
         except (Exception, SystemExit) as error:
             # The full replicas may be able to do what this guest cannot.
@@ -157,18 +162,6 @@ class _InGuest(Generation):
 
     def receive(self, message: Received) -> None:
         """Do nothing, because a guest takes its orders from rank 0."""
-
-
-def _run_script(assignment: Assignment) -> None:
-    script = assignment.config.script.called
-    assert script is not None
-    sys.argv = [script.path, *script.arguments]
-    sys.path.insert(0, str(user_code.script_folder(script.path)))
-    try:
-        user_code.run_script(script.path)
-    except SystemExit as exit:
-        if exit.code:
-            raise
 
 
 def _exit_as_python_does() -> None:

@@ -1,159 +1,172 @@
 """The process of a rank, with all that lasts as long as it does. `generation` has the rest.
 
+The script starts as under torchrun, and everstep hooks into Megatron once that is imported. If a
+standby could not preload it, the process has not even loaded torch by then, which is why this
+module imports the rest of everstep so late. CUDA starts when the script starts it.
+
 A rank never exits by itself. When it has finished or cannot continue, it reports that and waits for
-its worker to kill it. Its peers therefore see no broken connection, and any exit is a failure.
+its worker to kill it. Its peers therefore see no broken connection, and any exit is a failure,
+except with `PRELOAD_UNFIT`.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
-import traceback
+from collections.abc import Sequence
+from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 from multiprocessing.connection import Connection
-from typing import NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
-import torch
+from setproctitle import setproctitle
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.checkpoint.retries import StorageUnreadable
-from everstep.elastic.faults.in_worker import InjectedFault
-from everstep.elastic.protocol.messages import (
-    CheckpointRefused,
-    ConnectionLost,
-    GuestsRefused,
-    Quiesced,
-    RecoveryChecked,
-    ScriptRaised,
-    WorkerMessage,
-)
-from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind, Verdict
+from everstep.elastic.protocol.messages import ConnectionLost
 from everstep.elastic.run_files.output import survive_stalled_output
-from everstep.elastic.snapshots.client import SnapshotLost
+from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter import features, hooks, library
-from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
-from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
+from everstep.trainer.megatron_loop import variables
+from everstep.trainer.megatron_loop.adapter import preloading
+from everstep.trainer.megatron_loop.adapter.imports import BRIDGE_LOOP, MEGATRON_LOOP, when_imported
 from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
-from everstep.trainer.megatron_loop.errors import (
-    Dismissed,
-    GuestUnfit,
-    Paused,
-    StateChanged,
-    describe,
-    is_lost_peer,
-)
-from everstep.trainer.megatron_loop.generation import Generation, prepare
 from everstep.trainer.megatron_loop.signals import outlive_managers_signals
-from everstep.trainer.megatron_loop.snapshots import WeightsNotFinite
-from everstep.trainer.megatron_loop.watch import Watch
-from everstep.trainer.script.tracebacks import is_device_error, users_frames
+from everstep.trainer.script import snapshot
 
-MOST_FRAMES = 12
+if TYPE_CHECKING:
+    from everstep.trainer.megatron_loop.generation import Generation
+    from everstep.trainer.megatron_loop.watch import Watch
 
-
-def run_rank(connection: Connection, gpu: Gpu, assignment: Assignment) -> NoReturn:
-    """Run the script for one plan, and wait to be killed. `connection` leads to the worker."""
-    rank = Rank(AgentLink(connection), gpu, assignment)
-    rank.run(assignment)
-    while True:
-        threading.Event().wait()
+PRELOAD_UNFIT: Final = 213
+"""The exit code with which a rank asks its worker to start it again, with nothing preloaded."""
 
 
 class Rank:
     """A process's GPU, heartbeats, link to the agent and patches of Megatron.
 
-    None of them depends on a plan. The `first` assignment only labels the first heartbeats.
+    None of them depends on a plan. `preloaded` has the script's imports that were made in advance.
     """
 
-    def __init__(self, link: AgentLink, gpu: Gpu, first: Assignment) -> None:
-        self._link, self._gpu = link, gpu.index
-        self._watch = Watch(gpu, first, link)
+    def __init__(self, worker: Connection, gpu: Gpu, preloaded: Sequence[snapshot.Import]) -> None:
+        self._link, self._gpu, self._preloaded = AgentLink(worker), gpu, preloaded
+        self._watch: Watch | None = None
         self._generation: Generation | None = None
         self._is_listening, self._switching = False, threading.Lock()
+
+    def set_variables(self, assignment: Assignment) -> bool:
+        """Set torchrun's variables, or report that the ranks cannot meet and return False."""
+        try:
+            variables.set_variables(assignment, self._gpu.index)
+        except variables.RendezvousLost as error:
+            generation, member = assignment.plan.generation, assignment.spec.member
+            self._link.send(ConnectionLost(generation, member, str(error)))
+            return False
+        return True
 
     def run(self, assignment: Assignment) -> None:
         """Run the script as the rank of a plan, and report how it ended.
 
         Only GPU and memory errors, which also end the worker, are raised.
         """
-        activity, member = Activity.AWAITING_PLAN, assignment.spec.member
+        if self._watch is None:
+            _set_up_process()
+        setproctitle(assignment.title)
+        how = RESTARTS if assignment.snapshots.holders else STARTS
+        print(mark_of(assignment.rank, assignment.plan.generation, how))
+        activity = Activity.AWAITING_PLAN
         try:
-            self._switch_to(assignment).run()
-        except Paused:
-            self._link.send(Quiesced(assignment.plan.generation, member, None, False, 0.0))
-        except Dismissed:
-            # If the full replicas hang now, the health monitor must see that all ranks wait.
-            activity = Activity.AWAITING_STEP
+            self._run_with_hooks(assignment)
         except BaseException as error:
-            if is_device_error(error) or isinstance(error, InjectedFault):
-                raise
-            self._link.send(_report_of(error, assignment, self._watch.step))
-        sys.stdout.flush()
-        self._watch.show(activity)
+            from everstep.trainer.megatron_loop import error_reports
 
-    def _switch_to(self, assignment: Assignment) -> Generation:
-        if self._generation is None:
-            self._set_up(is_bridge=assignment.config.megatron.bridge)
+            if error_reports.ends_worker(error):
+                raise
+            step = self._watch.step if self._watch else assignment.plan.resume_step
+            if report := error_reports.report_of(error, assignment, step):
+                self._link.send(report)
+            else:
+                # If the full replicas hang now, the health monitor must see that all ranks wait.
+                activity = Activity.AWAITING_STEP
+        sys.stdout.flush()
+        if self._watch is not None:
+            self._watch.show(activity)
+
+    def wait_to_be_killed(self) -> NoReturn:
+        """Keep the rank's connections open until its worker ends it."""
+        while True:
+            threading.Event().wait()
+
+    def _run_with_hooks(self, assignment: Assignment) -> None:
+        loop = BRIDGE_LOOP if assignment.config.megatron.bridge else MEGATRON_LOOP
+        preloaded, self._preloaded = self._preloaded, ()
+        with ExitStack() as ending:
+            # The hooks import more of a preloaded Megatron, before the script can point to it.
+            with preloading.conditions_of(preloaded[-1]) if preloaded else nullcontext():
+                when_imported(loop, lambda: ending.enter_context(self._join(assignment).running()))
+            preloading.check_imports(preloaded, _start_again)
+            _run_script(assignment)
+            if not self._is_listening:
+                raise RuntimeError(f"The script ended without importing {loop}.")
+
+    def _join(self, assignment: Assignment) -> Generation:
+        from everstep.trainer.megatron_loop.generation import install_hooks, prepare
+        from everstep.trainer.megatron_loop.watch import Watch
+
+        if self._watch is None or self._generation is None:
+            gpu = replace(self._gpu, index=_local_rank())
+            self._watch = Watch(gpu, assignment, self._link)
+            install_hooks(is_bridge=assignment.config.megatron.bridge)
         else:
             self._generation.close()
             self._watch.follow(assignment)
         with self._switching:
             self._generation = prepare(assignment, self._link, self._watch)
-            self._generation.activate(self._gpu)
+            self._generation.activate()
         if not self._is_listening:
             # Until now, the agent's messages have waited in the socket.
             self._link.start(self._receive)
             self._is_listening = True
         return self._generation
 
-    def _set_up(self, *, is_bridge: bool) -> None:
-        survive_stalled_output()
-        # The job's output follows the log, and a rank may be killed at any time.
-        sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-        outlive_managers_signals()
-        torch.cuda.set_device(self._gpu)
-        if is_bridge:
-            library.use(Bridge())
-        # This node may have another Megatron than the machine that read the script's flags.
-        for note in features.check():
-            print(f"everstep: {note}")
-        hooks.install(features.in_order())
-
     def _receive(self, message: Received) -> None:
-        assert self._generation is not None
+        assert self._watch is not None and self._generation is not None
         self._watch.receive(message)
         with self._switching:
             self._generation.receive(message)
 
 
-def _report_of(error: BaseException, assignment: Assignment, step: int) -> WorkerMessage:
-    generation, member = assignment.plan.generation, assignment.spec.member
-    if isinstance(error, StateChanged):
-        verdict = Verdict(RecoveryKind.SAME_LAYOUT, Outcome.MISMATCH, str(error))
-        return RecoveryChecked(generation, member, (verdict,))
-    if isinstance(error, GuestUnfit):
-        return GuestsRefused(generation, member, str(error))
-    if isinstance(error, StorageUnreadable):
-        wanted = assignment.plan.checkpoint or CheckpointId(assignment.plan.resume_step - 1, 0)
-        return CheckpointRefused(generation, member, wanted, str(error), is_damaged=False)
-    if isinstance(error, CheckpointUnusable):
-        assert assignment.plan.checkpoint is not None
-        return CheckpointRefused(generation, member, assignment.plan.checkpoint, describe(error))
-    if (
-        isinstance(error, SnapshotLost)
-        and assignment.snapshots.folder
-        and assignment.snapshots.restore
-    ):
-        # No agent holds this snapshot, so no agent would report the damage.
-        on_disk = CheckpointId(
-            assignment.snapshots.restore.step, assignment.snapshots.restore.generation
-        )
-        return CheckpointRefused(generation, member, on_disk, describe(error), Tier.LOCAL)
-    frames = users_frames(error)
-    if is_lost_peer(error):
-        return ConnectionLost(generation, member, describe(error))
-    lines = traceback.format_list(frames[-MOST_FRAMES:])
-    shown = "".join(["Traceback (most recent call last):\n", *lines, describe(error)])
-    step = error.step if isinstance(error, WeightsNotFinite) else step
-    return ScriptRaised(generation, member, step, describe(error), shown)
+def _set_up_process() -> None:
+    survive_stalled_output()
+    # The job's output follows the log, and a rank may be killed at any time.
+    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    outlive_managers_signals()
+    when_imported("torch", _default_to_own_gpu)
+
+
+def _default_to_own_gpu() -> None:
+    """Select the rank's GPU as soon as CUDA starts, since GPU 0 may be the one that has failed."""
+    from torch import cuda
+
+    cuda._lazy_call(lambda: cuda.set_device(_local_rank()))
+
+
+def _local_rank() -> int:
+    """Return the index of the rank's GPU, even if a wrapper or the script has hidden the others."""
+    is_alone = "," not in os.environ.get("CUDA_VISIBLE_DEVICES", ",")
+    return 0 if is_alone else int(os.environ["LOCAL_RANK"])
+
+
+def _start_again(why: str) -> NoReturn:
+    print(f"everstep: Recoveries must wait for Megatron's import, because {why}.", flush=True)
+    os._exit(PRELOAD_UNFIT)
+
+
+def _run_script(assignment: Assignment) -> None:
+    script = assignment.config.script.called
+    assert script is not None
+    try:
+        snapshot.run_command(script)
+    except SystemExit as exit:
+        if exit.code:
+            raise

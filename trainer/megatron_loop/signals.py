@@ -11,14 +11,20 @@ import atexit
 import signal
 from multiprocessing.popen_fork import Popen
 
-from torch.utils.data._utils import signal_handling
-
 from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
+from everstep.trainer.megatron_loop.adapter.imports import when_imported
 
 
 def outlive_managers_signals() -> None:
     """Install handlers that do nothing for `MANAGERS_SIGNALS`, in this process and its forks."""
     _do_nothing_on_them()
+    when_imported("torch", _protect_data_loaders)
+    # Pools, data loaders and Python's exit end their processes with SIGTERM, and wait for them.
+    Popen.terminate = Popen.kill  # type: ignore[method-assign]
+
+
+def _protect_data_loaders() -> None:
+    from torch.utils.data._utils import signal_handling
 
     set_handlers = signal_handling._set_worker_signal_handlers
 
@@ -27,8 +33,6 @@ def outlive_managers_signals() -> None:
         _do_nothing_on_them()
 
     signal_handling._set_worker_signal_handlers = in_a_data_loader
-    # Pools, data loaders and Python's exit end their processes with SIGTERM, and wait for them.
-    Popen.terminate = Popen.kill  # type: ignore[method-assign]
     # torch would raise for each worker of a data loader that is killed at the exit.
     atexit.register(signal.signal, signal.SIGCHLD, signal.SIG_DFL)
 

@@ -1,9 +1,8 @@
 """A worker of Megatron's loop: the process that starts and kills the ranks on one GPU.
 
 The worker carries out the decisions of `elastic.worker.restarts`. It has no threads and never
-initializes CUDA, so it can fork. It keeps a *standby* process ready, which has imported Megatron
-and becomes the next rank. Another child checks an update of the job's command when the controller
-asks.
+initializes CUDA, so it can fork. It keeps a *standby* process ready, which becomes the next rank.
+Other children serve the TCPStore of a rank 0, and check an update of the job's command.
 
 While a rank runs, the worker relays all messages between the rank and the agent. That includes
 heartbeats, so a hung rank makes its worker look hung. If a rank dies, its worker exits with the
@@ -17,7 +16,10 @@ import select
 import signal
 import time
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from multiprocessing.connection import Connection
+from typing import NamedTuple
 
 import msgspec
 import psutil
@@ -31,6 +33,7 @@ from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
+    ConnectionLost,
     FaultFired,
     FaultFiredNotice,
     HealRequested,
@@ -49,18 +52,31 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.updates import CheckUpdate
 from everstep.elastic.worker import restarts
+from everstep.health.classify import describe_exit
 from everstep.health.heartbeat import Activity, ActivityLog
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated
 from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
 from everstep.trainer.megatron_loop.children import Child, end_orphans, exit_like_child
+from everstep.trainer.megatron_loop.command import GRACE_SECONDS, run_command
+from everstep.trainer.megatron_loop.command_exits import status_behind_shell
+from everstep.trainer.megatron_loop.numa import cpus_near
+from everstep.trainer.megatron_loop.rank import PRELOAD_UNFIT
 from everstep.trainer.megatron_loop.stand_in import StandIn
 from everstep.trainer.megatron_loop.standby import Standby
 from everstep.trainer.megatron_loop.update_checker import UpdateChecker
+from everstep.trainer.megatron_loop.worlds import host_store
 from everstep.trainer.process.accelerators import accelerator_of
 from everstep.trainer.process.errors import recording_errors
 from everstep.trainer.script import snapshot
+
+
+class _CheckedGpu(NamedTuple):
+    index_on_host: int
+    uuid: str
+    defect: str
+    cpus: set[int]
 
 
 class Supervisor:
@@ -73,13 +89,21 @@ class Supervisor:
         self._agent, self._spec, self._config = agent, spec, config
         # This leaves time for the controller to get an answer even if the rank must be killed.
         pause_seconds = spec.health.pause_timeout_seconds * 2 / 3
-        self._restarts = restarts.Restarts(spec.member, pause_seconds)
+        grace_seconds = min(GRACE_SECONDS, spec.health.quiesce_timeout_seconds / 2)
+        self._has_hooks = self._may_preload = not config.megatron.why_no_hooks
+        self._restarts = restarts.Restarts(
+            spec.member, pause_seconds, 0.0 if self._has_hooks else grace_seconds
+        )
+        self._assignment: Assignment
+        self._pause: bytes | None = None
+        """The order to pause that the present rank was sent, if any."""
         self._plans = PlanHistory()
         self._faults = list(in_training(spec.faults))
         self._lasting_faults: tuple[Fault, ...] = ()
         self._save_request: SaveRequested | None = None
         self._rank: Child | None = None
         self._standby: Child | None = None
+        self._store: Child | None = None
         self._checker: UpdateChecker | None = None
         self._is_rank_beating = False
         self._stand_in = StandIn(spec.health.heartbeat_seconds)
@@ -93,21 +117,26 @@ class Supervisor:
         spec = self._spec
         adopt_orphans()
         signal.signal(PRINT_STACKS, self._pass_signal_on)
-        self._gpu, accelerator, defect = self._check_gpu()
-        self._fork_standby()
+        self._gpu, accelerator, defect, cpus = self._check_gpu()
+        if self._config.script.numa_binding:
+            os.sched_setaffinity(0, cpus)
+        # A library may read this while a standby preloads it.
+        os.environ["LOCAL_RANK"] = str(self._gpu)
         # Otherwise the title erases /proc/PID/environ, which identifies the job of this process.
         os.environ.setdefault("SPT_NOENV", "1")
         setproctitle(f"everstep {self._config.job} {spec.member} worker")
+        self._fork_standby()
         self._send(Ready(spec.member, accelerator, defect))
         beat_at = 0.0
         while self._serve(timeout=max(0.0, beat_at - time.monotonic())):
             if (now := time.monotonic()) >= beat_at:
                 beat_at = now + spec.health.heartbeat_seconds
                 self._decide(restarts.Tick())
+                self._check_store()
                 if self._rank is None or self._rank.is_killed or not self._is_rank_beating:
                     self._send(WorkerHeartbeat(self._log.heartbeat(now)))
                 else:
-                    cpu_seconds = sum(psutil.Process(self._rank.pid).cpu_times()[:2])
+                    cpu_seconds = self._cpu_seconds(self._rank)
                     if (heartbeat := self._stand_in.heartbeat(now, cpu_seconds)) is not None:
                         self._send(WorkerHeartbeat(heartbeat))
 
@@ -171,9 +200,9 @@ class Supervisor:
             except (EOFError, OSError):
                 rank.connection.close()
                 return
-            self._is_rank_beating = True
             last = messages[-1]
             if isinstance(last, WorkerHeartbeat):
+                self._is_rank_beating = True
                 self._stand_in.heard(last.heartbeat, time.monotonic())
             if isinstance(last, PhaseDone) and last.phase is RecoveryPhase.RESUME:
                 # Forking sooner would make the standby's imports compete with the recovery.
@@ -197,8 +226,17 @@ class Supervisor:
 
     def _rank_ended(self, rank: Child) -> None:
         self._rank, code = None, rank.join()
+        if code == PRELOAD_UNFIT and self._may_preload and not rank.is_killed:
+            self._may_preload = False
+            end_orphans(but=self._children)
+            self._assign_standby()
+            return
         if not rank.is_killed:
-            exit_like_child(code)
+            exit_like_child(status_behind_shell(code) if self._config.script.wrapper else code)
+        if self._store is not None:
+            self._store.kill()
+            self._store.join()
+            self._store = None
         end_orphans(but=self._children)
         self._decide(restarts.RankEnded())
 
@@ -208,6 +246,7 @@ class Supervisor:
                 case restarts.StartRank():
                     self._start_rank(effect)
                 case restarts.PauseRank():
+                    self._pause = encoded
                     self._tell_rank(encoded)
                 case restarts.KillRank():
                     assert self._rank is not None
@@ -216,29 +255,52 @@ class Supervisor:
                     self._send(effect)
 
     def _start_rank(self, start: restarts.StartRank) -> None:
+        assert start.plan.snapshots is not None
+        config = updated(self._config, start.plan.snapshots.command)
+        self._assignment = Assignment(self._spec, config, start.plan, start.place)
+        self._pause = None
+        self._assign_standby()
+        self._host_store(self._assignment)
+
+    def _assign_standby(self) -> None:
         if self._standby is not None and self._standby.has_ended:
             self._standby.join()
             self._standby = None
         rank = self._fork_standby()
         self._rank, self._standby, self._is_rank_beating = rank, None, False
         self._stand_in = StandIn(self._spec.health.heartbeat_seconds)
-        self._show(Activity.REBUILD, start.plan.generation)
+        # A command without hooks shows no progress, so it has no deadline either.
+        if self._has_hooks:
+            self._show(Activity.REBUILD, self._assignment.plan.generation)
         gpu = Gpu(self._gpu, tuple(self._faults), self._lasting_faults)
-        assert start.plan.snapshots is not None
-        config = updated(self._config, start.plan.snapshots.command)
-        assignment = Assignment(self._spec, config, start.plan, start.place, self._save_request)
         with suppress(OSError):
-            rank.connection.send((gpu, assignment))
+            rank.connection.send((gpu, replace(self._assignment, save_request=self._save_request)))
+        if self._pause is not None:
+            self._tell_rank(self._pause)
 
     def _fork_standby(self) -> Child:
         """Return the process that waits to become the next rank, and fork one if there is none."""
         if self._standby is None:
-            plan = self._plans.newest()
-            files = plan.snapshots.changed_files if plan and plan.snapshots else b""
-            job, is_bridge = self._config.job, self._config.megatron.bridge
-            standby = Standby(job, self._spec, snapshot.current(), files, is_bridge)
-            self._standby = Child(standby.run, self._connections)
+            main = self._next_standby().run if self._has_hooks else run_command
+            self._standby = Child(main, self._connections)
         return self._standby
+
+    def _next_standby(self) -> Standby:
+        config, plan, code = self._config, self._plans.newest(), snapshot.current()
+        assert code is not None, "Every script has a snapshot."
+        files = plan.snapshots.changed_files if plan and plan.snapshots else b""
+        wrapper = config.script.wrapper
+        return Standby(config.job, self._spec, code, files, wrapper, self._may_preload)
+
+    def _host_store(self, assignment: Assignment) -> None:
+        if assignment.plan.rank_in_world(assignment.place) == 0:
+            self._store = Child(partial(host_store, assignment), self._connections)
+
+    def _check_store(self) -> None:
+        """Report the end of the TCPStore, for which starting ranks would wait forever."""
+        if self._store is not None and self._store.has_ended:
+            self._store, why = None, f"rank 0's TCPStore: {describe_exit(self._store.join())}"
+            self._send(ConnectionLost(self._assignment.plan.generation, self._spec.member, why))
 
     def _check_update(self, order: CheckUpdate) -> None:
         if self._checker is not None:
@@ -250,7 +312,11 @@ class Supervisor:
     @property
     def _children(self) -> list[Child]:
         checker = self._checker.child if self._checker else None
-        return [child for child in (self._rank, self._standby, checker) if child is not None]
+        return [
+            child
+            for child in (self._rank, self._standby, self._store, checker)
+            if child is not None
+        ]
 
     @property
     def _connections(self) -> list[Connection]:
@@ -261,25 +327,25 @@ class Supervisor:
         """Set the activity shown in this worker's heartbeats while its rank sends none."""
         self._log.begin(activity, 0, time.monotonic(), generation=generation, cold=True)
 
-    def _check_gpu(self) -> tuple[int, str, str]:
-        """Test this worker's GPU in a child, and return its index, UUID and any defect."""
-        spec, config = self._spec, self._config
+    def _cpu_seconds(self, rank: Child) -> float:
+        """Return a rank's CPU time. Behind a wrapper, Python may be any of its descendants."""
+        first, seconds = psutil.Process(rank.pid), 0.0
+        below = first.children(recursive=True) if self._config.script.wrapper else ()
+        for process in first, *below:
+            with suppress(psutil.NoSuchProcess):
+                seconds += sum(process.cpu_times()[:2])
+        return seconds
+
+    def _check_gpu(self) -> _CheckedGpu:
+        """Test this worker's GPU in a child."""
 
         def main(connection: Connection) -> None:
-            with recording_errors(spec):
-                index = accelerator_of(
-                    spec.member.device, config.cluster, torch.cuda.device_count()
-                )
-                if index is None:
-                    raise RuntimeError("Megatron's loop needs GPUs, but torch sees none here.")
-                torch.cuda.set_device(index)
-                device, dtype = torch.device("cuda", index), getattr(torch, config.train.dtype)
-                defect = find_defect(spec, config, dtype, device)
-                connection.send((index, accelerator_name(device), defect))
+            with recording_errors(self._spec):
+                connection.send(_checked_gpu(self._spec, self._config))
 
         checking = Child(main, [self._agent])
         try:
-            found: tuple[int, str, str] = checking.connection.recv()
+            found: _CheckedGpu = checking.connection.recv()
         except EOFError:
             exit_like_child(checking.join())
         checking.join()
@@ -297,3 +363,16 @@ class Supervisor:
     def _pass_signal_on(self, number: int, _: object) -> None:
         if self._rank is not None:
             os.kill(self._rank.pid, number)
+
+
+def _checked_gpu(spec: WorkerSpec, config: RunConfig) -> _CheckedGpu:
+    index = accelerator_of(spec.member.device, config.cluster, torch.cuda.device_count())
+    if index is None:
+        if not config.megatron.why_no_hooks:
+            raise RuntimeError("Megatron's loop needs GPUs, but torch sees none here.")
+        index, device = spec.member.device.index, torch.device("cpu")
+    else:
+        torch.cuda.set_device(device := torch.device("cuda", index))
+    defect = find_defect(spec, config, getattr(torch, config.train.dtype), device)
+    cpus = cpus_near(index, config.script.numa_binding)
+    return _CheckedGpu(index, accelerator_name(device), defect, cpus)

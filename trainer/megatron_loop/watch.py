@@ -149,7 +149,8 @@ class Watch:
 
     def attach(self) -> None:
         """Hook into Megatron for the current plan."""
-        self._locator.stream = torch.cuda.current_stream()
+        # The script decides when CUDA starts.
+        torch.cuda._lazy_call(lambda: setattr(self._locator, "stream", current_stream()))
         self._fault_points = FaultPoints(self._faults, self.step)
         hooks.attach(self._fault_points, self._waits)
 

@@ -5,13 +5,13 @@ The replicas at full TP share one world, and each reduced-TP guest has its own.
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Callable
-from datetime import timedelta
 from fractions import Fraction
+from multiprocessing.connection import Connection
 
 import torch.distributed as dist
+from setproctitle import setproctitle
 
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.trainer.megatron_loop.adapter import features, hooks
@@ -22,59 +22,40 @@ from everstep.trainer.megatron_loop.adapter.mimo import fewer_replicas as mimo_f
 from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.signed_store import SignedStore
+from everstep.trainer.megatron_loop.variables import FOREVER, store_address, store_key
 from everstep.trainer.model.megatron_shape import module_grids
-
-FOREVER = timedelta(days=365)
-"""The timeout of the rendezvous store and torch's TCPStore. The health monitor ends a long wait,
-and finds the rank at fault."""
 
 
 class World:
-    """A rank's connections to the TCPStores of one plan. Creating it hosts or joins its own."""
+    """A rank's connections to the TCPStores of one plan. Creating it joins its own."""
 
     def __init__(self, assignment: Assignment) -> None:
-        self._assignment, plan, token = assignment, assignment.plan, assignment.spec.token
-        # The agent keeps a generation's keys only while one of its ranks is connected.
-        self._rendezvous = RendezvousStore(plan.rendezvous, FOREVER.total_seconds(), token)
-        self._rank = plan.rank_in_world(assignment.place)
-        name = f"guest {assignment.guest.replicas[0]}" if assignment.guest else "master"
-        self._own = self._join(name) if self._rank else self._host(name)
-        self.store = SignedStore(self._own, token, plan.generation)
-
-    def set_variables(self, gpu: int) -> None:
-        """Set torchrun's environment variables."""
-        node, nodes = self._assignment.node, [it.device.node for it in self._assignment.world]
-        variables = {
-            "RANK": self._rank,
-            "WORLD_SIZE": len(nodes),
-            "LOCAL_RANK": gpu,
-            "LOCAL_WORLD_SIZE": nodes.count(node),
-            "GROUP_RANK": sorted(set(nodes)).index(node),
-            "GROUP_WORLD_SIZE": len(set(nodes)),
-            "MASTER_ADDR": self._own.host,
-            "MASTER_PORT": self._own.port,
-            "TORCHELASTIC_USE_AGENT_STORE": True,
-        }
-        os.environ.update({name: str(value) for name, value in variables.items()})
+        self._assignment = assignment
+        self.store = self._join(store_key(assignment))
 
     def store_for_guests(self) -> SignedStore:
         """Open another connection to the full replicas' TCPStore, which guests also use."""
+        return self._join(store_key(self._assignment, of_full_replicas=True))
+
+    def _join(self, key: str) -> SignedStore:
         assignment = self._assignment
-        return SignedStore(self._join("master"), assignment.spec.token, assignment.plan.generation)
+        host, _, port = store_address(assignment, key).rpartition(":")
+        store = dist.TCPStore(host, int(port), None, False, FOREVER)
+        return SignedStore(store, assignment.spec.token, assignment.plan.generation)
 
-    def close(self) -> None:
-        """Leave the agent's rendezvous. A TCPStore ends with the last reference to it."""
-        self._rendezvous.close()
 
-    def _host(self, name: str) -> dist.TCPStore:
-        store = serve_store(host := self._assignment.spec.host)
-        self._rendezvous.set(f"{self._assignment.plan.generation}/{name}", f"{host}:{store.port}")
-        return store
+def host_store(assignment: Assignment, worker: Connection) -> None:
+    """Serve the TCPStore of a rank 0's world, in a process that its `worker` ends with the rank.
 
-    def _join(self, name: str) -> dist.TCPStore:
-        address = self._rendezvous.get(f"{self._assignment.plan.generation}/{name}")
-        host, _, port = address.decode().rpartition(":")
-        return dist.TCPStore(host, int(port), None, False, FOREVER)
+    As under torchrun, the store thus exists before the script has imported torch.
+    """
+    spec = assignment.spec
+    setproctitle(f"everstep {assignment.config.job} {spec.member} store")
+    store = serve_store(spec.host)
+    # The agent keeps a generation's keys only while one of its clients is connected.
+    rendezvous = RendezvousStore(assignment.plan.rendezvous, FOREVER.total_seconds(), spec.token)
+    rendezvous.set(store_key(assignment), f"{spec.host}:{store.port}")
+    worker.poll(None)
 
 
 def divide_global_batch(assignment: Assignment) -> Callable[[], Replicas]:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import faulthandler
 import gc
+import json
 import os
 import re
 import threading
+import time
 import traceback
 from collections.abc import Iterator
 
@@ -28,10 +30,7 @@ def recording_errors(spec: WorkerSpec) -> Iterator[None]:
     crash in native code leaves the Python stacks in the log.
     """
     os.environ["TORCHELASTIC_ERROR_FILE"] = str(spec.error_file)
-    from torch.distributed.elastic.multiprocessing.errors import get_error_handler
-
-    handler = get_error_handler()
-    handler.initialize()
+    faulthandler.enable()
     faulthandler.register(PRINT_STACKS)
 
     def record(error: BaseException) -> None:
@@ -39,8 +38,11 @@ def recording_errors(spec: WorkerSpec) -> Iterator[None]:
             error = error.__context__ or error
         if NO_MEMORY.search(repr(error)):
             error = MemoryError(f"out of memory; the largest tensors: {_largest()}. {error}")
+        # torch's own writer would load torch before a script has set its variables.
+        extra = {"py_callstack": traceback.format_exc(), "timestamp": str(int(time.time()))}  # noqa: TID251
+        message = {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}
         with contextlib.suppress(OSError):
-            handler.record_exception(error)
+            spec.error_file.write_text(json.dumps({"message": message}))
 
     def end(raised: threading.ExceptHookArgs) -> None:
         if not _is_own_thread(raised):

@@ -21,9 +21,9 @@ NO_EARLY_RETRY = ["checkpoint.timeout_seconds=100000"]
 
 def fail_writes(*failures, times=1):
     """A patch. Each of `failures` is a rank, and a pattern of the paths that find the disk full."""
-    from everstep.trainer.megatron_loop import generation
+    from everstep.trainer.megatron_loop import rank
 
-    run_script = generation._run_script
+    run_script = rank._run_script
 
     def run_on_full_disk(assignment):
         left = [pattern for number, pattern in failures if number == assignment.rank] * times
@@ -38,7 +38,7 @@ def fail_writes(*failures, times=1):
         sys.addaudithook(audit)
         run_script(assignment)
 
-    generation._run_script = run_on_full_disk
+    rank._run_script = run_on_full_disk
 
 
 def iterations(job, event):
@@ -126,11 +126,11 @@ def test_a_recipe_of_bridge_survives_failed_saves(stock, tmp_path):
 
 def delay_outside_steps(seconds):
     """A patch: rank 1 takes so long for the logging of iteration 5, and again for its save."""
-    from everstep.trainer.megatron_loop import generation
+    from everstep.trainer.megatron_loop import rank
     from everstep.trainer.megatron_loop.adapter.names import Name
     from everstep.trainer.megatron_loop.adapter.wrapping import around
 
-    run_script = generation._run_script
+    run_script = rank._run_script
 
     def delayed(call):
         if call.arguments["iteration"] == 5:
@@ -144,7 +144,7 @@ def delay_outside_steps(seconds):
             around(*Name.parse(name).place(), delayed)
         run_script(assignment)
 
-    generation._run_script = run_slowly
+    rank._run_script = run_slowly
 
 
 @pytest.mark.chaos

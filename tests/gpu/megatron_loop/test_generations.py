@@ -18,7 +18,7 @@ JOB = f"{FLAGS} {SHARDED} --tensor-model-parallel-size 2 --train-iters 10 --eval
 def keep_paused_ranks():
     """A patch: the ranks of a plan with guests survive it, and get the next plan in a file."""
     from everstep.elastic.worker.restarts import RankEnded
-    from everstep.trainer.megatron_loop import generation
+    from everstep.trainer.megatron_loop import rank as ranks
     from everstep.trainer.megatron_loop.assignment import Assignment
     from everstep.trainer.megatron_loop.rank import Rank
     from everstep.trainer.megatron_loop.supervisor import Supervisor
@@ -37,6 +37,8 @@ def keep_paused_ranks():
             return start(worker, order)
         worker._rank = rank = kept.pop()
         assignment = Assignment(worker._spec, worker._config, order.plan, order.place)
+        worker._assignment = assignment
+        worker._host_store(assignment)
         (file := Path(str(rank.pid))).write_bytes(pickle.dumps(assignment))
         file.rename(f"{rank.pid}.next")
 
@@ -52,16 +54,17 @@ def keep_paused_ranks():
             training.destroy_global_state()
             training._STARTUP_TIMESTAMPS.update(stamps)
             torch.distributed.destroy_process_group()
-            run(rank, pickle.loads(file.read_bytes()))
+            rank.set_variables(assignment := pickle.loads(file.read_bytes()))
+            run(rank, assignment)
 
-    def running_script(assignment, run_script=generation._run_script):
+    def running_script(assignment, run_script=ranks._run_script):
         from megatron.training import training
 
         # The script wraps this function each time that it runs.
         with patch.object(training, "train", training.train):
             run_script(assignment)
 
-    generation._run_script = running_script
+    ranks._run_script = running_script
     Supervisor._kill, Supervisor._start_rank, Rank.run = ending, starting, running
 
 

@@ -145,16 +145,16 @@ def test_a_checkpoint_of_the_old_command_is_loaded_with_the_new_one(tmp_path):
 
 def import_with_megatron(folder, module):
     """A patch: standby processes import a module of the user's, as they do a checkout."""
-    from everstep.trainer.megatron_loop import standby
+    from everstep.trainer.megatron_loop.adapter import preloading
 
-    import_training = standby.import_training
+    preload = preloading.preload
 
-    def importing(**options):
-        import_training(**options)
+    def importing(seen):
+        preload(seen)
         sys.path.insert(0, str(folder))
         import_module(module)
 
-    standby.import_training = importing
+    preloading.preload = importing
 
 
 @pytest.mark.chaos

@@ -54,7 +54,7 @@ def when_imported(module: str, action: Callable[[], object]) -> None:
 
 
 def observe(observer: Observer) -> None:
-    """Run each import of a library, with all that it imports in turn, in a context of `observer`."""
+    """Run each import of a library, with its nested imports, in a context of `observer`."""
     _observers.append(observer)
     _interception.update()
 

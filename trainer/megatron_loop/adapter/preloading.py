@@ -43,13 +43,13 @@ def recorded_imports() -> Iterator[list[Import]]:
 
 def preload(seen: Iterable[Import]) -> None:
     """Make the imports as the script made them."""
-    # Without this, torch would initialize the CUDA driver to check whether there is a GPU.
-    os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
     # Imported objects stay alive, so scanning them for garbage would only waste time.
     was_enabled = gc.isenabled()
     gc.disable()
     try:
         for each in seen:
+            # Without this, torch would initialize the CUDA driver to check whether there is a GPU.
+            os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
             with conditions_of(each):
                 __import__(each.module, fromlist=each.names)
     finally:

@@ -82,7 +82,8 @@ def test_a_worker_speaks_for_a_silent_rank_only_while_that_uses_the_cpu(log):
 
 
 def test_a_worker_whose_killed_rank_takes_long_to_exit_has_no_deadline():
-    worker = Supervisor(Mock(), Mock(member=OLD[0], health=HealthConfig(), faults=()), Mock())
+    config = Mock(megatron=Mock(why_no_hooks=None))
+    worker = Supervisor(Mock(), Mock(member=OLD[0], health=HealthConfig(), faults=()), config)
     worker._fork_standby, worker._restarts, shown = Mock(), Mock(), []
     for effect in StartRank(Mock(generation=1, snapshots=Mock(command=None)), Mock()), KillRank():
         worker._restarts.handle.return_value = [effect]
