@@ -1,0 +1,70 @@
+"""Commands without Megatron run at the level "restarts"."""
+
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.e2e.scripts.command import run_script
+from tests.e2e.torchrun.jobs import until
+
+SCRIPT = Path(__file__).with_name("plain_ddp.py")
+OPTIONS = "--nproc-per-node 3 --set cluster.spare_devices=1 --set megatron.protection=restarts"
+
+
+def run_ddp(folder, trouble):
+    return run_script(folder, OPTIONS, SCRIPT, folder, trouble, digests=False)
+
+
+def entries(run, event):
+    return [entry for entry in run.journal if entry["event"] == event]
+
+
+@pytest.fixture(scope="module")
+def killed(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("killed")
+    return folder, run_ddp(folder, "kill")
+
+
+def test_a_ddp_script_resumes_from_its_own_checkpoint_after_a_kill(killed):
+    folder, run = killed
+    assert run.summary["outcome"] == "completed", run.output
+    assert "rank 0 begins at step 4" in run.output and "rank 1 begins at step 4" in run.output
+    assert torch.load(folder / "checkpoint.pt")[0] == 8
+    (failure,) = entries(run, "failure")
+    assert "SIGKILL" in str(failure)
+    assert not entries(run, "script_error") and not run.left_over
+
+
+@pytest.mark.chaos
+def test_a_killed_ddp_script_ends_on_the_same_weights_as_under_torchrun(killed, tmp_path):
+    options = "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"
+    subprocess.run(
+        [sys.executable, "-m", "torch.distributed.run", *options, SCRIPT, tmp_path], check=True
+    )
+    ours, stock = (torch.load(folder / "checkpoint.pt") for folder in (killed[0], tmp_path))
+    torch.testing.assert_close(ours, stock, rtol=0, atol=0)
+
+
+@pytest.mark.chaos
+def test_a_bug_in_the_script_halts_the_job_and_blames_no_gpu(tmp_path):
+    run = run_ddp(tmp_path, "bug")
+    assert run.summary["outcome"] == "halted", run.output
+    assert "AssertionError: a bug in the script" in run.summary["reason"]
+    assert not entries(run, "failure") and not run.left_over
+
+
+@pytest.mark.chaos
+def test_stopping_the_job_sends_sigterm_to_every_rank(tmp_path):
+    def stop():
+        until(lambda: len([*tmp_path.glob("waits-*")]) == 2)
+        subprocess.run([sys.executable, "-m", "everstep", "stop", tmp_path / "run"], check=True)
+
+    with ThreadPoolExecutor(1) as user:
+        stopped, run = user.submit(stop), run_ddp(tmp_path, "wait")
+    stopped.result()
+    assert "rank 0 got SIGTERM" in run.output and "rank 1 got SIGTERM" in run.output
+    assert not entries(run, "failure") and not entries(run, "script_error") and not run.left_over

@@ -1,0 +1,99 @@
+"""The surroundings in which a worker runs a command, and the reasons for which one fails."""
+
+import os
+import re
+import subprocess
+import sys
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
+
+import pytest
+from torch.distributed import run as torchrun
+
+from everstep.elastic.protocol.messages import Quiesce
+from everstep.elastic.worker.restarts import KillRank, PauseRank, Restarts, Tick
+from everstep.health.events import DeviceId
+from everstep.trainer.megatron_loop import variables
+from everstep.trainer.megatron_loop.command import _show_own_gpus
+from everstep.trainer.megatron_loop.command_exits import Cause, cause_of, status_behind_shell
+from everstep.trainer.megatron_loop.numa import cpus_near
+
+WATCHDOG = "  what():  [PG ID 0] Process group watchdog thread terminated with exception:"
+
+
+def test_a_rank_has_the_variables_that_torchrun_documents():
+    documented = set(re.findall(r"^\d+\. +``([A-Z_]+)`` +- ", torchrun.__doc__, re.M))
+    given = variables.of_rank(
+        rank=2,
+        node=5,
+        nodes=[7, 7, 5],
+        local_rank=0,
+        address="::1:80",
+        job="a",
+        restarts=0,
+        most_restarts=9,
+    )
+    assert documented - given.keys() == {"PYTHON_EXEC"}  # The user sets this one.
+    assert (given["GROUP_RANK"], given["LOCAL_WORLD_SIZE"], given["MASTER_ADDR"]) == (
+        "1",
+        "1",
+        "::1",
+    )
+
+
+def test_a_new_interpreter_reaches_the_script_without_torch_or_numpy():
+    program = "import sys, everstep.trainer.megatron_loop.standby; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert not {"torch", "numpy", "megatron"}.intersection(loaded)
+
+
+@pytest.mark.parametrize(
+    ("code", "line", "cause"),
+    [
+        (1, "[rank1]: KeyError: 'tokens'", Cause.SCRIPT),
+        (2, "train.py: error: unrecognized arguments", Cause.SCRIPT),
+        (1, "torch.distributed.DistBackendError: NCCL error, invalid usage", Cause.SCRIPT),
+        (1, "[rank0]: RuntimeError: [gloo/pair.cc:5] Connection closed by peer", Cause.PEER),
+        (1, "[rank0]: ncclRemoteError: A call failed", Cause.PEER),
+        (-6, f"{WATCHDOG} Watchdog caught collective operation timeout", Cause.PEER),
+        (134, f"{WATCHDOG} CUDA error: uncorrectable ECC error", Cause.DEVICE),
+        (1, "torch.AcceleratorError: CUDA error: unspecified launch failure", Cause.DEVICE),
+        (137, "ValueError: an old one, which the script handled", Cause.SIGNAL),
+        (-11, "step 5", Cause.SIGNAL),
+    ],
+)
+def test_the_cause_of_a_failure_is_found_in_the_output(code, line, cause):
+    output = ["step 4", line, "[W101] Warning: destroy_process_group() was not called", ""]
+    assert cause_of(status_behind_shell(code), output)[0] is cause
+
+
+@pytest.mark.parametrize(
+    ("used", "before", "after"),
+    [([0, 1], None, None), ([2, 1], None, "2,1"), ([2, 1], "4,5,7", "7,5"), ([2, 1], "", "")],
+)
+def test_a_spare_gets_the_number_of_the_gpu_that_it_replaces(used, before, after):
+    world = [Mock(device=DeviceId(0, index)) for index in used]
+    environment = {} if before is None else {"CUDA_VISIBLE_DEVICES": before}
+    with patch.dict(os.environ, environment, clear=True):
+        assert (
+            _show_own_gpus(SimpleNamespace(world=world, spec=Mock(member=world[0])), used[0]) == 0
+        )
+        assert os.environ.get("CUDA_VISIBLE_DEVICES") == after
+
+
+def test_a_failure_shortens_the_time_that_a_command_has_after_sigterm():
+    restarts = Restarts(Mock(), pause_seconds=400, grace_seconds=30)
+    restarts.has_rank = True
+    assert restarts.handle(Mock(Quiesce, generation=2, urgent=False), 0) == [PauseRank()]
+    assert restarts.handle(Mock(Quiesce, generation=3, urgent=True), 10) == [PauseRank()]
+    assert [restarts.handle(Tick(), now) for now in (39, 40)] == [[], [KillRank()]]
+
+
+def test_numa_binding_takes_torchs_cpus_or_warns(monkeypatch, capsys):
+    binding, allowed = pytest.importorskip("torch.numa.binding"), os.sched_getaffinity(0)
+    near = Mock(side_effect=[{min(allowed)}, OSError("no NUMA node")])
+    monkeypatch.setattr(binding, "_node_get_logical_cpus_to_bind_to", near)
+    assert cpus_near(3, "node") == {min(allowed)}
+    assert [*near.call_args.kwargs.values()] == [3]
+    assert cpus_near(3, "node") == allowed
+    assert "no NUMA node" in capsys.readouterr().err
