@@ -1,4 +1,4 @@
-"""The page of `everstep.train`, from its signature and docstring."""
+"""The page of the public functions, from their signatures and docstrings."""
 
 import inspect
 
@@ -8,6 +8,7 @@ from docs.reference.text import blocks, prose
 INTRODUCTION = """
 # Python API
 
+`everstep.register_state` protects a script's own state on Megatron's loop.
 `everstep.train` trains your own model, data set and loss on [everstep's loop](loops.md).
 [Your own data set, loss and callbacks](user-code.md) is the guide, and
 [examples/custom_training](../examples/custom_training/) is a complete script.
@@ -22,8 +23,12 @@ def page() -> str:
         default = "" if each.default is each.empty else f" = {each.default!r}"
         lines.append(f"    {each.name}: {each.annotation}{default},")
     lines.append(f") -> {signature.return_annotation}")
+    registration = str(inspect.signature(everstep.register_state)).replace("'", "")
     return blocks(
         INTRODUCTION,
+        "## `everstep.register_state`",
+        f"```python\neverstep.register_state{registration}\n```",
+        prose(inspect.getdoc(everstep.register_state) or ""),
         "## `everstep.train`",
         "\n".join(["```python", *lines, "```"]),
         prose(inspect.getdoc(everstep.train) or ""),

@@ -12,20 +12,27 @@ from everstep.elastic.checkpoint.skipped import set_aside
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads
-from everstep.trainer.megatron_loop.adapter.steps.loads import MegatronLoads
+from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
+from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, MegatronLoads
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.load_errors import diagnosed
 
 T = TypeVar("T")
 
 
-def prepare_load(assignment: Assignment) -> None:
-    """Choose what Megatron loads. Call this before the script runs. Raises StorageUnreadable."""
+def prepare_load(assignment: Assignment, restore: Callable[[TrainingState], None]) -> None:
+    """Choose what Megatron loads, before it parses its flags. Raises StorageUnreadable.
+
+    For a snapshot, Megatron calls `restore`.
+    """
     plan, save, folder = assignment.plan, assignment.config.checkpoint.location, None
     kind = BridgeLoads if assignment.config.megatron.bridge else MegatronLoads
-    loads = kind(lambda: diagnosed(folder))
+    folders = Folders(
+        save if assignment.config.checkpoint.is_on else None, _loads_from_save(assignment)
+    )
+    loads = kind(lambda: diagnosed(folder), folders)
     if assignment.snapshots.restore is not None:
-        loads.load_nothing()
+        loads.load_snapshot(restore)
     elif plan.checkpoint is not None:
         # Megatron reads its tracker even if it is told which iteration to load.
         _in_save(assignment, partial(mend_tracker, save, plan.resume_step))

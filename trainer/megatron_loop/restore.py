@@ -49,13 +49,13 @@ class Restore:
     """
 
     def __init__(self, reader: Reader, rank: int, world_size: int) -> None:
-        self._reader = reader
+        self._reader, self.is_resized = reader, reader.world_size != world_size
         middle = (rank + 0.5) * reader.world_size / world_size - 0.5
         if rank == world_size - 1:
             # Only the index of the last rank has the losses of steps that are not yet reported.
             middle = reader.world_size - 1
         self._unopened = iter(sorted(range(reader.world_size), key=lambda r: abs(r - middle)))
-        self._indexes: list[Index] = []
+        self._indexes: dict[int, Index] = {}
         self._entries: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
 
     def index_at(self, position: str) -> Index:
@@ -64,9 +64,14 @@ class Restore:
         `position` is a rank's model-parallel coordinates. If several ranks match, the one closest
         to this rank is used.
         """
-        while not (found := [index for index in self._indexes if index.position == position]):
+        while not (found := [it for it in self._indexes.values() if it.position == position]):
             self._open_next(f"a rank at {position}")
         return found[0]
+
+    def counterpart_of(self, index: Index) -> Index | None:
+        """Return the index of the same position in another replica, if there was one."""
+        others = (it for it in self._nearest_first() if it is not index)
+        return next((it for it in others if it.position == index.position), None)
 
     def values_at(self, position: str) -> Iterator[dict[str, Any]]:
         """Yield the CPU state, such as data loader positions, that the ranks at `position` saved.
@@ -74,16 +79,18 @@ class Restore:
         `position` is a prefix of a rank's model-parallel coordinates. The ranks closest to this one
         come first.
         """
-        for number in range(self._reader.world_size):
-            if number == len(self._indexes):
-                self._open_next(f"a rank at {position}")
-            if self._indexes[number].position.startswith(position):
-                yield self.values_of(self._indexes[number])[0]
+        for index in self._nearest_first():
+            if index.position.startswith(position):
+                yield self.values_of(index)[0]
 
-    @staticmethod
-    def values_of(index: Index) -> tuple[dict[str, Any], dict[str, Tensor]]:
+    def values_of(self, index: Index) -> tuple[dict[str, Any], dict[str, Tensor]]:
         """Return the host-side state and the small tensors stored in a snapshot shard's index."""
         values, tensors = torch.load(io.BytesIO(index.values), weights_only=True)
+        rank = next(rank for rank, opened in self._indexes.items() if opened is index)
+        for entry in index.bulky:
+            whole = torch.empty(entry.form.shape or (), dtype=entry.form.torch_dtype, device="cpu")
+            self._reader.read(rank, [(entry.offset, whole.view(-1).view(torch.uint8).numpy().data)])
+            tensors[entry.parameter] = whole
         return values, tensors
 
     def forms(self, parameter: str) -> dict[str, Form]:
@@ -105,6 +112,12 @@ class Restore:
                 self._reader.read(rank, [(p.offset, v) for p, v in zip(batch, views, strict=True)])
                 for piece, buffer in zip(batch, landed, strict=True):
                     piece.into.copy_(buffer.view(piece.into.dtype))
+
+    def _nearest_first(self) -> Iterator[Index]:
+        for number in range(self._reader.world_size):
+            if number == len(self._indexes):
+                self._open_next("a rank")
+            yield list(self._indexes.values())[number]
 
     def _segments_of(self, region: Region) -> Iterator[tuple[int, _Segment]]:
         whole = Range(region.start, region.start + region.values.numel())
@@ -135,7 +148,7 @@ class Restore:
                 "with the same parallelism and optimizer."
             )
         index = msgspec.msgpack.decode(self._reader.index(rank), type=Index)
-        self._indexes.append(index)
+        self._indexes[rank] = index
         for entry in msgspec.msgpack.decode(index.entries, type=list[Entry]):
             self._entries[entry.parameter].append((rank, entry))
 

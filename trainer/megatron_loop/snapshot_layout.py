@@ -80,11 +80,13 @@ class Index(msgspec.Struct, frozen=True):
     """The steps up to the snapshot's step that had not been reported to the controller."""
     owes_checkpoint: bool
     """Whether an asynchronous save was under way, which a failure would cut short."""
+    bulky: tuple[Entry, ...] = ()
+    """The tensors that are too large for `values`, and are stored after the regions."""
 
 
-def lay_out(regions: Sequence[Region]) -> tuple[list[Entry], int]:
+def lay_out(regions: Sequence[Region], offset: int = 0) -> tuple[list[Entry], int]:
     """Return each tensor range's location in a snapshot shard, and the shard's size in bytes."""
-    entries, offset = [], 0
+    entries = []
     for parameter, kind, form, start, values in regions:
         entries.append(Entry(parameter, kind, form, start, values.numel(), offset))
         offset += -(-values.nbytes // ALIGNMENT) * ALIGNMENT

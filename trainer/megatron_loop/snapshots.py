@@ -27,10 +27,12 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.protocol.messages import StepDone
+from everstep.elastic.snapshots.checksums import MOST_INDEX_BYTES
 from everstep.trainer.megatron_loop.host_copies import HostCopies, current_stream, wait_for
 from everstep.trainer.megatron_loop.snapshot_layout import (
     WEIGHT,
     Entry,
+    Form,
     Index,
     Region,
     in_segments,
@@ -42,6 +44,8 @@ from everstep.trainer.megatron_loop.state_entries import StateUnsupported
 PIECE_SECONDS = 0.001
 """The interval at which the copy thread checks whether part of a snapshot has reached host memory.
 """
+BULKY_BYTES = 1 << 16
+"""The size from which a tensor of `SmallState` is stored in the shard's buffer, not its index."""
 
 
 class WeightsNotFinite(FloatingPointError):
@@ -140,7 +144,8 @@ class Snapshots:
         self._addresses: list[int] = []
         self._pieces: list[list[Tensor]] = []
         self._entries: list[Entry] = []
-        self._encoded, self._size = b"", 0
+        self._bulky: list[Entry] = []
+        self._encoded, self._end_of_regions, self._size = b"", 0, 0
         self._slots: dict[int, _Slot] = {}
 
     def take(self, step: int, slot: int, small: SmallState) -> None:
@@ -150,7 +155,12 @@ class Snapshots:
         copies = HostCopies(small.tensors, self._small_stream)
         updated = current_stream().record_event()
         self._is_awaited.clear()
-        launched = self._launched = self._copier.submit(self._launch, slot, updated)
+        bulky = [
+            Region(name, "", Form(str(it.dtype), False, tuple(it.shape)), 0, it.detach())
+            for name, it in small.tensors.items()
+            if it.nbytes >= BULKY_BYTES and type(it) is Tensor
+        ]
+        launched = self._launched = self._copier.submit(self._launch, slot, updated, bulky)
         self._arrived = self._copier.submit(self._await_copies, slot, launched, copies)
         self._sent[step] = self._sender.submit(self._send, step, slot, small, self._arrived)
 
@@ -214,11 +224,17 @@ class Snapshots:
         self._sender.shutdown()
         self._unpin()
 
-    def _launch(self, number: int, updated: torch.cuda.Event) -> torch.cuda.Event:
+    def _launch(
+        self, number: int, updated: torch.cuda.Event, bulky: list[Region]
+    ) -> torch.cuda.Event:
         if (addresses := self._state.addresses()) != self._addresses or not self._size:
             # The optimizer makes its state in the first update that is not skipped.
             self._addresses = addresses
             self._update_layout()
+        self._bulky, size = lay_out(bulky, self._end_of_regions)
+        if size > self._size:
+            self._size = size
+            self._unpin()
         slot = self._slot(number)
         with torch.cuda.stream(self._stream), torch.no_grad():
             self._stream.wait_event(updated)
@@ -231,11 +247,11 @@ class Snapshots:
         return event
 
     def _update_layout(self) -> None:
-        regions, size_before = self._state.regions(), self._size
+        regions = self._state.regions()
         self._pieces = in_segments(region.values for region in regions)
-        self._entries, self._size = lay_out(regions)
+        self._entries, self._end_of_regions = lay_out(regions)
         self._encoded = msgspec.msgpack.encode(self._entries)
-        if self._size != size_before:
+        if self._end_of_regions > self._size:
             self._unpin()
         self._slots = {number: self._laid_out(slot.whole) for number, slot in self._slots.items()}
 
@@ -262,13 +278,16 @@ class Snapshots:
 
     def _await_copies(
         self, number: int, launched: Future[torch.cuda.Event], copies: HostCopies
-    ) -> tuple[list[tuple[Entry, Tensor]], bytes, dict[str, Tensor]]:
+    ) -> tuple[list[tuple[Entry, Tensor]], bytes, dict[str, Tensor], list[Entry]]:
         wait_for(launched.result())
         placed = list(zip(self._entries, self._slots[number].views, strict=True))
-        return placed, self._encoded, copies.result()
+        tensors = copies.result()
+        for entry in self._bulky:
+            view_of(entry, self._slots[number].whole).copy_(tensors.pop(entry.parameter).flatten())
+        return placed, self._encoded, tensors, self._bulky
 
     def _send(self, step: int, slot: int, small: SmallState, arrived: Future[Any]) -> None:
-        placed, entries, tensors = arrived.result()
+        placed, entries, tensors, bulky = arrived.result()
         for entry, view in placed:
             if _is_weight(entry.kind, view) and not math.isfinite(_sum(view).item()):
                 raise WeightsNotFinite(step, entry.parameter)
@@ -281,6 +300,7 @@ class Snapshots:
             values,
             unreported,
             small.owes_checkpoint,
+            tuple(bulky),
         )
         self._memory.finalize(slot, step, msgspec.msgpack.encode(index))
 
@@ -292,6 +312,11 @@ def _encoded(values: dict[str, Any], tensors: dict[str, Tensor], *, read_back: b
     """
     file = io.BytesIO()
     torch.save((values, tensors), file)
+    if file.tell() > MOST_INDEX_BYTES // 2:
+        raise StateUnsupported(
+            f"a rank has {file.tell():,} bytes of extra states and Python objects; keep large "
+            "values in buffers, or in the tensors of a registered state"
+        )
     if read_back:
         try:
             torch.load(io.BytesIO(file.getvalue()), weights_only=True)

@@ -40,6 +40,14 @@ def as_tensors(key: str, value: Any) -> dict[str, Tensor]:
     )
 
 
+def drop_converted(state: dict[str, Any]) -> None:
+    """Remove the numbers and lists from `state`, since a snapshot cannot be read into them."""
+    for key in [
+        key for key, it in state.items() if isinstance(it, int | float | list) and it != []
+    ]:
+        del state[key]
+
+
 def from_tensors(state: dict[str, Any]) -> None:
     """Convert the tensors in `state` that represent numbers and lists back to numbers and lists."""
     items = [(found[1], int(found[2])) for key in state if (found := _ITEM.fullmatch(key))]

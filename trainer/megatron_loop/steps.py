@@ -27,14 +27,15 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.updates import TRIAL_STEPS
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.snapshots import host_memory
-from everstep.elastic.snapshots.client import SnapshotReader, SnapshotWriter
+from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
 from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
-from everstep.trainer.megatron_loop.adapter.mimo.loaders import ReplicaLoaders
+from everstep.trainer.megatron_loop.adapter.snapshots import audit
+from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.steps.finished_data import (
     FinishedData,
@@ -52,7 +53,9 @@ from everstep.trainer.megatron_loop.loading import (
     prepare_load,
 )
 from everstep.trainer.megatron_loop.loggers import Loggers
-from everstep.trainer.megatron_loop.restore import Restore
+from everstep.trainer.megatron_loop.own_state import OwnState
+from everstep.trainer.megatron_loop.recovery_check import RecoveryCheck
+from everstep.trainer.megatron_loop.resume import Resume
 from everstep.trainer.megatron_loop.saves import Saves
 from everstep.trainer.megatron_loop.snapshots import SmallState, Snapshots
 from everstep.trainer.megatron_loop.step_reports import StepReports
@@ -120,9 +123,21 @@ class Steps:
         self._can_read_state = True
         self._objection = ""
         """The reason for which this rank votes against snapshots."""
+        self._doubts: set[str] = set()
+        self._is_loading = self._has_begun = self._was_audited = False
+        self._own = OwnState(self.do_without_snapshots)
+        self._resources.callback(self._own.close)
+        self._resume: Resume | None = None
+        """The recovery from a snapshot, until its first step begins."""
+        if assignment.snapshots.restore is not None:
+            self._resume = Resume(assignment, votes, self._own)
+            self._resources.callback(self._resume.close)
+        self._check = RecoveryCheck(assignment, link, watch, votes)
         hooks.attach(self._loop)
-        prepare_load(assignment)
-        self._why_no_snapshots = assignment.config.megatron.without_snapshots
+        prepare_load(assignment, self._load_early)
+        self._why_no_snapshots = (
+            assignment.config.megatron.without_snapshots or self._check.why_no_snapshots
+        )
         if self._why_no_snapshots and assignment.rank == 0:
             self._report_no_snapshots(self._why_no_snapshots)
 
@@ -137,9 +152,13 @@ class Steps:
         """Recover from checkpoints from now on. Any rank may call this alone, and at any time.
 
         This rank takes no more snapshots, and the others stop after the next vote. `why` is a
-        clause that fits after "because".
+        clause that fits after "because". A trusted job only gets a warning.
         """
-        if self._objection or self._why_no_snapshots:
+        if self._objection or self._why_no_snapshots or why in self._doubts:
+            return
+        if self._assignment.config.megatron.is_trusted:
+            self._doubts.add(why)
+            print(f"WARNING: The snapshots are trusted, although {why.partition('; ')[0]}.")
             return
         self._objection = why
         self._report_no_snapshots(why)
@@ -148,26 +167,30 @@ class Steps:
 
     # The start.
 
+    def _load_early(self, state: TrainingState) -> None:
+        assert self._resume is not None
+        self._begin_loading(state)
+        self._resume.load_early(state)
+
+    def _begin_loading(self, state: TrainingState) -> None:
+        self._state = state
+        if not self._is_loading:
+            self._is_loading = True
+            self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD))
+            self._watch.show(Activity.RESHARD)
+            self._check_megatron()
+
     def model_built(self, state: TrainingState) -> None:
         """Load the in-memory snapshot, if the controller chose one to resume from."""
-        assignment, self._state = self._assignment, state
-        self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD))
+        assignment = self._assignment
         self._watch.time_model(state.model)
-        self._watch.show(Activity.RESHARD)
-        self._check_megatron()
+        self._begin_loading(state)
         # Megatron 0.14 and 0.15 fill DDP's buffers on a stream for which nothing waits.
         torch.cuda.synchronize()
-        if assignment.snapshots.restore is None:
+        if self._resume is None:
             self._check_host_memory()
         else:
-            reader = SnapshotReader(assignment.snapshots, assignment.node, assignment.spec.token)
-            self._resources.callback(reader.close)
-            restore = Restore(reader, assignment.rank, assignment.world_size)
-            index = restore.index_at(state.position)
-            state.load(*restore.values_of(index))
-            state.optimizer.load(restore)
-            if isinstance(state.loaders, ReplicaLoaders):
-                state.loaders.values_of_others = restore.values_at(state.loaders.position)
+            index = self._resume.load(state)
             self._reports.take_over(index.unreported)
             self._owes_checkpoint = index.owes_checkpoint
             if index.owes_checkpoint:
@@ -184,6 +207,8 @@ class Steps:
         ranks therefore take a new one, and wait until it is on two nodes.
         """
         assignment = self._assignment
+        self._confirm_resume()
+        self._state.optimizer.find_again()
         move_skipped(assignment, self._done + 1)
         memory = SnapshotWriter(
             assignment.snapshots,
@@ -201,13 +226,39 @@ class Steps:
         self._snapshots.problem = self._objection
         self._resources.callback(memory.close)
         self._resources.callback(self._snapshots.close)
-        if assignment.snapshots.restore is not None:
+        hooks.attach(LoopStart(self._loop_begins), audit.SavedEntries(self.do_without_snapshots))
+        if self._resume is not None:
             self._state.load_random_states()
             if assignment.snapshots.trial is None:
                 self.commit_now()
         self._guests.training_begins(self._loop.training_callback)
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
+
+    def _confirm_resume(self) -> None:
+        if self._resume is not None:
+            self._resume.confirm()
+
+    def _loop_begins(self) -> None:
+        """End the start, once the script has done all of its initialization."""
+        if self._has_begun or self._snapshots is None:
+            return
+        self._has_begun = True
+        if self._resume is not None:
+            self._resume.finish()
+            self._resume = None
+            if self._commits.committed is not None:
+                self._snapshots.release(self._commits.committed)
+        elif self._state.iteration and self._assignment.rank == 0:
+            audit.warn_of_unsaved_state(self._state.iteration)
+        self._check.training_begins()
+
+    def _audit(self) -> None:
+        """Look for state beyond stock Megatron's, much of which exists only after a step."""
+        self._own.find(self._state.additions())
+        if why := self._state.why_incomplete():
+            self.do_without_snapshots(why)
+        self._was_audited = True
 
     def _check_megatron(self) -> None:
         """Do without snapshots if this node's Megatron lacks what they need."""
@@ -232,6 +283,7 @@ class Steps:
 
     def step_begins(self, step: int) -> None:
         """Start a step. Before this process's first step, save any checkpoint that is due."""
+        self._loop_begins()
         self._is_between_steps = False
         self._save_if_owed()
         if self._assignment.snapshots.saves_first:
@@ -253,11 +305,15 @@ class Steps:
         """Queue a step's metrics, to be reported once a failure can no longer undo the step."""
         self._done = step
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
+        self._check.step_computed(step, self._reports.result_of, self._state)
+        if why := self._check.why_no_snapshots:
+            self.do_without_snapshots(why)
         self._loggers.add_speed(done, logged.tensorboard_interval, self.votes.peak_memory)
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
         """Report the `with` block as an evaluation, which has its own hang timeouts."""
+        self._confirm_resume()
         self._evaluation_began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.VALIDATION):
             yield
@@ -270,6 +326,7 @@ class Steps:
     @contextmanager
     def saving(self, step: int) -> Iterator[None]:
         """Report the `with` block as a checkpoint save, which has its own hang timeouts."""
+        self._confirm_resume()
         began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.SAVING):
             if self._snapshots is not None and self._can_read_state:
@@ -291,7 +348,10 @@ class Steps:
         assert self._snapshots is not None
         self._watch.show(Activity.VOTE)
         agreed = self._count_vote()
-        is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and not self._snapshots.are_on)
+        if self._snapshots.are_on and (not self._was_audited or self._saves.newest == step):
+            self._audit()
+        needs_checkpoint = not self._snapshots.are_on or self._check.doubts_snapshots
+        is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and needs_checkpoint)
         if is_due and self._saves.newest < step and self._assignment.config.checkpoint.is_on:
             self._loop.save()
         if is_last or EXIT in agreed:
@@ -299,14 +359,19 @@ class Steps:
             self._watch.show(Activity.SAVING)
             return not is_last
         if PAUSE in agreed:
-            if not self._snapshots.are_on:
+            if needs_checkpoint:
                 self._secure_last_save()
             with self._watch.during(Activity.SAVING):
                 self._loop.finish_saving()
         if self._saves.unfinalized and not self._loop.is_saving:
             self._finalize()
         if PAUSE in agreed:
-            self.commit_now()
+            self.commit_pending()
+            self._take_snapshot()
+            if self._check.may_repeat_last_step and not needs_checkpoint:
+                self._snapshots.wait()
+            else:
+                self.commit_pending()
             self.leave(pauses=True)
             raise Paused
         self._cast_ballot()
@@ -339,10 +404,9 @@ class Steps:
         state, slot = self._state, self._commits.take_slot(self._done)
         if slot is not None and self._snapshots.are_on:
             owes = self._owes_checkpoint or self._is_retrying or bool(self._saves.unfinalized)
-            tensors = state.tensors()
-            small = SmallState(
-                state.position, tensors, state.values(), self._reports.unreported, owes
-            )
+            tensors, values = state.tensors(), state.values()
+            self._own.add_to(values, tensors)
+            small = SmallState(state.position, tensors, values, self._reports.unreported, owes)
             self._snapshots.take(self._done, slot, small)
             self._snapshot_step = self._done
         return slot is not None
@@ -375,7 +439,9 @@ class Steps:
             self._snapshots.are_on = False
         committed = self._commits.count([int(word) for word in words if word.isdigit()])
         if committed is not None:
-            self._snapshots.release(committed)
+            # Until the loop begins, the older snapshot may have to be loaded again.
+            if self._resume is None:
+                self._snapshots.release(committed)
             self._report(committed)
         return words
 
@@ -429,6 +495,7 @@ class Steps:
     def training_ended(self) -> None:
         """Secure the checkpoint of the last step."""
         # After a snapshot of the job's last step, no step has begun.
+        self._loop_begins()
         self._save_if_owed()
         self._secure_last_save()
         self._has_trained = True

@@ -16,12 +16,12 @@ def remove_names(but_in=None):
 
     def running(rank, assignment):
         from megatron.core.hyper_comm_grid import HyperCommGrid
-        from megatron.core.tensor_parallel import random
+        from megatron.core.optimizer.optimizer import Float16OptimizerWithFloat16Params
         from megatron.core.transformer.moe.router import TopKRouter
 
         del HyperCommGrid.register_view, TopKRouter._maintain_float32_expert_bias
         if assignment.rank != but_in:
-            del random.is_graph_safe_cuda_rng_tracker
+            del Float16OptimizerWithFloat16Params._copy_main_params_to_model_params
         run(rank, assignment)
 
     Rank.run = running
@@ -39,7 +39,7 @@ def test_a_job_recovers_from_a_checkpoint_if_snapshots_lack_a_name(stock, tmp_pa
         patches=[remove_names],
     )
     assert job.entries("plan")[-1]["state_source"] == "checkpoint", job.run.output
-    assert "lacks megatron.core.tensor_parallel.random.is_graph_safe" in str(job.run.journal)
+    assert "lacks megatron.core.optimizer.optimizer.Float16" in str(job.run.journal)
     check_same_bits(job, stock(*flags, ranks=2))
 
 

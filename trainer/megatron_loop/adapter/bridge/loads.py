@@ -9,6 +9,7 @@ from typing import Any
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import IS_RELOADED
+from everstep.trainer.megatron_loop.adapter.steps.loads import Folders
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 
@@ -18,12 +19,13 @@ class BridgeLoads:
     The script's config decides what is loaded, unless one of the `load_` methods is called.
     """
 
-    def __init__(self, guard: Callable[[], AbstractContextManager[None]]) -> None:
-        self._guard = guard
+    def __init__(self, guard: Callable[[], AbstractContextManager[None]], folders: Folders) -> None:
+        self._guard, self._folders = guard, folders
         self._edit: Callable[[Any], None] = lambda _: None
         self._should_load: bool | None = None
 
     def validate(self, call: Call) -> None:
+        self._folders.keep_in(call.arguments["cfg"].checkpoint)
         self._edit(call.arguments["cfg"])
         call()
 
@@ -41,9 +43,11 @@ class BridgeLoads:
         with self._guard():
             return call()
 
-    def load_nothing(self) -> None:
-        """Make Bridge load nothing except a PEFT base model, because a snapshot has the state."""
+    def load_snapshot(self, _: object) -> None:
+        """Make Bridge load nothing except a PEFT base model.
 
+        The snapshot is restored in Bridge's next call, before any of the script's code runs.
+        """
         self._should_load = False
 
     def load_checkpoint(self, iteration: int) -> None:

@@ -6,10 +6,18 @@ from typing import Final
 
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import in_module
+from everstep.trainer.megatron_loop.adapter.snapshots.audit import SavedEntries
+from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
 
 SNAPSHOTS: Final = Feature(
     "in-memory snapshots",
     without="A recovery loads the newest checkpoint, whose weights are not checked for NaN.",
+    hooks={
+        LoopStart: {"update_num_microbatches?": LoopStart.update_batch_size},
+        SavedEntries: {
+            "megatron.training.checkpointing:generate_state_dict?": SavedEntries.generate
+        },
+    },
     uses=(
         *in_module(
             "megatron.core.num_microbatches_calculator",

@@ -21,9 +21,10 @@ from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
     FsdpShard,
     fsdp_shards,
     is_megatron_fsdp,
+    is_sharded_otherwise,
 )
 from everstep.trainer.megatron_loop.snapshot_layout import WEIGHT, Form, Region, divide
-from everstep.trainer.megatron_loop.state_entries import as_tensors, from_tensors
+from everstep.trainer.megatron_loop.state_entries import as_tensors, drop_converted, from_tensors
 
 OFFLOADED = "offloaded weight"
 CLIPPED = "clipped weight"
@@ -65,7 +66,8 @@ class _Shard:
     weight: Tensor
     optimizer: Any
     """The torch optimizer that updates `weight`, or None for a frozen parameter."""
-    state: Any
+    keeper: Any
+    """The optimizer that has the state of `weight`, which differs with --optimizer-cpu-offload."""
     start: int
     """The index of the shard's first element in the flattened parameter."""
     copy: int
@@ -121,6 +123,11 @@ class _Shard:
                 yield Region(self.name, kind, form, 0, local.permute(by_stride).view(-1))
 
     @property
+    def state(self) -> Any:
+        """The optimizer's state by weight. Its `load_state_dict` replaces this dict."""
+        return self.keeper.state
+
+    @property
     def size(self) -> int:
         """The number of elements in the shard."""
         return _local(self.weight).numel()
@@ -159,6 +166,28 @@ class OptimizerState:
     def _trained(self) -> list[_Shard]:
         return [shard for shard in self._shards if shard.optimizer is not None]
 
+    def find_again(self) -> None:
+        """Forget where the tensors are, since the script may have replaced some."""
+        for cached in "_shards", "_trained":
+            vars(self).pop(cached, None)
+
+    def restored_tensors(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield all tensors that `load` writes, each with a name for the user."""
+        self.find_again()
+        for number, (chunk, (dense, _)) in enumerate(zip(self._chunks, self._owners, strict=True)):
+            # With FSDP, the modules have no weights of their own between steps.
+            if not (is_megatron_fsdp(chunk) or is_sharded_otherwise(chunk)):
+                for name, parameter in chunk.named_parameters():
+                    if (
+                        not hasattr(parameter, IS_RELOADED)
+                        and (bits := _bits_of(parameter)) is not None
+                    ):
+                        yield f"the parameter {dense.name} chunk {number} {name}", bits
+        for shard in self._shards:
+            for kind, tensor in shard.tensors().items() if shard.size else ():
+                if (bits := _bits_of(_local(tensor))) is not None:
+                    yield f"the optimizer's {kind} of {shard.name}", bits
+
     def addresses(self) -> list[int]:
         """Return the memory addresses of the weights and optimizer state tensors.
 
@@ -195,11 +224,14 @@ class OptimizerState:
     @torch.no_grad()
     def load(self, source: Source) -> None:
         """Restore this rank's state, and then the model's weights. All ranks must call this."""
+        self.find_again()
         shards = [shard for shard in self._shards if shard.size]
+        for shard in self._trained:
+            drop_converted(shard.state.get(shard.updated, {}) if shard.size else {})
         for shard in shards:
             present = shard.tensors()
             for kind, form in source.forms(shard.name).items():
-                if kind not in present:
+                if kind not in present and shard.optimizer is not None:
                     shard.create(kind, form)
         source.read([region for shard in shards for region in shard.regions(range(shard.size))])
         for shard in self._trained:
@@ -244,10 +276,18 @@ def _shards(
             names.setdefault(parameter, (f"{owners.name} chunk {number} {name}", owners))
     dealt_out = {leaf for layer_wise in _layer_wise(optimizer) for leaf in leaves(layer_wise)}
     with_clipping = _clipped_parameters(chunks)
+    # A script may freeze or add parameters after it has built the optimizer.
+    updated = {parameter for parameter in of_fsdp if parameter.requires_grad}
+    for chunk in chunks:
+        if not hasattr(chunk, "param_to_bucket_group"):
+            updated.update(p for p in chunk.parameters() if p.requires_grad)
+        elif _is_sharded([chunk]) or any(_layer_wise(optimizer)):
+            updated.update(chunk.param_to_bucket_group)
     for number, leaf in enumerate(leaves(optimizer)):
-        offloaded = _offloaded_states(leaf.optimizer)
+        offloaded = _sub_optimizers(leaf.optimizer)
         for place, (weight, parameter, start) in enumerate(_weights(leaf)):
-            state = offloaded.get(weight, leaf.optimizer.state)
+            keeper = offloaded.get(weight, leaf.optimizer)
+            updated.add(parameter)
             unknown = f"rank {torch.distributed.get_rank()} optimizer {number} weight {place}"
             name, owners = names.get(parameter, (unknown, Owners("")))
             copy, copies = (0, 1) if leaf in dealt_out else (owners.rank, owners.size)
@@ -261,14 +301,14 @@ def _shards(
             if parameter in with_clipping and parameter.dtype != weight.dtype:
                 clipped = parameter.detach().view(-1).narrow(0, start, weight.numel())
                 clipped = clipped.view_as(weight)
-            yield _Shard(name, weight, leaf.optimizer, state, start, copy, copies, clipped)
+            yield _Shard(name, weight, leaf.optimizer, keeper, start, copy, copies, clipped)
     for parameter, (name, owners) in names.items():
         is_reloaded = hasattr(getattr(parameter, "orig_param", parameter), IS_RELOADED)
-        if not (parameter.requires_grad or is_reloaded) and parameter.is_contiguous():
+        if not (parameter in updated or is_reloaded) and parameter.is_contiguous():
             held = (
                 of_fsdp[parameter].place if parameter in of_fsdp else (0, owners.rank, owners.size)
             )
-            yield _Shard(name, parameter, None, {}, *held)
+            yield _Shard(name, parameter, None, None, *held)
 
 
 def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:
@@ -291,13 +331,13 @@ def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:
         yield weight, parameters.get(weight, weight), 0
 
 
-def _offloaded_states(optimizer: Any) -> dict[Tensor, Any]:
-    """Map each weight to the state of the CPU or GPU sub-optimizer that updates it.
+def _sub_optimizers(optimizer: Any) -> dict[Tensor, Any]:
+    """Map each weight to the CPU or GPU sub-optimizer that updates it.
 
     Only --optimizer-cpu-offload has such sub-optimizers. Without that flag, the result is empty.
     """
     return {
-        optimizer.inner_param_to_orig_param[updated]: inner.state
+        optimizer.inner_param_to_orig_param[updated]: inner
         for inner in getattr(optimizer, "sub_optimizers", ())
         for group in inner.param_groups
         for updated in group["params"]
@@ -352,6 +392,12 @@ def _is_distributed(leaf: Any) -> bool:
 
 def _local(tensor: Tensor) -> Tensor:
     return tensor._local_tensor if isinstance(tensor, DTensor) else tensor
+
+
+def _bits_of(tensor: Tensor) -> Tensor | None:
+    """Return the plain tensor with the values of a possibly quantized one, if it has memory."""
+    held = tensor.data, vars(tensor).get("_data"), vars(tensor).get("_rowwise_data")
+    return next((it for it in held if type(it) is Tensor and it.untyped_storage().size()), None)
 
 
 def _device(form: Form) -> str:

@@ -8,21 +8,25 @@ expert bias, the FP8 amax history, the loss scale, random states and counters.
 from __future__ import annotations
 
 import copy
-import os
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Collection, Iterator, MutableMapping
+from contextlib import suppress
 from dataclasses import fields
 from functools import cached_property
 from typing import Any, NamedTuple
-from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
 from xxhash import xxh3_64_hexdigest
 
 from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_sharded_otherwise
+from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
+    is_megatron_fsdp,
+    is_sharded_otherwise,
+)
 from everstep.trainer.megatron_loop.adapter.mimo import state as mimo_state
 from everstep.trainer.megatron_loop.adapter.reruns.machine import load_spike_history, spike_history
+from everstep.trainer.megatron_loop.adapter.snapshots import additions, audit
+from everstep.trainer.megatron_loop.adapter.snapshots.additions import PLAIN, Addition
 from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import ExternalLoaders
 from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import (
     OptimizerState,
@@ -33,6 +37,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots.random_states import (
     load_random_states,
     random_states,
 )
+from everstep.trainer.megatron_loop.plain_values import from_plain, to_plain
 from everstep.trainer.megatron_loop.restore import SnapshotMismatch
 
 COUNTERS = (
@@ -49,7 +54,6 @@ FP8_TENSORS = ("scale", "amax_history")
 TRACKERS = ("_growth_tracker", "_hysteresis_tracker")
 """The counters of a loss scaler. Its other attributes are settings, which `everstep update` may
 change."""
-PLAIN = (bool, int, float, str, tuple, type(None))
 
 _Place = tuple[MutableMapping[str, Any], str]
 
@@ -91,13 +95,15 @@ class TrainingState:
             self.optimizer = OptimizerState(model, optimizer, dense, experts)
         self.model, self.iteration, self.flops = model, 0, 0.0
         self.loaders = mimo_state.loaders_of(model) or ExternalLoaders()
-        self._modules = {
-            f"chunk {number} {name}": module
-            for number, chunk in enumerate(model)
-            for name, module in chunk.named_modules()
-        }
+        self._modules = _modules_of(model)
         self._scheduler = scheduler
         self._outermost, self._shapes = optimizer, _shapes_of(model)
+        trained = [p.requires_grad for chunk in model for p in chunk.parameters()]
+        kinds = [type(leaf.optimizer).__name__ for leaf in self._leaves]
+        structure = self._shapes, list(self._modules), trained, kinds, len(self._groups)
+        self._structure = xxh3_64_hexdigest(repr(structure).encode())
+        self.identity = self._structure, id(optimizer), id(scheduler), *map(id, model)
+        """A value that is equal for two states of the same objects."""
         self._places: dict[str, _Place] | None = None
         self._with_extra_state: dict[str, nn.Module] = {}
         self._fp8_recipes: dict[str, Any] = {}
@@ -105,7 +111,7 @@ class TrainingState:
 
     @property
     def is_from_snapshot(self) -> bool:
-        """Whether this training state was restored from an in-memory snapshot with `load`."""
+        """Whether this training state was restored from a snapshot."""
         return bool(self._random)
 
     @property
@@ -113,6 +119,32 @@ class TrainingState:
         """The factor by which Megatron scales the loss."""
         scale: Tensor = self._outermost.get_loss_scale()
         return scale
+
+    def additions(self) -> dict[str, Addition]:
+        """Return the places where a fork or a script may keep more state, by name.
+
+        This also makes the next snapshot look for buffers and extra states that have appeared.
+        """
+        self._places = None
+        has_fsdp = any(is_megatron_fsdp(it) or is_sharded_otherwise(it) for it in self.model)
+        names = audit.restored_arguments().difference(COUNTERS)
+        return {
+            "the state in args": additions.Attributes(library.current().arguments(), names),
+            **additions.of_modules(self._modules, has_fsdp=has_fsdp),
+            **additions.of_optimizer(self._outermost),
+        }
+
+    def why_incomplete(self) -> str:
+        """Return a sign that a checkpoint would keep something that a snapshot lacks, or ""."""
+        known = {id(it) for module in self._modules.values() for it in _own_tensors(module)}
+        for name, module in _modules_of(self.model).items():
+            if not known.issuperset(map(id, _own_tensors(module))):
+                return (
+                    f"the module {name} was added to the model after its setup; build it in the "
+                    "model provider"
+                )
+        optimizers = {type(it): it for it in (self._outermost, *self._leaves) if it is not None}
+        return audit.why_not_by_code(library.current().arguments(), optimizers.values())
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the small live tensors of the training state, such as buffers and FP8 scales.
@@ -141,9 +173,10 @@ class TrainingState:
         extra = {name: module.get_extra_state() for name, module in self._with_extra_state.items()}
         return {
             "shapes": self._shapes,
+            "structure": self._structure,
             "counters": counted,
             "batch size": get_current_global_batch_size(),
-            "scheduler": self._scheduler and self._scheduler.state_dict(),
+            **self._scheduler_values(),
             "groups": [_plain(group) | {"params": len(group["params"])} for group in self._groups],
             "offloaded steps": [max(_steps(groups), default=0) for groups in self._inner_groups],
             "loss scalers": [{key: vars(s)[key] for key in TRACKERS} for s in self._scalers],
@@ -153,16 +186,16 @@ class TrainingState:
             "loaders": self.loaders.positions(),
         }
 
-    def load(self, values: dict[str, Any], tensors: dict[str, Tensor]) -> None:
-        """Restore the results of `values` and `tensors` from a snapshot, except random states."""
+    def fits(self, values: dict[str, Any]) -> bool:
+        """Return whether a snapshot's `values` come from the same modules and optimizers."""
+        # The snapshots of everstep 0.4 have only the shapes.
+        saved = values["shapes"], values.get("structure", self._structure)
+        return saved == (self._shapes, self._structure)
+
+    def load_progress(self, values: dict[str, Any]) -> None:
+        """Restore the counters from a snapshot, before the data loaders are built."""
         from megatron.core.num_microbatches_calculator import update_num_microbatches
 
-        if values["shapes"] != self._shapes:
-            # Regions are flat, so a smaller model would find all that it looks for.
-            raise SnapshotMismatch(
-                f"The snapshot has {values['shapes']} at this rank, but the script's model has "
-                f"{self._shapes}. The script must build the same model and optimizer as before."
-            )
         counted = values["counters"]
         vars(counters()).update(counted)
         self.iteration = counted["iteration"]
@@ -173,23 +206,61 @@ class TrainingState:
         # Megatron must find the batch size of the last step: if the next is larger, it saves.
         before_last_step = max(0, counted["consumed_train_samples"] - values["batch size"])
         update_num_microbatches(consumed_samples=before_last_step)
+        self._random = values["random"]
+        self.loaders.load(values["loaders"])
+
+    def changed_counters(self, values: dict[str, Any]) -> list[str]:
+        """Name the counters of the position in training that differ from a snapshot's."""
+        live = {
+            "iteration": library.current().first_iteration(),
+            "consumed_train_samples": counters().consumed_train_samples,
+        }
+        saved = values["counters"]
+        return [
+            f"{key} from {saved[key]} to {now}" for key, now in live.items() if now != saved[key]
+        ]
+
+    def restored_tensors(self, small: Collection[str]) -> Iterator[tuple[str, Tensor]]:
+        """Yield the live tensors that a snapshot restores. `small` names those of `tensors`."""
+        yield from self.optimizer.restored_tensors()
+        for name, (holder, key) in self._find_tensors():
+            if name in small and type(holder[key]) is Tensor:
+                yield f"the tensor {name}", holder[key]
+
+    def restored_values(self, values: dict[str, Any]) -> dict[str, Any]:
+        """Return the live counterparts of the `values` that `load` restores, by name."""
+        modules = {name: self._modules[name] for name in values["extra state"]}
+        return {
+            "the scheduler": self._scheduler and self._scheduler.state_dict(),
+            "the parameter groups": [_plain(group) for group in self._groups],
+            "the loss scaler": [vars(scaler)[key] for scaler in self._scalers for key in TRACKERS],
+        } | {
+            f"the extra state of {name}": module.get_extra_state()
+            for name, module in modules.items()
+            if not any(_delayed_scaling(module))
+        }
+
+    def load(self, values: dict[str, Any], tensors: dict[str, Tensor]) -> None:
+        """Restore the rest of `values` and `tensors`. This may be repeated, on all ranks."""
+        if values["shapes"] != self._shapes:
+            # Regions are flat, so a smaller model would find all that it looks for.
+            raise SnapshotMismatch(
+                f"The snapshot has {values['shapes']} at this rank, but the script's model has "
+                f"{self._shapes}. The script must build the same model and optimizer as before."
+            )
         self._load_groups(values["groups"])
         for groups, steps in zip(self._inner_groups, values["offloaded steps"], strict=True):
             for group in groups if steps else ():
                 group["step"] = steps
         if self._scheduler is not None:
-            self._scheduler.load_state_dict(values["scheduler"])
+            self._load_scheduler(values)
         for scaler, saved in zip(self._scalers, values["loss scalers"], strict=True):
             vars(scaler).update(saved)
         for name, extra in values["extra state"].items():
-            # Transformer Engine asks for trust in its own pickles. These come from a snapshot's
-            # index, which either had the job's signature or was read from --save.
-            with patch.dict(os.environ, NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE="1"):
-                self._modules[name].set_extra_state(extra)
+            with additions.trusting_extra_state():
+                self._modules[name].set_extra_state(copy.deepcopy(extra))
         self._load_tensors(tensors)
-        self._random = values["random"]
         load_spike_history(*values["spikes"])
-        self.loaders.load(values["loaders"])
 
     def load_random_states(self) -> None:
         """Restore the random states. Call this last, as building data loaders may draw numbers."""
@@ -225,8 +296,8 @@ class TrainingState:
         tensors are looked up again in every step, because Megatron replaces some of them.
         """
         for name, module in self._modules.items():
-            for key, buffer in module._buffers.items():
-                if buffer is not None and key not in module._non_persistent_buffers_set:
+            for key in module._buffers:
+                if key not in module._non_persistent_buffers_set:
                     yield f"{name}.{key}", (module._buffers, key)
             if MAX_LOGITS in vars(module):
                 yield f"{name}.{MAX_LOGITS}", (vars(module), MAX_LOGITS)
@@ -245,9 +316,27 @@ class TrainingState:
                 continue
             if any(_delayed_scaling(module)):
                 # This call waits for the GPU, so it is made once. `tensors` has the changing parts.
-                self._fp8_recipes[name] = module.get_extra_state()
-            elif not hasattr(module, "fp8_meta") and module.get_extra_state() is not None:
+                if name not in self._fp8_recipes:
+                    self._fp8_recipes[name] = module.get_extra_state()
+            elif additions.is_scripts(module.get_extra_state) or (
+                not hasattr(module, "fp8_meta") and module.get_extra_state() is not None
+            ):
                 self._with_extra_state[name] = module
+
+    def _scheduler_values(self) -> dict[str, Any]:
+        state = self._scheduler and self._scheduler.state_dict()
+        if state and len(_plain(state)) < len(state):
+            # Otherwise the snapshot's own check tells whether torch can load the objects.
+            with suppress(TypeError):
+                return {"plain scheduler": to_plain(state)}
+        return {"scheduler": copy.copy(state)}
+
+    def _load_scheduler(self, values: dict[str, Any]) -> None:
+        state = from_plain(values.get("plain scheduler")) or copy.deepcopy(values["scheduler"])
+        if hasattr(self._scheduler, "num_steps"):
+            # Megatron adds the loaded steps to those that the scheduler has.
+            self._scheduler.num_steps = 0
+        self._scheduler.load_state_dict(state)
 
     def _load_groups(self, saved: list[dict[str, Any]]) -> None:
         kept = ["params"]
@@ -267,6 +356,11 @@ class TrainingState:
     def _load_tensors(self, saved: dict[str, Tensor]) -> None:
         places = dict(self._find_tensors())
         for name, tensor in saved.items():
+            if name not in places and name.startswith("chunk "):
+                # The module registers this buffer in its first forward pass.
+                module, _, key = name.rpartition(".")
+                self._modules[module].register_buffer(key, tensor.cuda())
+                continue
             if name not in places:
                 # An optimizer that is captured in a CUDA graph makes its step counter late.
                 _, number, key = name.split(" ", 2)
@@ -279,7 +373,7 @@ class TrainingState:
                 holder[key].copy_(tensor)
             else:
                 # Megatron makes the expert bias float32 in the first forward pass.
-                holder[key].data = tensor.to(holder[key].device)
+                holder[key].data = tensor.to(holder[key].device, copy=True)
 
 
 def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
@@ -312,6 +406,20 @@ def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
         Owners(dense, replicas.rank(), replicas.size()),
         Owners(experts, expert_replicas.rank(), expert_replicas.size()),
     )
+
+
+def _modules_of(model: list[Any]) -> dict[str, nn.Module]:
+    return {
+        f"chunk {number} {name}": module
+        for number, chunk in enumerate(model)
+        for name, module in chunk.named_modules()
+    }
+
+
+def _own_tensors(module: nn.Module) -> list[Tensor]:
+    held = {**module._parameters, **module._buffers}
+    transient = module._non_persistent_buffers_set
+    return [it for key, it in held.items() if it is not None and key not in transient]
 
 
 def _shapes_of(model: list[Any]) -> str:

@@ -102,7 +102,13 @@ MEGATRON_LM: Final = Feature(
             ),
             "maybe_finalize_async_save(terminate?)": MegatronLoop.finalize_saves,
         },
-        MegatronLoads: {VALIDATE: MegatronLoads.validate, "load_checkpoint": MegatronLoads.load},
+        MegatronLoads: {
+            VALIDATE: MegatronLoads.validate,
+            "initialize_megatron?": MegatronLoads.initialize,
+            "setup_model_and_optimizer": MegatronLoads.set_up,
+            "load_checkpoint": MegatronLoads.load,
+            "train": MegatronLoads.train,
+        },
         FinishedData: {
             f"{sampler}.__init__(total_samples, consumed_samples)?": FinishedData.create_sampler
             for sampler in _SAMPLERS
@@ -114,6 +120,12 @@ MEGATRON_LM: Final = Feature(
     },
     # A script's wrapper sees a recovery as a load.
     inside=("load_checkpoint",),
+    inner_hooks={
+        MegatronLoads: {
+            "setup_model_and_optimizer": MegatronLoads.load_without_flag,
+            "megatron.training.checkpointing:load_checkpoint": MegatronLoads.load_directly,
+        }
+    },
     uses=(
         "_TRAIN_START_TIME",
         "save_checkpoint(iteration)",

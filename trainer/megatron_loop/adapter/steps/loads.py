@@ -1,4 +1,4 @@
-"""Makes Megatron-LM load the checkpoint that a plan names, or none, whatever its flags say."""
+"""Makes Megatron-LM load the checkpoint or snapshot that a plan names, whatever its flags say."""
 
 from __future__ import annotations
 
@@ -6,12 +6,33 @@ from argparse import Namespace
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
-from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.megatron_loop.adapter import library, origins
+from everstep.trainer.megatron_loop.adapter.snapshots import audit
+from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.errors import StateChanged
+
+
+class Folders(NamedTuple):
+    """The --save that the script chose at the job's start, if any, and whether --load was the same.
+
+    A script may name a new folder whenever it runs, for example after the time of day.
+    """
+
+    save: str | None
+    is_loaded: bool
+
+    def keep_in(self, settings: Any) -> None:
+        """Set the attributes `save` and `load` of Megatron's flags or checkpoint config."""
+        if self.save is not None:
+            for name in ["save", "load"] if self.is_loaded and settings.load else ["save"]:
+                if not is_same_folder(getattr(settings, name), self.save):
+                    setattr(settings, name, self.save)
 
 
 class MegatronLoads:
@@ -20,8 +41,10 @@ class MegatronLoads:
     The script's flags decide what is loaded, unless one of the `load_` methods is called.
     """
 
-    def __init__(self, guard: Callable[[], AbstractContextManager[None]]) -> None:
-        self._guard = guard
+    def __init__(self, guard: Callable[[], AbstractContextManager[None]], folders: Folders) -> None:
+        self._guard, self._folders = guard, folders
+        self._restore: Callable[[TrainingState], None] | None = None
+        self._restored: TrainingState | None = None
         self._edit: Callable[[Namespace], None] = lambda _: None
         self._load: Callable[[Call], Any] = lambda call: call()
 
@@ -30,12 +53,66 @@ class MegatronLoads:
         _hide_empty_save_from_modelopt(args)
         return call()
 
-    def load(self, call: Call) -> Any:
-        with self._guard():
-            return self._load(call)
+    def initialize(self, call: Call) -> Any:
+        # Not at validation, after which a script may append to the folder's name.
+        initialized = call()
+        self._keep_folders()
+        return initialized
 
-    def load_nothing(self) -> None:
-        """Make Megatron load no checkpoint, because the state comes from a snapshot."""
+    def set_up(self, call: Call) -> Any:
+        self._keep_folders()
+        try:
+            return call()
+        except FileNotFoundError as error:
+            if self._restored is None:
+                raise
+            raise StateChanged(
+                f"the script needs {error.filename} to resume at iteration "
+                f"{self._restored.iteration}; let it skip that file if it is missing, and pass its "
+                "state to everstep.register_state"
+            ) from error
+
+    def load_without_flag(self, call: Call) -> Any:
+        """Restore a snapshot even if the job has no --load, and so Megatron has loaded nothing."""
+        built = call()
+        if self._restore is not None and self._restored is None:
+            self._restored = TrainingState(*built)
+            self._restore(self._restored)
+        return built
+
+    def train(self, call: Call) -> Any:
+        # From now on, a load is the script's own rollback.
+        self._restore = self._restored = None
+        self._keep_folders()
+        return call()
+
+    def load(self, call: Call) -> Any:
+        from megatron.training import checkpointing, training
+
+        if self._restore is None:
+            with self._guard():
+                return self._load(call)
+        # A script's wrapper may call the function by its other name, and must still run.
+        is_wrapper = checkpointing.load_checkpoint in origins.callees(training.load_checkpoint)
+        return call() if is_wrapper else self.load_directly(call)
+
+    def load_directly(self, call: Call) -> Any:
+        """Restore a snapshot in place of the job's checkpoint, but not of a teacher's."""
+        given = call.arguments
+        is_own = given.get("optimizer") is not None or (
+            library.current().arguments().skip_train and self._restored is None
+        )
+        if self._restore is None or not is_own:
+            return call()
+        model = given.get("ddp_model") or given["model"]
+        state = TrainingState(model, given["optimizer"], given["opt_param_scheduler"])
+        self._restore(state)
+        self._restored = state
+        # What else a fork returns is 0, as without a checkpoint.
+        return state.iteration, state.flops, *[0] * (audit.results_of_load() - 2)
+
+    def load_snapshot(self, restore: Callable[[TrainingState], None]) -> None:
+        """Make Megatron call `restore` instead of loading a checkpoint."""
 
         def edit(args: Namespace) -> None:
             args.moe_use_upcycling = False
@@ -46,7 +123,7 @@ class MegatronLoads:
                     flush=True,
                 )
 
-        self._edit, self._load = edit, lambda _: (0, 0)
+        self._edit, self._restore = edit, restore
 
     def load_checkpoint(self, iteration: int) -> None:
         """Make Megatron load the full state of `iteration` from --save, whatever the flags say."""
@@ -55,7 +132,8 @@ class MegatronLoads:
             if _saves_only_progress(args):
                 args.override_ckpt_iteration = iteration
                 return
-            args.load, args.ckpt_step = args.save, iteration
+            self._folders = self._folders._replace(is_loaded=True)
+            args.load, args.ckpt_step = self._folders.save, iteration
             args.finetune = args.moe_use_upcycling = False
             args.no_load_optim = args.no_load_rng = None
             args.pretrained_checkpoint = args.override_ckpt_iteration = None
@@ -79,12 +157,17 @@ class MegatronLoads:
             override = getattr(args, "override_ckpt_iteration", None)
             if args.finetune or args.ckpt_step or override is not None:
                 return
-            if Path(get_checkpoint_name(args.load, iteration, return_base_dir=True)).is_dir():
+            save = self._folders.save or args.load
+            if Path(get_checkpoint_name(save, iteration, return_base_dir=True)).is_dir():
                 args.ckpt_step = iteration
-            elif iteration == 0 and latest_iteration(args.load):
+            elif iteration == 0 and latest_iteration(save):
                 args.load = None
 
         self._edit_own_loads(edit, lambda call: call())
+
+    def _keep_folders(self) -> None:
+        for settings in _checkpoint_settings():
+            self._folders.keep_in(settings)
 
     def _edit_own_loads(
         self, edit: Callable[[Namespace], None], load: Callable[[Call], Any]
@@ -120,6 +203,14 @@ class MegatronLoads:
         from megatron.training import checkpointing
 
         return patch.object(checkpointing, "_get_non_persistent_iteration", lambda *_, **__: -1)
+
+
+def _checkpoint_settings() -> list[Any]:
+    """Return the flags, and the config from which Megatron takes its folders from 0.21 on."""
+    from megatron.training import global_vars
+
+    config = getattr(getattr(global_vars, "_GLOBAL_RUN_CONFIG", None), "checkpoint", None)
+    return [library.current().arguments(), *filter(None, [config])]
 
 
 def _hide_empty_save_from_modelopt(args: Namespace) -> None:

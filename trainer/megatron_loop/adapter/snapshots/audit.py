@@ -1,0 +1,153 @@
+"""Looks for signs that the job's checkpoints keep something that its snapshots lack.
+
+Each result is a clause that fits after "because", or "" if there is no such sign.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+import sys
+from argparse import Namespace
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import cache
+from itertools import chain
+from pathlib import Path
+from typing import Any, Final
+
+from everstep.trainer.megatron_loop.adapter import hooks, library, origins
+from everstep.trainer.megatron_loop.adapter.snapshots import checkpoint_code
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.script.registered_state import registered
+
+_OVERRULE: Final = "or set megatron.protection to trusted if training does not depend on it"
+
+
+def why_not_at_start(args: Namespace, script: str) -> str:
+    """Audit a script that has run up to `pretrain`, and may still register its state later."""
+    why = why_not_by_code(args)
+    return why if why and not _may_register(script) else ""
+
+
+def why_not_by_code(args: Namespace, optimizers: Iterable[Any] = ()) -> str:
+    """Audit the functions that save and load checkpoints."""
+    if not args.save:
+        return ""
+    if not registered and (wrapped := _changed_function()):
+        return (
+            f"the script changes {wrapped}, so its checkpoints may keep state of its own; pass "
+            f"that state to everstep.register_state, {_OVERRULE}"
+        )
+    entries = _state_among(_saving_code(), _loading_code(), args)
+    for each in optimizers:
+        saving, loading = (
+            _method_code(each, "sharded_state_dict"),
+            _method_code(each, "load_state_dict"),
+        )
+        in_snapshot = checkpoint_code.strings_in(_method_code(each, "state_dict"))
+        entries |= _state_among(saving, loading, args) - in_snapshot
+    return _why_lacking(entries)
+
+
+def warn_of_unsaved_state(iteration: int) -> None:
+    """Warn after the load of a checkpoint if nothing seems to have loaded the registered state."""
+    lacking = registered and registered.keys() - checkpoint_code.strings_in(_loading_code())
+    if lacking and not _changed_function():
+        print(
+            f"WARNING: The checkpoint of iteration {iteration} lacks the registered state "
+            f"({', '.join(sorted(lacking))}). It starts anew, unless the script loads it itself."
+        )
+
+
+def restored_arguments() -> frozenset[str]:
+    """Return the attributes of `args` that a resume takes from the checkpoint."""
+    return checkpoint_code.restored_arguments(_loading_code())
+
+
+def results_of_load() -> int:
+    """Return how many values `load_checkpoint` returns. Stock Megatron's returns two."""
+    return checkpoint_code.results_of(_code("load_checkpoint")) or 2
+
+
+class SavedEntries:
+    """The hook that audits the keys of each real checkpoint, which the source may not show."""
+
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
+
+    def generate(self, call: Call) -> Any:
+        entries = call()
+        # A script that registers anything answers for what its own wrappers add.
+        if not (registered and _changed_function()):
+            audited = checkpoint_code.written_entries(_saving_code(), {})
+            if why := _why_lacking(set(map(str, entries)) - audited.keys()):
+                self._report(why)
+        return entries
+
+
+def _why_lacking(entries: set[str]) -> str:
+    for key in sorted(entries - registered.keys()):
+        if not checkpoint_code.STOCK_ENTRY.fullmatch(key):
+            return (
+                f"the checkpoints have an entry {key!r} that a snapshot would lack; add it with "
+                f"everstep.register_state({key!r}, ...), {_OVERRULE}"
+            )
+    return ""
+
+
+def _state_among(saving: list[ast.AST], loading: list[ast.AST], args: Namespace) -> set[str]:
+    """Return the keys that are saved and read back. Others, such as a date, only inform."""
+    written = checkpoint_code.written_entries(saving, vars(args))
+    return {key for key in written if written[key]} & checkpoint_code.strings_in(loading)
+
+
+def _changed_function() -> str:
+    functions = "save_checkpoint", "load_checkpoint", "generate_state_dict"
+    names = [f"{_checkpointing()}:{name}" for name in functions]
+    names += "save_checkpoint", "load_checkpoint", "save_checkpoint_and_time"
+    return next(filter(hooks.is_changed_by_script, names), "").rpartition(":")[2]
+
+
+def _may_register(script: str) -> bool:
+    modules = (it for name, it in list(sys.modules.items()) if not name.startswith("everstep"))
+    for file in script, *(inspect.getattr_static(it, "__file__", None) for it in modules):
+        with suppress(OSError):
+            text = (
+                Path(file).read_bytes() if isinstance(file, str) and file.endswith(".py") else b""
+            )
+            if b"everstep" in text and re.search(rb"\bregister_state\b", text):
+                return True
+    return False
+
+
+def _checkpointing() -> str:
+    return f"{library.current().LOOP.rpartition('.')[0]}.checkpointing"
+
+
+def _saving_code() -> list[ast.AST]:
+    return _code("generate_state_dict") + _code("save_checkpoint")
+
+
+def _loading_code() -> list[ast.AST]:
+    return _code("load_checkpoint") + _code("_load_checkpoint_from_path")
+
+
+@cache
+def _code(name: str) -> list[ast.AST]:
+    """Return the source of Megatron's own function, whatever has been put around it."""
+    module = sys.modules.get(_checkpointing())
+    if (function := getattr(module, name, None)) is None:
+        return []
+    found = map(
+        inspect.unwrap, filter(inspect.isfunction, chain([function], origins.callees(function)))
+    )
+    own = (it for it in found if it.__name__ == name and it.__globals__ is vars(module))
+    return checkpoint_code.source_of(next(own, None))
+
+
+def _method_code(owner: object, name: str) -> list[ast.AST]:
+    methods = (vars(each)[name] for each in (owner, *type(owner).__mro__) if name in vars(each))
+    layers = {layer for method in methods for layer in (method, inspect.unwrap(method))}
+    return [node for layer in layers for node in checkpoint_code.source_of(layer)]

@@ -1,0 +1,124 @@
+"""Reads from the source of a fork what its checkpoints keep beyond those of stock Megatron.
+
+A trial save would cost minutes, and the first real one may come after the first failure.
+"""
+
+from __future__ import annotations
+
+import ast
+import linecache
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+STOCK_ENTRY: Final = re.compile(
+    r"args|checkpoint_version|content_metadata|ft_state|iteration|model\d*|opt_param_scheduler"
+    r"|num_floating_point_operations_so_far|optimizer|rerun_state_machine|rng_state|run_config"
+    r"|train_state_metadata|fp32_from_fp16_params|grad_scaler|param_groups|param_state\w*|state"
+    r"|param_to_group_meta"
+)
+"""The keys at the top of stock Megatron's checkpoints, and of its optimizers' state dicts."""
+_DERIVED_FROM: Final = {"args", "iteration", "int", "float", "str", "getattr"}
+
+
+def source_of(function: Any) -> list[ast.AST]:
+    """Return the nodes of the statement that defines a function, or none if it has no source."""
+    if (code := getattr(function, "__code__", None)) is None:
+        return []
+    # `inspect.getsource` would take a tenth of a second of every recovery.
+    last = max(end or 0 for _, end, _, _ in code.co_positions())
+    lines = linecache.getlines(code.co_filename)[code.co_firstlineno - 1 :]
+    length = last - code.co_firstlineno + 1
+    while length < len(lines) and lines[length].lstrip().startswith((")", "]", "}")):
+        length += 1
+    text = "".join(lines[:length])
+    try:
+        return [*ast.parse(f"if True:\n{text}" if text[:1].isspace() else text).body]
+    except SyntaxError:
+        return []
+
+
+def written_entries(source: list[ast.AST], flags: Mapping[str, Any]) -> dict[str, bool]:
+    """Return the keys that code puts in a state dict, each with whether it may be state.
+
+    A value that is computed from the flags and counters alone, such as a token count, is none.
+    """
+    found: dict[str, bool] = {}
+    for node in _reachable(source, flags):
+        for key, value in _writes(node):
+            names = {it.id for it in ast.walk(value) if isinstance(it, ast.Name)}
+            found[key] = found.get(key, False) or not names <= _DERIVED_FROM
+    return found
+
+
+def strings_in(source: list[ast.AST]) -> set[str]:
+    """Return the string literals in code, among which are the keys that it reads."""
+    literals = (node.value for node in _reachable(source, {}) if isinstance(node, ast.Constant))
+    return {value for value in literals if isinstance(value, str)}
+
+
+def restored_arguments(source: list[ast.AST]) -> frozenset[str]:
+    """Return the attributes of `args` that `load_checkpoint` takes from the checkpoint."""
+    found = set()
+    for node in _reachable(source, {}):
+        match node:
+            case ast.Assign([ast.Attribute(ast.Name("args"), name)], value):
+                if re.search(r"\b(checkpoint_args|ckpt_args|state_dict)\b", ast.unparse(value)):
+                    found.add(name)
+    return frozenset(found)
+
+
+def results_of(source: list[ast.AST]) -> int:
+    """Return the length of the tuple that a function returns at its end, or else 0."""
+    match source:
+        case [ast.FunctionDef(body=[*_, ast.Return(ast.Tuple(results))])]:
+            return len(results)
+    return 0
+
+
+def _writes(node: ast.AST) -> Iterator[tuple[str, ast.AST]]:
+    match node:
+        case ast.Assign([ast.Subscript(ast.Name(name), ast.Constant(str(key)))], value):
+            if re.fullmatch(r"(\w+_)?(state|state_dict|sd)", name):
+                yield key, value
+        case ast.Call(ast.Attribute(ast.Name("state_dict"), "update"), given, named):
+            yield from ((it.arg, it.value) for it in named if it.arg)
+            for entries in given:
+                yield from _literal(entries)
+        case ast.Assign([ast.Name("state_dict")], entries) | ast.Return(
+            ast.BinOp(_, ast.BitOr(), entries) | (ast.Dict() as entries)
+        ):
+            yield from _literal(entries)
+
+
+def _literal(entries: ast.AST) -> Iterator[tuple[str, ast.AST]]:
+    if isinstance(entries, ast.Dict):
+        for key, value in zip(entries.keys, entries.values, strict=True):
+            if isinstance(key, ast.Constant) and isinstance(key.value, str):
+                yield key.value, value
+
+
+def _reachable(source: list[ast.AST], flags: Mapping[str, Any]) -> Iterator[ast.AST]:
+    """Yield all nodes, except those that need a flag which the job does not have."""
+    nodes = list(source)
+    while nodes:
+        yield (node := nodes.pop())
+        if isinstance(node, ast.If) and _is_off(node.test, flags):
+            nodes += node.orelse
+        else:
+            nodes += ast.iter_child_nodes(node)
+
+
+def _is_off(test: ast.AST, flags: Mapping[str, Any]) -> bool:
+    match test:
+        case ast.Attribute(ast.Name("args"), flag) | ast.Call(
+            ast.Name("getattr"), [ast.Name("args"), ast.Constant(str(flag)), *_]
+        ):
+            return not flags.get(flag, True)
+        case ast.Compare(
+            ast.Attribute(ast.Name("args"), flag), [ast.IsNot()], [ast.Constant(None)]
+        ):
+            return flags.get(flag, True) is None
+        case ast.BoolOp(ast.And(), tests):
+            return any(_is_off(each, flags) for each in tests)
+    return False
