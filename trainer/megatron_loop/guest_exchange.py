@@ -47,13 +47,13 @@ class GuestCheck:
         """Keep a reference to the training state, once the model is built and has its weights."""
         self._state = state
 
-    def training_begins(self, callback: str) -> None:
+    def training_begins(self, callback: str, own_state: Sequence[str] = ()) -> None:
         """Tell the controller if the job cannot have reduced-TP guest replicas.
 
         This runs once the data loaders are built. `callback` names a training event for which the
-        script has a callback, or is empty.
+        script has a callback, or is empty. `own_state` names the state that the script has added.
         """
-        if why := self._why_no_guests(callback):
+        if why := self._why_no_guests(callback, own_state):
             assignment = self._assignment
             self._link.send(GuestsRefused(assignment.plan.generation, assignment.spec.member, why))
 
@@ -66,7 +66,7 @@ class GuestCheck:
     def dismiss(self, *, pauses: bool) -> None:
         """Do nothing. A subclass stops the reduced-TP replicas here, before an exit or restart."""
 
-    def _why_no_guests(self, callback: str) -> str:
+    def _why_no_guests(self, callback: str, own_state: Sequence[str]) -> str:
         """Return why the script or its model cannot run at a reduced TP degree, or "".
 
         This finds the obstacles that the command-line flags do not show. Only one rank of each
@@ -77,11 +77,13 @@ class GuestCheck:
         if self._assignment.snapshots.why_no_guests or not is_first:
             return ""
         model = self._state.model
+        lacked = f"guests would not get {own_state[0]}" if own_state else ""
         return (
             features.why_no_guests()
             or script.why_not_padded(model)
             or self._unless_overruled(script.unknown_layer(model), "protection", "trusted")
             or self._unless_overruled(script.skipped_code(callback), "damaged_replicas", "guest")
+            or self._unless_overruled(lacked, "damaged_replicas", "guest")
         )
 
     def _unless_overruled(self, doubt: str, setting: str, value: str) -> str:
@@ -133,9 +135,9 @@ class GuestExchange(GuestCheck):
         if self._has_indexes:
             self._order(state.iteration)
 
-    def training_begins(self, callback: str) -> None:
+    def training_begins(self, callback: str, own_state: Sequence[str] = ()) -> None:
         """Connect to the reduced-TP guest replicas, and send them the frozen parameters."""
-        if why := self._why_no_guests(callback):
+        if why := self._why_no_guests(callback, own_state):
             raise GuestUnfit(why)
         if not self._has_indexes:
             self._order(self._state.iteration)
