@@ -131,11 +131,10 @@ def _restart_on_emulator() -> NoReturn:
 def _checks() -> dict[str, Check]:
     from benchmarks.gpu_check import (
         aborts,
-        beside_stock,
         demo,
-        guests,
         hybrids,
         jobs,
+        megatron_loop,
         precisions,
         profiles,
     )
@@ -161,14 +160,14 @@ def _checks() -> dict[str, Check]:
         "one GPU per worker": jobs.one_gpu_per_worker,
         "kill in an all-reduce": partial(aborts.peer_killed, connecting=False),
         "kill while connecting": partial(aborts.peer_killed, connecting=True),
-        "Megatron's loop": beside_stock.bfloat16,
-        "Megatron's loop, delayed scaling": beside_stock.delayed_fp8,
-        "Megatron's loop, CUDA graphs": beside_stock.cuda_graphs,
-        "Megatron's loop, guest": guests.compare_with_dropping,
+        "Megatron's loop": megatron_loop.bfloat16,
+        "Megatron's loop, delayed scaling": megatron_loop.delayed_fp8,
+        "Megatron's loop, CUDA graphs": megatron_loop.cuda_graphs,
+        "Megatron's loop, guest": megatron_loop.reduced_tp,
         "Megatron's loop, demo": demo.on_real_gpus,
         **{
-            f"state of {name}": partial(beside_stock.rarer_state, name=name)
-            for name in beside_stock.RARER_STATE
+            f"state of {name}": partial(megatron_loop.rarer_state, name=name)
+            for name in megatron_loop.RARER_STATE
         },
     }
 

@@ -84,10 +84,14 @@ class Session:
     def limit_seconds(self) -> float:
         """The timeout of the next program, which leaves time for later checks if the program
         hangs."""
+        return self.limit_for(1)
+
+    def limit_for(self, programs: int) -> float:
+        """Return the timeout of several programs together."""
         left = self.deadline - time.monotonic()
         if left < 10:
             raise BenchmarkError("No time is left for this check. Increase --seconds.")
-        return min(left - 5, MOST_SECONDS)
+        return min(left - 5, programs * MOST_SECONDS)
 
     def ranks(self, name: str, main: RankMain, size: int, *arguments: Any) -> list[Any]:
         """Run `main` like `benchmarks.lib.ranks.run_ranks`, with the logs in the directory

@@ -34,6 +34,7 @@ from everstep.trainer.cli.scale import scale
 from everstep.trainer.cli.simulate import simulate
 from everstep.trainer.cli.torchrun_options import InPlaceOfTorchrun
 from everstep.trainer.cli.update import update
+from everstep.trainer.cli.verify import verify
 from everstep.trainer.cli.weights import export, sample
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.views.console import console
@@ -58,11 +59,12 @@ MUCH_BYTES = 100_000_000
 def _print_version(asked: bool) -> None:
     if not asked:
         return
-    from importlib.metadata import version
     from platform import python_version
 
+    from everstep.trainer.config.versions import installed_version
+
     parts = ("torch", "megatron-core")
-    versions = ", ".join(f"{part} {version(part)}" for part in parts)
+    versions = ", ".join(f"{part} {installed_version(part) or 'not installed'}" for part in parts)
     typer.echo(f"everstep {everstep.__version__} ({versions}, Python {python_version()})")
     raise typer.Exit
 
@@ -90,6 +92,7 @@ _LIKE_TORCHRUN: dict[str, Any] = {
 }
 app.command()(run)
 app.command(**_LIKE_TORCHRUN)(megatron)
+app.command(**_LIKE_TORCHRUN)(verify)
 app.command(
     "script",
     help="Run a script that calls `everstep.train` as a fault-tolerant job.\n\nThis command takes "

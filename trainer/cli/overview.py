@@ -9,6 +9,7 @@ from typer.core import TyperCommand, TyperGroup
 GROUPS: Final = {
     "Start training": {
         "megatron": "Run your Megatron script, unchanged, in place of torchrun.",
+        "verify": "Check that your script recovers correctly, on your GPUs.",
         "demo": "Watch a small job survive failures. It needs no GPU.",
         "run": "Run a job file (YAML) on this machine.",
         "config": "List the settings, and the loop that each belongs to.",

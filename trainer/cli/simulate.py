@@ -90,7 +90,8 @@ def simulate(
     calibrate: Annotated[
         Path | None,
         Option(
-            help="Measure the costs from this run directory, whose job has recovered from failures."
+            help="Take the costs from a file with the output of `everstep verify --json`, or from "
+            "the run directory of a job that has recovered from failures."
         ),
     ] = None,
     verify: Annotated[

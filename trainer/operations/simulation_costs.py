@@ -9,6 +9,8 @@ from operator import attrgetter
 from pathlib import Path
 from statistics import fmean
 
+import msgspec
+
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
@@ -16,7 +18,29 @@ from everstep.elastic.run_files.time_breakdown import WORTH, Recovery, State, Ti
 from everstep.trainer.views.status import open_run
 
 
-def calibrate(run_dir: Path) -> dict[str, float]:
+class _Verified(msgspec.Struct):
+    """The part of the output of ``everstep verify --json`` that a simulation needs."""
+
+    costs: dict[str, float]
+
+
+def calibrate(path: Path) -> dict[str, float]:
+    """Return the costs in a report of ``everstep verify``, or those of a run. Raises ValueError."""
+    if not path.is_file():
+        return _measure(path)
+    try:
+        costs = msgspec.json.decode(path.read_bytes(), type=_Verified).costs
+    except (OSError, msgspec.DecodeError) as error:
+        raise ValueError(
+            f"{path} cannot be used: {error}. Give the output of `everstep verify --json`, or a "
+            "run directory."
+        ) from None
+    if not costs:
+        raise ValueError(f"{path} has no costs, because its job did not recover. Use --cost.")
+    return costs
+
+
+def _measure(run_dir: Path) -> dict[str, float]:
     """Measure a real run's mean step, save and recovery times, keyed by the fields of `Costs`.
 
     The run's startup time serves as the cost of a restart. The default cost comes from published

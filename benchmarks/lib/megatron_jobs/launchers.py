@@ -50,11 +50,11 @@ class Launcher:
     packages: Path | None = None
 
 
-def everstep(program: Sequence[str] = common.EVERSTEP, options: Sequence[str] = ()) -> Launcher:
+def everstep(program: Sequence[str] = common.EVERSTEP) -> Launcher:
     """Return the everstep launcher, without a spare, and without the minute of burn-in after a
     kill.
     """
-    options = "--loop", "megatron", "--set", "health.burn_in='off'", *options
+    options = "--loop", "megatron", "--set", "health.burn_in='off'"
     return Launcher(
         "everstep", lambda folder: (*program, "megatron", *options, f"--run-dir={folder}/run")
     )
@@ -98,21 +98,26 @@ def kill_between_checkpoints(folder: Path, interval: int) -> str:
     return f"--save {saved} --load {saved} --save-interval {interval} --kill-in {kill_in}"
 
 
+def script_line(ranks: int, records: Path, *flags: str) -> list[str]:
+    """Return the arguments with which torchrun, or a command in its place, runs the script."""
+    layers = WITH_ENGINE if has_engine() else WITHOUT_ENGINE
+    batch = f"--global-batch-size {2 * MICROBATCHES * ranks}"
+    words = " ".join([COMMON, layers, batch, *flags]).split()
+    return [f"--nproc-per-node={ranks}", str(SCRIPT), *words, f"--records={records}"]
+
+
 def run(
     launcher: Launcher,
     folder: Path,
     ranks: int,
     *flags: str,
     limit_seconds: float,
-    environment: Mapping[str, str] | None = None,
 ) -> Records:
     """Run a job to its end, and keep its files except the checkpoints. Raises BenchmarkError."""
     folder.mkdir(parents=True)
     records, log = folder / "records.jsonl", folder / "log"
-    layers = WITH_ENGINE if has_engine() else WITHOUT_ENGINE
-    batch = f"--global-batch-size {2 * MICROBATCHES * ranks}"
-    words = " ".join([COMMON, layers, batch, launcher.flags, *flags]).split()
-    line = [sys.executable, *launcher.arguments(folder), f"--nproc-per-node={ranks}", str(SCRIPT)]
+    line = [sys.executable, *launcher.arguments(folder)]
+    words = script_line(ranks, records, launcher.flags, *flags)
     if preflight.count_accelerators() == 0:
         line = [sys.executable, "-m", "tests.emulator", "--gpus", str(ranks), "--", *line]
     path = filter(None, (os.environ.get("PYTHONPATH"), launcher.packages))
@@ -122,7 +127,6 @@ def run(
         "PYTHONDONTWRITEBYTECODE": "",
         "PYTHONPATH": os.pathsep.join(map(str, path)),
         **launcher.environment,
-        **(environment or {}),
     }
 
     def describe() -> str:
@@ -131,7 +135,7 @@ def run(
     try:
         with (
             no_offspring(),
-            command([*line, *words, f"--records={records}"], log, variables) as job,
+            command([*line, *words], log, variables) as job,
         ):
             wait_for(job, log, describe, limit_seconds)
     finally:

@@ -1,10 +1,9 @@
 """A data-parallel GPT script for Megatron-LM, for megatron-core 0.19 to 0.21, under any launcher.
 
-Each rank appends a line of JSON to --records when it has started, after each iteration, and at the
-end of training. With --kill-in, the last rank kills itself in the middle of that iteration, once.
+Each rank appends a line of JSON to --records when it has started, and after each iteration. With
+--kill-in, the last rank kills itself in the middle of that iteration, once.
 """
 
-import hashlib
 import json
 import os
 import signal
@@ -82,36 +81,6 @@ def _record(event: str, **fields: float | str) -> None:
         file.write(json.dumps(line) + "\n")
 
 
-def _train(call: Callable[[], Any], model: list[Any], optimizer: Any, **_: Any) -> Any:
-    result = call()
-    peak_bytes, digest = torch.cuda.max_memory_allocated(), hashlib.sha256()
-    for tensor in _state(model, optimizer):
-        # Use the rank's shard of an FSDP DTensor, and dequantize an FP8 tensor.
-        values = getattr(tensor, "_local_tensor", tensor).detach()
-        values = values.dequantize() if hasattr(values, "_quantizer") else values
-        digest.update(values.cpu().flatten().view(torch.uint8).numpy().tobytes())
-    _record("end", peak_bytes=peak_bytes, digest=digest.hexdigest())
-    return result
-
-
-def _state(model: list[Any], optimizer: Any) -> Iterator[Tensor]:
-    """Yield the weights, master weights and moments."""
-    for chunk in model:
-        yield from chunk.parameters()
-    for part in _parts(optimizer):
-        for weight in (param for group in part.optimizer.param_groups for param in group["params"]):
-            state = part.optimizer.state.get(weight, {})
-            yield weight
-            yield from (state[key] for key in sorted(state) if isinstance(state[key], Tensor))
-
-
-def _parts(optimizer: Any) -> list[Any]:
-    """Flatten chained optimizers. The layer-wise optimizer is a chain within a chain."""
-    if not hasattr(optimizer, "chained_optimizers"):
-        return [optimizer]
-    return [part for inner in optimizer.chained_optimizers for part in _parts(inner)]
-
-
 def _wrap(name: str, wrapper: Callable[..., Any]) -> None:
     """Wrap a function of Megatron's training module, which has callbacks only from 0.20 on."""
     function = getattr(training, name)
@@ -122,6 +91,8 @@ def _wrap(name: str, wrapper: Callable[..., Any]) -> None:
         arguments = parameters.bind(*given, **named).arguments
         return wrapper(partial(function, *given, **named), **arguments)
 
+    # This keeps the wrapper outside of everstep's hooks, whose time it must include.
+    vars(wrapped)["everstep_observer"] = wrapped
     setattr(training, name, wrapped)
 
 
@@ -160,7 +131,6 @@ def main() -> None:
         return model(tokens, positions, None, labels=labels), _loss
 
     _work_around_megatron()
-    _wrap("train", _train)
     _wrap("train_step", progress.train_step)
     _wrap("training_log", progress.training_log)
     defaults = {"tokenizer_type": "NullTokenizer"}

@@ -33,21 +33,6 @@ class Records:
     lines: list[dict[str, Any]]
 
     @property
-    def losses(self) -> dict[int, float]:
-        """The loss of each iteration. If an iteration ran twice, its second loss is used."""
-        return {step["iteration"]: step["loss"] for step in self._of("step") if step["rank"] == 0}
-
-    @property
-    def digests(self) -> dict[int, str]:
-        """The digest of each rank's final weights, master weights and moments."""
-        return {end["rank"]: end["digest"] for end in self._of("end")}
-
-    @property
-    def peak_bytes(self) -> int:
-        """The peak GPU memory of tensors, as the maximum over the ranks."""
-        return int(max(end["peak_bytes"] for end in self._of("end")))
-
-    @property
     def step_seconds(self) -> float:
         """The median time from the end of an iteration to the end of the next."""
         ends = [step["at"] for step in self._of("step") if step["rank"] == 0][WARM_UP_STEPS:]

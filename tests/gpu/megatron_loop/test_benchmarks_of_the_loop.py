@@ -40,18 +40,9 @@ def test_gpu_check_finds_the_bits_of_torchrun(tmp_path):
     output = tmp_path / "gpu-check.json"
     run("benchmarks.gpu_check", "--cpu", "--only", "Megatron", "--output", output)
     rows = {row["what"]: row for row in json.loads(output.read_text())["rows"]}
-    for what in (
-        "bitwise identical to torchrun",
-        "bitwise identical after a kill",
-        "peak memory relative to torchrun",
-    ):
-        assert rows[what]["verdict"] == "holds"
-    for what in (
-        "the replica that lost a GPU continues at TP1",
-        "relative loss difference from torchrun",
-    ):
-        assert rows[what]["verdict"] == "holds"
-    assert rows["everstep: steps redone"]["figure"] < rows["torchrun: steps redone"]["figure"] == 5
+    for trial in "everstep", "after a kill", "fewer replicas", "reduced TP":
+        assert rows[f"{trial}: trains as under torchrun"]["verdict"] == "holds"
+    assert rows["peak memory relative to torchrun"]["verdict"] == "holds"
 
 
 @pytest.mark.chaos

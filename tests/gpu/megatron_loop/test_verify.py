@@ -1,0 +1,106 @@
+"""`everstep verify` as a real command. test_benchmarks_of_the_loop.py has correct Megatron jobs."""
+
+import json
+import os
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from benchmarks.lib.megatron_jobs import launchers
+from tests.emulator.environment import variables
+
+pytestmark = pytest.mark.chaos
+
+DDP = """
+import os, sys, torch
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+torch.distributed.init_process_group("nccl")
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 4).cuda()
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+path, first = f"{sys.argv[1]}/saved.pt", 0
+if os.path.exists(path):
+    first, weights, state = torch.load(path, map_location="cpu")
+    model.load_state_dict(weights)
+    optimizer.load_state_dict(state)
+for step in range(first, 10**9):
+    optimizer.zero_grad()
+    model(torch.full([4], step / 10, device="cuda")).square().mean().backward()
+    for weight in model.parameters():
+        torch.distributed.all_reduce(weight.grad)
+    optimizer.step()
+    if step % 5 == 4 and os.environ["RANK"] == "0":
+        torch.save((step + 1, model.state_dict(), optimizer.state_dict()), path)
+"""
+FORGETFUL = f"""
+import runpy, sys
+from megatron.training import training
+
+sys.argv += ["--save", "real", "--load", "real", "--save-interval", "500"]
+plain, steps = training.train_step, 0
+
+def train_step(forward, data, model, optimizer, *given, **named):
+    global steps
+    steps += 1
+    for group in optimizer.param_groups:
+        group["lr"] /= steps
+    return plain(forward, data, model, optimizer, *given, **named)
+
+training.train_step = train_step
+runpy.run_path({str(launchers.SCRIPT)!r}, run_name="__main__")
+"""
+
+
+def start(folder, script, *words):
+    (folder / "train.py").write_text(script)
+    options = "--json", "--run-dir=verify", "--set=health.burn_in='off'", "--nproc-per-node=1"
+    return subprocess.Popen(
+        [sys.executable, "-m", "everstep", "verify", *options, *words],
+        cwd=folder,
+        env=os.environ | variables(2) | {"CUDA_DEVICE_MAX_CONNECTIONS": "1"},
+        stdout=subprocess.PIPE,
+    )
+
+
+def results(process, code):
+    printed = process.communicate()[0]
+    assert process.returncode == code, printed
+    return [row["result"] for row in json.loads(printed)["rows"]]
+
+
+def test_a_script_whose_state_a_recovery_resets_is_not_safe(tmp_path):
+    flags = launchers.script_line(1, tmp_path / "records", launchers.TINY, "--train-iters 10000")[
+        2:
+    ]
+    found = results(start(tmp_path, FORGETFUL, "train.py", *flags), 1)
+    assert found == ["same_bits", "same_bits", "differs", "skipped", "skipped"]
+    assert not (tmp_path / "real").exists()
+
+
+def test_a_plain_torch_module_is_verified_on_two_nodes(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        meeting = (
+            "--nnodes=2",
+            "--master-addr=127.0.0.1",
+            f"--master-port={unused.getsockname()[1]}",
+        )
+    first, second = (
+        start(tmp_path, DDP, *meeting, f"--node-rank={node}", "-m", "train", "@SCRATCH@")
+        for node in range(2)
+    )
+    with first, second:
+        assert results(first, 0) == ["same_bits"] * 3 + ["skipped"] * 2
+    assert second.returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "remedy"), [("", "@SCRATCH@"), ("PYTHONPATH=", "must keep PYTHONPATH")]
+)
+def test_a_command_whose_saves_cannot_be_redirected_is_refused(tmp_path, capfd, wrapper, remedy):
+    line = f"{wrapper} {sys.executable} train.py ."
+    with start(tmp_path, DDP, "--no-python", "sh", "-c", line) as process:
+        assert process.wait() == 2
+    assert remedy in capfd.readouterr().err
+    assert not (tmp_path / "saved.pt").exists()

@@ -1,0 +1,112 @@
+"""``everstep verify``, which compares a script under torchrun and through everstep's recoveries."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from everstep.trainer.cli.megatron import Nodes, PerNode
+from everstep.trainer.cli.options import (
+    TORCHRUN,
+    AsJson,
+    Overrides,
+    Slurm,
+    own_allocation,
+    refuse,
+    refusing,
+    run_dir_or_new,
+)
+from everstep.trainer.cli.torchrun_options import GIVEN, TorchrunOptions
+from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.verify.orders import FEWEST_STEPS, Schedule
+from everstep.trainer.views.console import console
+
+
+def verify(
+    context: typer.Context,
+    script: Annotated[
+        str, typer.Argument(help="The training script, as for torchrun.", show_default=False)
+    ],
+    arguments: Annotated[
+        list[str] | None, typer.Argument(help="The arguments of the script.")
+    ] = None,
+    nproc_per_node: PerNode = 0,
+    nnodes: Nodes = None,
+    overrides: Overrides = None,
+    run_dir: Annotated[
+        Path | None,
+        typer.Option(
+            help="A new directory for the logs, with room for one checkpoint. All nodes must see "
+            "it.",
+            show_default="runs/verify-TIME",
+        ),
+    ] = None,
+    steps: Annotated[
+        int,
+        typer.Option(
+            min=FEWEST_STEPS,
+            help="The number of steps of each job. The failures come in the last five, so more "
+            "steps give better step times.",
+        ),
+    ] = FEWEST_STEPS,
+    slurm: Slurm = False,
+    as_json: AsJson = False,
+) -> None:
+    """Check that your script trains under everstep as under torchrun, also after failures.
+
+    Use this command in place of torchrun, with your real flags: `everstep verify --nproc-per-node 8
+    pretrain_gpt.py --num-layers ...`. It trains a few steps twice under torchrun, and then under
+    everstep with a kill, on fewer replicas and at reduced TP. A table shows the first tensor that
+    differs, step time, memory, and the phases of each recovery. `everstep simulate --calibrate`
+    reads the output of `--json`.
+
+    It only reads `--load`, and never writes to `--save`, TensorBoard or W&B. If the script does not
+    use Megatron's flags, write `@SCRATCH@` in place of its checkpoint directory. See
+    docs/verify.md.
+
+    The exit code is 0 if nothing was found to be wrong, 1 if a run under everstep differed or
+    failed, and 2 if the command was refused or does not train under torchrun.
+    """
+    import msgspec
+
+    from everstep.trainer.launch.preflight import count_accelerators
+    from everstep.trainer.verify import verification
+    from everstep.trainer.verify.command import Command
+    from everstep.trainer.verify.table import render
+
+    if TORCHRUN in os.environ:
+        refuse("everstep verify starts torchrun itself. Run it in place of torchrun.")
+    torchrun: TorchrunOptions = context.meta[GIVEN]
+    with refusing(ValueError):
+        torchrun.check(is_allocated=slurm)
+    if (gpus := count_accelerators()) == 0:
+        refuse("This machine has no GPU. Run everstep verify where the script trains.")
+    allocation = own_allocation(slurm=slurm) or torchrun.allocation(gpus)
+    if allocation and run_dir is None:
+        refuse("On several nodes, give a new --run-dir that all of them see.")
+    if not (per_node := torchrun.nproc_per_node or nproc_per_node or gpus):
+        refuse("The GPUs of this machine cannot be counted. Give --nproc-per-node.")
+    nodes = allocation.nodes if allocation else torchrun.nnodes or nnodes or 1
+    words = [script, *(arguments or [])]
+    command = Command(words, per_node, nodes, torchrun.given, overrides or [], allocation)
+    for number in signal.SIGTERM, signal.SIGHUP:
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
+    try:
+        with refusing(ValueError, OSError), run_dir_or_new(run_dir, "verify") as folder:
+            typer.echo(f"The logs are in {folder}.", err=True)
+            report = verification.verify(command, Schedule(steps), folder)
+    except KeyboardInterrupt:
+        raise typer.Exit(ExitCode.INTERRUPTED) from None
+    if allocation is None or allocation.node == 0:
+        encoded = msgspec.json.encode(report).decode()
+        (folder / "verify.json").write_text(encoded)
+        if as_json:
+            typer.echo(encoded)
+        else:
+            console().print(render(report))
+    raise typer.Exit(ExitCode.COMPLETED if report.safe else ExitCode.DIFFERENT)

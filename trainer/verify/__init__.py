@@ -1,0 +1,1 @@
+"""``everstep verify``, which compares a script under torchrun and through recoveries."""

@@ -1,0 +1,131 @@
+"""Puts the probe into torch, Megatron and the loggers, each as the script imports it.
+
+A fork may lack any of these names, so several of them lead to the same settings.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.verify.orders import VARIABLE, Orders
+from everstep.trainer.verify.probe.imports import after_import
+from everstep.trainer.verify.probe.outputs import Outputs
+
+if TYPE_CHECKING:
+    from everstep.trainer.verify.probe.updates import Updates
+
+
+def install() -> None:
+    """Install the probe, with the orders that the environment names."""
+    with Path(os.environ[VARIABLE]).open("rb") as file:
+        _Probe(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)).install()
+
+
+class _Probe:
+    """The probe of this process. Its `orders` stay mapped, which shows it in /proc/PID/maps."""
+
+    def __init__(self, orders: mmap.mmap) -> None:
+        self._mapped, self._orders = orders, msgspec.json.decode(orders[:], type=Orders)
+        self._outputs = Outputs(self._orders)
+        self._bridge_state: Any = None
+
+    def install(self) -> None:
+        sys.addaudithook(self._outputs.audit)
+        after_import("torch", lambda: self._updates)
+        after_import("megatron.core.optimizer.optimizer", self._watch_megatron_optimizers)
+        hooks: dict[str, Callable[[Call], Any]] = {
+            "megatron.training.arguments:parse_args": self._parse,
+            "megatron.training.arguments:validate_args": self._configure,
+            "megatron.training.global_vars:set_args": self._configure,
+            "megatron.training.global_vars:set_run_config": self._configure,
+            "megatron.training.config.container:PretrainConfigContainer.__init__": self._configure,
+            "megatron.training.training:training_log": self._log,
+            "megatron.bridge.training.config:runtime_config_update": self._configure,
+            "megatron.bridge.training.state:GlobalState.__init__": self._keep_bridge_state,
+            "megatron.bridge.training.train:training_log": self._log,
+            "torch.serialization:save": self._save,
+            "torch.distributed.checkpoint.filesystem:FileSystem.mkdir": self._save,
+            "torch.utils.tensorboard.writer:SummaryWriter.__init__": self._open_tensorboard,
+            "tensorboardX.writer:SummaryWriter.__init__": self._open_tensorboard,
+            "wandb:init": self._open_wandb,
+        }
+        for name, hook in hooks.items():
+            module, path = name.split(":")
+            after_import(module, partial(_wrap_if_present, module, path, hook))
+
+    @cached_property
+    def _updates(self) -> Updates:
+        from everstep.trainer.verify.probe.updates import Updates
+
+        return Updates(self._orders, self._outputs, self._iteration)
+
+    def _watch_megatron_optimizers(self) -> None:
+        def watch(kind: Any) -> None:
+            if "step" in vars(kind):
+                around(kind, "step", self._updates.megatron_update)
+            for subclass in kind.__subclasses__():
+                watch(subclass)
+
+        base = sys.modules["megatron.core.optimizer.optimizer"].MegatronOptimizer
+        around(base, "__init__", self._updates.build_megatron_optimizer)
+        watch(base)
+        base.__init_subclass__ = classmethod(watch)
+
+    def _iteration(self) -> int | None:
+        """Return the number of iterations that are done, from wherever this Megatron counts."""
+        if self._bridge_state is not None:
+            return int(self._bridge_state.train_state.step)
+        counters = [*self._outputs.settings.values()]
+        with suppress(KeyError, AttributeError, AssertionError):
+            counters.append(sys.modules["megatron.training.global_vars"].get_train_state())
+        found = [
+            getattr(it, name, None) for it in counters for name in ("iteration", "curr_iteration")
+        ]
+        return max((count for count in found if isinstance(count, int)), default=None)
+
+    def _parse(self, call: Call) -> Any:
+        self._outputs.redirect(args := call())
+        return args
+
+    def _configure(self, call: Call) -> Any:
+        if hasattr(settings := next(iter(call.arguments.values())), "__dict__"):
+            self._outputs.redirect(settings)
+        return call()
+
+    def _keep_bridge_state(self, call: Call) -> None:
+        if self._bridge_state is None or self._bridge_state.cfg is None:
+            self._bridge_state = call.arguments["self"]
+        call()
+
+    def _log(self, call: Call) -> Any:
+        return self._updates.log(call)
+
+    def _save(self, call: Call) -> Any:
+        self._outputs.check_save(call.arguments.get("f") or call.arguments.get("path"))
+        return call()
+
+    def _open_tensorboard(self, call: Call) -> None:
+        name = "logdir" if "logdir" in call.arguments else "log_dir"
+        call.arguments[name] = str(self._orders.scratch / "tensorboard")
+        call()
+
+    def _open_wandb(self, call: Call) -> Any:
+        call.arguments.update(mode="disabled", dir=str(self._orders.scratch))
+        return call()
+
+
+def _wrap_if_present(module: str, path: str, hook: Callable[[Call], Any]) -> None:
+    inside, _, name = path.rpartition(".")
+    owner = getattr(sys.modules[module], inside, None) if inside else sys.modules[module]
+    if owner is not None and hasattr(owner, name):
+        around(owner, name, hook)

@@ -1,0 +1,1 @@
+"""The directory that `everstep verify` puts on PYTHONPATH."""

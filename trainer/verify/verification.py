@@ -1,0 +1,193 @@
+"""The jobs of ``everstep verify``, in their order.
+
+Two run under torchrun. One under everstep has a rank killed, and later loses a replica. Reduced TP
+takes another, since a job either drops its damaged replicas or keeps them.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import yaml
+from everstep.elastic.planning.protection import Obstacles
+from msgspec.structs import replace
+
+from everstep.elastic.protocol.journal.checkpoints import NoSnapshotsEntry
+from everstep.elastic.protocol.journal.recovery import (
+    GuestsRefusedEntry,
+    RecoveryCheckedEntry,
+    WaitingForDevicesEntry,
+)
+from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind
+from everstep.elastic.run_files.lines import read_journal
+from everstep.trainer.config.file import load_settings
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.model.megatron_shape import obstacles_of
+from everstep.trainer.verify import records
+from everstep.trainer.verify.command import Command
+from everstep.trainer.verify.comparison import Reference, skipped
+from everstep.trainer.verify.jobs import Node
+from everstep.trainer.verify.orders import Orders, Schedule
+from everstep.trainer.verify.report import Report, Result, Row, Trial
+from everstep.trainer.verify.run import Run
+
+_FAILED = "an earlier run went wrong"
+
+
+def verify(command: Command, schedule: Schedule, folder: Path) -> Report:
+    """Run and compare the jobs. Raises ValueError if there is nothing to compare with."""
+    jobs = _Jobs(command, schedule, folder)
+    config = jobs.dry_run()
+    first = jobs.torchrun("torchrun-1", "Training under torchrun")
+    second = jobs.torchrun("torchrun-2", "Training under torchrun again")
+    reference = Reference(schedule, first, second)
+    last_replica = config.parallel.replicas - 1
+
+    obstacles = obstacles_of(config)
+    why_not = obstacles.hooks or obstacles.snapshots or obstacles.fewer_replicas
+    run = jobs.with_kill(None if why_not else last_replica)
+    calm = reference.no_failure(run)
+    kill = skipped(Trial.KILL, _FAILED) if calm.result is Result.FAILED else reference.kill(run)
+    rows, obstacles = [reference.torchrun(), calm, kill], _after(run, obstacles)
+    if not (calm.result.is_safe and kill.result.is_safe):
+        why_not = why_not or _FAILED
+    if why_not := why_not or obstacles.snapshots:
+        rows.append(skipped(Trial.FEWER_REPLICAS, why_not))
+    else:
+        rows.append(reference.lost_gpu(Trial.FEWER_REPLICAS, run))
+
+    if why_not := why_not or obstacles.fewer_replicas or obstacles.reduced_tp:
+        rows.append(skipped(Trial.REDUCED_TP, why_not))
+    else:
+        run = jobs.with_guest(last_replica)
+        rows.append(reference.lost_gpu(Trial.REDUCED_TP, run))
+        obstacles = _after(run, obstacles)
+
+    is_safe, costs = all(row.result.is_safe for row in rows), _costs(second, rows[0], calm, kill)
+    return Report(is_safe, obstacles.protection, rows, costs, str(folder))
+
+
+def _after(run: Run, obstacles: Obstacles) -> Obstacles:
+    """Add the obstacles to a higher level of protection that a job has found while it ran."""
+    for entry in run.journal:
+        match entry:
+            case NoSnapshotsEntry():
+                obstacles = replace(obstacles, snapshots=entry.reason)
+            case WaitingForDevicesEntry():
+                obstacles = replace(obstacles, fewer_replicas=entry.reason)
+            case GuestsRefusedEntry():
+                obstacles = replace(obstacles, reduced_tp=entry.reason)
+    latest = {RecoveryKind(it.kind): it for it in run.entries(RecoveryCheckedEntry)}
+    return obstacles.after(
+        {kind: it.reason for kind, it in latest.items() if it.outcome == Outcome.MISMATCH}
+    )
+
+
+def _costs(under_torchrun: Run, stock: Row, calm: Row, kill: Row) -> dict[str, float]:
+    """Return the measured costs, by their names in ``everstep simulate``."""
+    if not (stock.step_seconds and calm.step_seconds and kill.recovery_seconds):
+        return {}
+    step, phases = stock.step_seconds, kill.recovery_seconds
+    start = under_torchrun.processes[0].updates[0].at - under_torchrun.launched_at
+    # The simulator adds the repeated steps itself.
+    return {
+        "step": step,
+        "megatron_ratio": max(1.0, calm.step_seconds / step),
+        "detect": phases["detect"],
+        "rank_restart": max(0.0, phases["replace"] + phases["start"] + phases["load"] - step),
+        "restart": max(0.0, start - step),
+    }
+
+
+class _Jobs:
+    """Starts the user's command in its various forms, each in a directory inside `folder`."""
+
+    def __init__(self, command: Command, schedule: Schedule, folder: Path) -> None:
+        self._command, self._schedule, place = command, schedule, command.allocation
+        self._first: int | None = None
+        if any(map(folder.resolve().is_relative_to, command.protected)):
+            raise ValueError(
+                f"{folder} is inside the script's checkpoints or logs. Give another --run-dir."
+            )
+        self._node = Node(folder, place.node, place.nodes) if place else Node(folder, 0, 1)
+
+    def dry_run(self) -> RunConfig:
+        """Return the settings that everstep derives from the command."""
+        orders = self._orders("dry-run")
+        line = self._command.under_everstep(orders.scratch, "--dry-run")
+        printed = self._node.output_of("Reading the script", line, orders)
+        config = load_settings(yaml.safe_load(printed), "the script's job")
+        if config.cluster.spare_devices:
+            raise ValueError(
+                "cluster.spare_devices: torchrun has no spares. Remove this setting, and give only "
+                "the GPUs that train."
+            )
+        saves = config.checkpoint
+        if saves.is_on and not Path(saves.location).is_relative_to(orders.scratch):
+            raise ValueError(
+                f"The script saves to {saves.location} in a way that everstep cannot redirect. "
+                "Let it take that directory from --save."
+            )
+        return config
+
+    def torchrun(self, name: str, title: str) -> Run:
+        """Train under plain torchrun."""
+        orders = self._orders(name)
+        run = self._train(title, self._command.under_torchrun(orders.scratch), orders)
+        if run.problem:
+            raise ValueError(f"The job under plain torchrun did not finish. {run.problem}")
+        if any(len(rank.updates) != self._schedule.steps for rank in run.processes):
+            raise ValueError("The script skipped a step. Remove --iterations-to-skip.")
+        self._first = run.processes[0].start.first
+        return run
+
+    def with_kill(self, dropped: int | None) -> Run:
+        """Train under everstep through a kill, and then without the replica `dropped`, if any."""
+        orders = replace(self._orders("kill"), kills=True)
+        title = "Training under everstep, with a kill"
+        if dropped is None:
+            return self._everstep(title, orders)
+        title += " and then on fewer replicas"
+        return self._everstep(title, orders, *self._losing_gpu(dropped, "drop"))
+
+    def with_guest(self, replica: int) -> Run:
+        """Train under everstep while `replica` loses a GPU, and continues on its others."""
+        title = "Training under everstep, at reduced TP"
+        return self._everstep(
+            title, self._orders("reduced-tp"), *self._losing_gpu(replica, "guest")
+        )
+
+    def _losing_gpu(self, replica: int, choice: str) -> list[str]:
+        """Return the options with which a job loses a GPU for good."""
+        fault = {
+            "kind": "sigkill",
+            "at_step": (self._first or 0) + self._schedule.loses_gpu,
+            "phase": "backward",
+            "target": {"replica": replica, "slot": 0},
+        }
+        path = self._node.folder / f"faults-{self._node.number}.yaml"
+        path.write_text(json.dumps([fault]))
+        settings = "faults.allowed=true", f"megatron.damaged_replicas={choice}"
+        return [f"--faults={path}", *(f"--set={setting}" for setting in settings)]
+
+    def _everstep(self, title: str, orders: Orders, *options: str) -> Run:
+        line = self._command.under_everstep(orders.scratch, f"--run-dir={orders.run_dir}", *options)
+        return self._train(title, line, orders)
+
+    def _train(self, title: str, line: list[str], orders: Orders) -> Run:
+        launched_at = records.now()
+        problem = self._node.train(title, line, orders)
+        processes = records.read(orders.folder, range(orders.world_size))
+        return Run(processes, [*read_journal(orders.run_dir)], problem, launched_at)
+
+    def _orders(self, name: str) -> Orders:
+        command = self._command
+        return Orders(
+            str(self._node.folder / name),
+            self._schedule,
+            command.world_size,
+            command.protected,
+            command.has_placeholder,
+            self._first,
+        )
