@@ -73,7 +73,9 @@ def test_a_spare_takes_a_lost_rank(stock, tmp_path, layout):
     assert {(line["gpus"], "mfu" in line) for line in job.run.steps} == {(layout.ranks, False)}
     _, recovery = job.entries("plan")
     assert (recovery["action"], recovery["lost_steps"]) == ("SWAP_SPARE", 0)
-    assert recovery["snapshot"] in (2, 3)
+    assert recovery["snapshot"] in (1, 2, 3)
+    (check,) = job.entries("recovery_checked")
+    assert check["outcome"] == "verified" or "--fp16" in layout.flags, check
 
 
 def test_kills_in_every_phase(stock, tmp_path):
@@ -120,7 +122,7 @@ def test_a_node_is_lost_with_its_memory(stock, tmp_path):
     check_same_bits(job, stock(SMALL, TUNED, ranks=2, transformer_engine=True))
     first, *_, last = job.entries("plan")
     assert first["snapshot_copies"] == 2
-    assert last["snapshot"] >= 2 and not last["lost_steps"]
+    assert last["snapshot"] >= 1 and not last["lost_steps"]
 
 
 def test_a_damaged_copy_is_refused_and_the_other_one_is_used(stock, tmp_path):

@@ -1,0 +1,41 @@
+"""The repeated step of a recovery finds state that no snapshot has, and excuses random data."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.stock_megatron.jobs import SMALL
+
+SCRIPT = {
+    "script": Path(__file__).with_name("pretrain_unrepeatable.py"),
+    "transformer_engine": True,
+}
+KILL = [kill(3, "backward", heal_at_step=0)]
+
+
+def outcomes(job):
+    return [f"{it['kind']} {it['outcome']}" for it in job.entries("recovery_checked")]
+
+
+def test_a_script_with_hidden_state_starts_again_as_under_torchrun(stock, tmp_path):
+    flags = SMALL, "--save saved --save-interval 100"
+    job = run_job(tmp_path, *flags, gpus=1, faults=KILL, **SCRIPT)
+    assert outcomes(job) == ["same_layout retried", "same_layout mismatch", "checkpoint verified"]
+    assert "failed its check" in job.entries("no_snapshots")[0]["reason"]
+    check_same_bits(job, stock(*flags, ranks=1, **SCRIPT))
+
+
+@pytest.mark.chaos
+def test_a_script_with_hidden_state_and_no_checkpoints_halts(tmp_path):
+    job = run_job(tmp_path, SMALL, gpus=1, faults=KILL, **SCRIPT)
+    assert "failed its check: the repeated iteration" in job.entries("halt")[0]["reason"]
+
+
+@pytest.mark.chaos
+def test_random_augmentation_costs_no_step_and_no_snapshots(tmp_path, monkeypatch):
+    monkeypatch.setenv("AUGMENTS", "1")
+    job = run_job(tmp_path, SMALL, gpus=1, faults=KILL, **SCRIPT)
+    assert outcomes(job) == ["same_layout not_verified"]
+    assert "changes a sample each time" in job.run.output
+    assert (job.run.summary["outcome"], len(job.entries("plan"))) == ("completed", 2)
