@@ -208,7 +208,8 @@ class JobMetrics:
         text = (
             "Unix time of the latest committed step, or of the job's last start if that is later."
         )
-        yield gauge("last_commit_timestamp_seconds", text, at)
+        if self._stats.sees_steps:
+            yield gauge("last_commit_timestamp_seconds", text, at)
         if line is not None:
             yield gauge("loss", "Mean training loss of the latest step.", _number(line["loss"]))
             text = "Gradient norm of the latest step, before clipping."
@@ -325,7 +326,7 @@ class JobMetrics:
         text = "Unix time of the job's latest hang. The label describes the hang."
         yield gauges("last_hang_timestamp_seconds", text, "line", hang)
         at = max((entry.at for entry in stats.told if isinstance(entry, FailureEntry)), default=0.0)
-        failures = summarize_failures(tuple(stats.told))
+        failures = summarize_failures(tuple(stats.told), sees_steps=stats.sees_steps)
         causes = [failure for failure in failures if not failure["after"]]
         last = {failure["line"]: at for failure in causes[-1:]}
         text = "Unix time of the job's latest failure. The label describes the failure."

@@ -19,6 +19,7 @@ from everstep.health.formatting import counted, duration
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.model.megatron_shape import obstacles_of
 from everstep.trainer.views.plan_failure_costs import random_coordinates
 from everstep.trainer.views.plan_formatting import amount, loss_outcome
 from everstep.trainer.views.plan_text import row_table
@@ -47,6 +48,9 @@ def forecast_losses(
     trials. If `lose` is also None, the report covers the loss of a single GPU and of a single node.
     """
     shape, devices, saves = job_shape(config), cluster_devices(config), config.checkpoint.is_on
+    if config.megatron.why_no_hooks:
+        lines = str(obstacles_of(config).protection), restart_after_a_loss(config)
+        return Group(*map(Text, lines)), len(failed) <= len(devices) - shape.workers
     preferred = preferred_devices(shape, devices)
     if failed:
         lost = [preferred[place] for place in failed]
@@ -79,6 +83,15 @@ def forecast_losses(
         Text(OF_MODULES if rules_of(shape).modules else MODEL, style="dim"),
     )
     return forecast, not (failed and waits)
+
+
+def restart_after_a_loss(config: RunConfig) -> str:
+    """Describe what a lost GPU means for a job whose command is only restarted."""
+    has_spares = config.cluster.devices > config.parallel.devices
+    return (
+        f"If a GPU is lost, {'a spare replaces it' if has_spares else 'the job waits for it'}. "
+        "The command then starts again unchanged, and must resume from its own checkpoint."
+    )
 
 
 def _grid_of(module: ModuleGrid) -> str:

@@ -271,6 +271,8 @@ def _head(status: JobStatus, plans: Sequence[PlanEntry], failures: Sequence[dict
         if snapshots
         else ""
     )
+    if status.protection is not None:
+        loop += f'<p class="dim">{escape(str(status.protection))}</p>'
     if status.why_no_guests:
         note = with_period(f"No guests: {no_guests(status.why_no_guests)}")
         loop += f'<p class="dim">{escape(note)}</p>'

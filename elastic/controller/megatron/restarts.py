@@ -62,7 +62,7 @@ class RestartsJob(Job):
         self._error: ScriptRaised | None = None
         """The first exit with an error under the latest plan, until it has been judged."""
         self._crashes: list[ScriptRaised] = []
-        self._noted_at = now
+        self._noted_at = self._stopped_at = now
 
     @property
     def planner(self) -> Planner:
@@ -112,12 +112,15 @@ class RestartsJob(Job):
         abort_all: bool = False,
     ) -> list[Effect]:
         """Stop the command, and forget earlier failures if it has run for long since."""
-        seconds = 0.0 if self.is_announced else now - self.planned_at
-        if seconds >= self.limits.flap_window_seconds:
-            self.recoveries.forget_fruitless()
+        if not self.is_announced:
+            self._stopped_at = now
+        seconds = self._stopped_at - self.planned_at
         # A bug may show only after a slow start, or as the timeout of a collective.
-        if seconds >= self.limits.progress_initial_seconds:
+        if has_trained := seconds >= self.limits.progress_initial_seconds:
             self._error, self._crashes = None, []
+        has_lost_worker = not self.placed <= self.members.alive()
+        if has_trained or (has_lost_worker and seconds >= self.limits.flap_window_seconds):
+            self.recoveries.forget_fruitless()
         return super().announce(cause, urgent, now, ask_agents=ask_agents, abort_all=abort_all)
 
     # Plans.

@@ -40,8 +40,11 @@ def with_first_save(
     now, given = _save_in(read), _given(script)
     if now in ("", first, given) or not Path(first).is_absolute():
         return None
-    extends_flag = bool(given) and now.startswith(given) and first.startswith(given)
-    if not extends_flag and _save_in(read_again()) == now:
+    if given and now.startswith(given):
+        is_scripts_doing = first.startswith(given)
+    else:
+        is_scripts_doing = _save_in(read_again()) != now
+    if not is_scripts_doing:
         return None
     megatron = dict(read["megatron"])
     if "load" in megatron:

@@ -14,6 +14,7 @@ from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.resume import NotResumable
 from everstep.trainer.model.megatron_shape import obstacles_of
 from everstep.trainer.script import snapshot
+from everstep.trainer.views.plan_megatron import restart_after_a_loss
 
 
 class _CommandStart(MegatronStart):
@@ -50,11 +51,7 @@ class RestartsLoop(MegatronLoop):
     def dry_run_notes(self) -> Iterator[str]:
         """Name the level of protection, and say what a lost GPU would cost."""
         yield str(obstacles_of(self.config).protection)
-        has_spares = self.config.cluster.devices > self.config.parallel.devices
-        yield (
-            f"If a GPU is lost, {'a spare replaces it' if has_spares else 'the job waits for it'}. "
-            "The command then starts again unchanged, and must resume from its own checkpoint."
-        )
+        yield restart_after_a_loss(self.config)
 
     def may_have_saved_after(self, step: int, run_dir: Path, code: int) -> bool:
         """Assume that a command has saved if it ran until it was stopped, as by a time limit."""

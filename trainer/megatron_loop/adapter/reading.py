@@ -44,7 +44,10 @@ _LACKS_HERE: Final = re.compile(
     r"CUDA|NVIDIA driver|Transformer.?Engine|\bTE\b|\binstall|not available", re.IGNORECASE
 )
 """The errors that mean that this machine lacks something, and not that the job is invalid."""
-_NEEDS_GPU: Final = re.compile("CUDA|NCCL|NVIDIA driver|HIP GPUs", re.IGNORECASE)
+_NEEDS_GPU: Final = re.compile(
+    r"No (CUDA|HIP) GPUs|NVIDIA driver|not compiled with CUDA|torch\.cuda\.|\.cuda\(|\bnvml[A-Z]"
+)
+"""The errors, and the failing lines, that show that a script needs a real GPU."""
 _NEWER_FLAGS: Final = (
     *("heterogeneous_layers_config_path", "experimental_attention_variant", "use_megatron_fsdp"),
     *("overlap_moe_expert_parallel_comm", "optimizer_cpu_offload", "step_batch_size_schedule"),
@@ -126,7 +129,8 @@ def _despite(error: Exception, script: Script, notes: list[str]) -> Namespace:
 def _precede_pretrain(frames: list[traceback.FrameSummary]) -> bool:
     """Return whether a script that stopped in `frames` seems about to call Megatron's loop."""
     lines = (line for frame in frames for line in linecache.getlines(frame.filename))
-    is_in_copy = any(frame.name == "pretrain" for frame in frames)
+    megatrons = getattr(sys.modules.get("megatron.training.training"), "__file__", None)
+    is_in_copy = any(frame.name == "pretrain" and frame.filename != megatrons for frame in frames)
     return not is_in_copy and any(re.search(r"\bpretrain\b", line) for line in lines)
 
 

@@ -1,0 +1,140 @@
+"""torchrun's forms of a command, and commands that do not call Megatron's `pretrain`."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from everstep.elastic.faults.parsing import fault_of
+from everstep.trainer.config.script import Script
+from everstep.trainer.launch.command_form import Form
+from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.megatron.source_search import may_use_megatron
+from everstep.trainer.launch.script_command import Launch
+from everstep.trainer.launch.script_job_file import job_file
+from everstep.trainer.launch.written_job import Use, load_for
+from everstep.trainer.script import snapshot, user_files
+
+PROGRAM = Form(is_program=True)
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("team/tools").mkdir(parents=True)
+    for name in "team/__init__.py", "team/__main__.py", "team/tools/train.py", "train.py":
+        Path(name).write_text("open('ran', 'w')")
+    yield
+    snapshot.release()
+    assert not Path("ran").exists()
+
+
+@pytest.mark.parametrize(
+    ("module", "file"), [("team", "team/__main__.py"), ("team.tools.train", "team/tools/train.py")]
+)
+def test_a_module_is_found_without_importing_its_package(tmp_path, module, file):
+    script = Form(is_module=True).script(module, ["-x"])
+    assert script == Script(str(tmp_path / file), ("-x",), 0, module)
+    assert PROGRAM.script(sys.executable, ["-m", module, "-x"]) == script
+
+
+@pytest.mark.parametrize("module", ["nothing", "team.tools", "train.os", "", ".team"])
+def test_a_module_that_python_cannot_run_is_refused(module):
+    with pytest.raises(ValueError, match="no such module"):
+        Form(is_module=True).script(module, [])
+
+
+@pytest.mark.parametrize("wrapper", ["env", "only-on-compute-nodes"])
+def test_the_script_after_a_wrapper_is_found(tmp_path, wrapper):
+    script = PROGRAM.script(wrapper, ["A=1", sys.executable, "-u", "train.py", "python"])
+    assert script == Script(str(tmp_path / "train.py"), ("python",), 0, wrapper=(wrapper, "A=1"))
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["bash", "train.sh"],
+        [sys.executable, "-O", "train.py"],
+        ["/other/environment/python", "train.py"],
+        ["sh", "-c", "echo prefix: /in/a/container", sys.executable, "train.py"],
+    ],
+)
+def test_any_other_program_keeps_its_command_line(words):
+    script = PROGRAM.script(words[0], words[1:])
+    assert script.is_program and list(script.command("python")) == words
+
+
+@pytest.mark.parametrize(
+    ("source", "may"),
+    [
+        ("import os, torch.distributed as dist\nfrom yaml import load\nimport team", False),
+        ("import helper", True),
+        ("from installed.cli import main", True),
+        ("import found_only_under_the_wrapper", True),
+        ("import runpy", True),
+    ],
+)
+def test_the_source_shows_whether_a_script_may_reach_megatron(monkeypatch, tmp_path, source, may):
+    Path("site-packages/installed").mkdir(parents=True)
+    Path("site-packages/installed/__init__.py").touch()
+    for name in "helper.py", "site-packages/installed/cli.py":
+        Path(name).write_text("from megatron.training import pretrain")
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    Path("train.py").write_text(source)
+    assert may_use_megatron(user_files.of_script("train.py")) is may
+
+
+@pytest.mark.parametrize(
+    ("target", "options", "why"),
+    [
+        ("train.py", {}, "the script does not import Megatron"),
+        ("true", {"form": PROGRAM}, "everstep cannot look into the program true"),
+        ("train.py", {"overrides": ["megatron.protection=restarts"]}, "megatron.protection is"),
+    ],
+)
+def test_the_dry_run_writes_a_job_file_for_restarts_without_running_anything(target, options, why):
+    launch = Launch(target, ["--fast"], 4, is_dry_run=True, **options)
+    Path("job.yaml").write_text(text := job_file(launch.job(), launch))
+    assert "# Level of protection: restarts" in text and f"not higher because {why}" in text
+    config = load_for(Use(trains=True), Path("job.yaml"), [])
+    assert config == launch.job().config and not config.checkpoint.is_on
+
+
+def test_updates_and_faults_at_a_step_are_refused():
+    loop = loop_of(Launch("train.py", [], 2).job().config)
+    with pytest.raises(ValueError, match="only restarts"):
+        loop.checked_update(None, None, Path("run"))
+    kill = {"kind": "sigkill", "target": {"replica": 1, "slot": 0}}
+    with pytest.raises(ValueError, match="does not see its steps"):
+        loop.check_faults([fault_of(1, kill | {"at_step": 3, "phase": "forward"})])
+
+
+@pytest.mark.parametrize(
+    ("training", "finding"),
+    [
+        ("torch.optim.SGD(model.parameters())", "own training loop"),
+        ("model(torch.ones(1)).backward()", "own training loop"),
+        (
+            "subprocess.run([sys.executable, 'team/tools/train.py', *sys.argv[1:]])",
+            "another process",
+        ),
+    ],
+)
+@pytest.mark.parametrize("saving", ["torch.save(model, 'ran')", "open('ran', 'wb')"])
+def test_reading_a_script_with_its_own_loop_neither_trains_nor_saves(training, finding, saving):
+    Path("train.py").write_text(
+        "import subprocess, sys, torch, everstep\n"
+        "torch.distributed.init_process_group('nccl')\n"
+        f"model = torch.nn.Linear(1, 1)\ntry:\n    {training}\nfinally:\n    {saving}\n"
+    )
+    config = Launch("train.py", ["--lr", "1"], 2, is_dry_run=True).job().config
+    assert finding in config.megatron.why_no_hooks
+
+
+def test_a_script_that_needs_a_gpu_at_once_gets_restarts_but_a_broken_one_is_refused():
+    Path("train.py").write_text("import torch, everstep\n1 % torch.cuda.device_count()")
+    launch = Launch("train.py", [], 2, loop="megatron")
+    assert "without a GPU" in launch.job().config.megatron.why_no_hooks
+    Path("broken.py").write_text("import everstep\nraise ValueError('CUDA graphs need X')")
+    with pytest.raises(ValueError, match="graphs need X"):
+        Launch("broken.py", [], 2, loop="megatron").job()
