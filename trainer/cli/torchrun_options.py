@@ -15,8 +15,7 @@ from everstep.trainer.cli.options import refusing
 
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
-    from everstep.trainer.config.script import NumaBinding
-    from everstep.trainer.launch.command_form import Form
+    from everstep.trainer.config.script import Form, NumaBinding
 
 GIVEN = "everstep.torchrun_options"
 """The key of the `TorchrunOptions` in the `meta` of a command's context."""
@@ -156,7 +155,7 @@ class TorchrunOptions:
     @property
     def form(self) -> Form:
         """The options that say how a rank's command is started."""
-        from everstep.trainer.launch.command_form import Form
+        from everstep.trainer.config.script import Form
 
         binding = cast("NumaBinding | None", self.given.get("numa_binding"))
         return Form("module" in self.given, "no_python" in self.given, binding)

@@ -200,6 +200,9 @@ class MegatronConfig(Settings):
     why_no_snapshots: Text | None = None
     """Reason why an in-memory snapshot cannot hold the job's state, or null if the script's flags
     show no obstacle."""
+    sign_of_trouble: Text | None = None
+    """Reason to suspect that the script's checkpoints keep state that a snapshot would lack. The
+    job then takes no snapshots, unless megatron.protection is `trusted`."""
     state_bytes: int = Field(default=0, ge=0, le=10**16, json_schema_extra={"unit": "bytes"})
     """Low estimate of the size of an in-memory snapshot in bytes, summed over all ranks. everstep
     uses it to check host memory before the job starts. 0 skips that check, but the ranks still
@@ -216,8 +219,10 @@ class MegatronConfig(Settings):
 
         The text is worded as part of a sentence.
         """
-        why = self.why_no_snapshots if self.snapshots else "megatron.snapshots is false"
-        return self.why_no_hooks or why or ""
+        if not (self.snapshots or self.why_no_hooks):
+            return "megatron.snapshots is false"
+        sign = None if self.is_trusted else self.sign_of_trouble
+        return self.why_no_hooks or self.why_no_snapshots or sign or ""
 
     @property
     def is_trusted(self) -> bool:

@@ -16,6 +16,15 @@ NumaBinding = Literal["node", "socket", "exclusive", "core-complex"]
 
 
 @dataclass(frozen=True, slots=True)
+class Form:
+    """torchrun's options -m, --no-python and --numa-binding."""
+
+    is_module: bool = False
+    is_program: bool = False
+    numa_binding: NumaBinding | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Script:
     """The command of a rank, and the world size to validate it for. See `ScriptConfig`."""
 
@@ -33,21 +42,6 @@ class Script:
             return self.path, *self.arguments
         target = ("-m", self.module) if self.module else (self.path,)
         return *self.wrapper, python, "-u", *target, *self.arguments
-
-    def first_rank_variables(self) -> dict[str, str]:
-        """Return torchrun's variables for reading the script, which never opens this port."""
-        ranks = dict.fromkeys(("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"), "0")
-        sizes = "WORLD_SIZE", "LOCAL_WORLD_SIZE", "ROLE_WORLD_SIZE"
-        return {
-            **ranks,
-            **dict.fromkeys(sizes, str(self.world_size or 1)),
-            "GROUP_WORLD_SIZE": "1",
-            "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": "29500",
-            "TORCHELASTIC_RUN_ID": "none",
-            "TORCHELASTIC_RESTART_COUNT": "0",
-            "TORCHELASTIC_MAX_RESTARTS": "0",
-        }
 
     @property
     def is_plain(self) -> bool:

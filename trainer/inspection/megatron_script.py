@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from argparse import Namespace
 from pathlib import Path
@@ -17,6 +18,7 @@ from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.config.script import Script
 from everstep.trainer.inspection.megatron_modules import add_grids, of_language_model
 from everstep.trainer.inspection.megatron_sizes import expert_layers, model_sizes
+from everstep.trainer.launch.megatron.command_form import variables_for_reading
 from everstep.trainer.launch.megatron.flags import Flags, without_hooks
 from everstep.trainer.megatron_loop.adapter import features, hooks, installation, library, reading
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
@@ -24,6 +26,7 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
+from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
 from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
 
@@ -31,6 +34,7 @@ from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
 def read(question: bytes) -> Flags:
     """Return the job settings that follow from the flags of a JSON-encoded Script."""
     script = msgspec.json.decode(question, type=Script)
+    os.environ.update(variables_for_reading(script.world_size))
     try:
         return _read(script)
     except NoHooks as error:
@@ -70,7 +74,7 @@ def _read(script: Script) -> Flags:
             "pipeline": pipeline,
             "replicas": args.world_size // (tensor * pipeline),
         },
-        "megatron": _megatron(args),
+        "megatron": _megatron(args, script),
         "train": train,
         "checkpoint": _checkpoint(args, train["steps"], notes),
     }
@@ -124,7 +128,7 @@ def _checkpoint(args: Namespace, steps: int, notes: list[str]) -> dict[str, Any]
     }
 
 
-def _megatron(args: Namespace) -> dict[str, Any]:
+def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
     context, stages = args.context_parallel_size, args.pipeline_model_parallel_size
     chunks = args.virtual_pipeline_model_parallel_size if stages > 1 else None
     group = getattr(args, "microbatch_group_size_per_vp_stage", None) or stages
@@ -138,6 +142,7 @@ def _megatron(args: Namespace) -> dict[str, Any]:
         "microbatch_group": group if chunks else None,
         "why_not_fewer": why_not(args) or features.why_not_fewer() or None,
         "why_no_snapshots": why_no_snapshots(args) or unreadable or None,
+        "sign_of_trouble": audit.why_not_at_start(args, script.path) or None,
         "state_bytes": _state_bytes(args) or None,
         "guests": _guests(args),
         "load": _load(args) or None,

@@ -10,10 +10,10 @@ from typing import Any
 
 from everstep.trainer.config.file import load_settings, overridden
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.script import Script
-from everstep.trainer.launch.command_form import Form
+from everstep.trainer.config.script import Form, Script
 from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
+from everstep.trainer.launch.megatron.command_form import script_of
 from everstep.trainer.launch.megatron.first_save import first_save
 from everstep.trainer.launch.megatron.flags import (
     Flags,
@@ -45,7 +45,7 @@ class Launch(Command):
     @cached_property
     def script(self) -> Script:
         """The command of a rank, as yet without a world size. Raises ValueError."""
-        return self.form.script(str(self.path), self.arguments)
+        return script_of(self.form, str(self.path), self.arguments)
 
     def job(self) -> ScriptJob:
         """Return the command's job, on the training loop of --loop or else the one that fits.

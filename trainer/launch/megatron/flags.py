@@ -14,8 +14,8 @@ from everstep.trainer.config.megatron_checks import disagreements
 from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
 from everstep.trainer.config.run import MOST_STEPS, RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL, Script
-from everstep.trainer.launch.command_form import python_prefix
 from everstep.trainer.launch.job_code import final_code
+from everstep.trainer.launch.megatron.command_form import python_prefix, variables_for_reading
 from everstep.trainer.launch.megatron.first_save import with_first_save
 from everstep.trainer.launch.megatron.source_search import may_use_megatron
 from everstep.trainer.launch.script_job import job_name, open_script
@@ -80,7 +80,7 @@ def read_flags(script: Script) -> Flags:
     """Have Megatron parse and validate the flags of a script. Raises ModelRefused."""
     wrapper, notes = list[str](), []
     if script.wrapper and python_prefix((*script.wrapper, sys.executable)):
-        variables = map("=".join, script.first_rank_variables().items())
+        variables = map("=".join, variables_for_reading(script.world_size).items())
         wrapper = ["env", *variables, *script.wrapper]
     elif script.wrapper:
         notes = [f"{script.wrapper[0]} does not work here, so the script was read without it."]

@@ -15,8 +15,8 @@ from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.command_form import missing_program
 from everstep.trainer.launch.loop import Loop, Prepared
+from everstep.trainer.launch.megatron.command_form import missing_program
 from everstep.trainer.launch.megatron.faults import CAMPAIGN, unsupported
 from everstep.trainer.launch.megatron.flags import job_code
 from everstep.trainer.launch.megatron.resume import MegatronStart, look_at_save, start_problems
@@ -105,6 +105,8 @@ class MegatronLoop(Loop[MegatronStart]):
         yield after_a_loss(job_shape(config), cluster_devices(config), config.checkpoint.is_on)
         if why := config.megatron.without_snapshots:
             yield no_snapshots(why, config.checkpoint.is_on)
+        elif sign := config.megatron.sign_of_trouble:
+            yield f"WARNING: The job trusts its snapshots, although {sign.partition('; ')[0]}."
 
     def newest_saved(self, run_dir: Path) -> CheckpointId | None:
         """Return the newest checkpoint or snapshot in --save."""

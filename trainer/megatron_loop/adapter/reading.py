@@ -65,7 +65,7 @@ def flags_of(script: Script, notes: list[str]) -> tuple[Namespace, tuple[snapsho
 
     Raises NoHooks if the script can only be restarted, and ModelRefused if it cannot run at all.
     """
-    os.environ.update({RUNNING: "1"} | script.first_rank_variables())
+    os.environ[RUNNING] = "1"
     _simulate_gpu()
     around(ArgumentParser, "error", lambda call: sys.exit(call.arguments["message"]))
     reader = _Reader(script, notes, Tripwires(script.arguments))

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from everstep.elastic.faults.parsing import fault_of
-from everstep.trainer.config.script import Script
-from everstep.trainer.launch.command_form import Form
+from everstep.trainer.config.script import Form, Script
 from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.megatron.command_form import script_of
 from everstep.trainer.launch.megatron.source_search import may_use_megatron
 from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.launch.script_job_file import job_file
@@ -33,20 +33,20 @@ def _in_a_project(tmp_path, monkeypatch):
     ("module", "file"), [("team", "team/__main__.py"), ("team.tools.train", "team/tools/train.py")]
 )
 def test_a_module_is_found_without_importing_its_package(tmp_path, module, file):
-    script = Form(is_module=True).script(module, ["-x"])
+    script = script_of(Form(is_module=True), module, ["-x"])
     assert script == Script(str(tmp_path / file), ("-x",), 0, module)
-    assert PROGRAM.script(sys.executable, ["-m", module, "-x"]) == script
+    assert script_of(PROGRAM, sys.executable, ["-m", module, "-x"]) == script
 
 
 @pytest.mark.parametrize("module", ["nothing", "team.tools", "train.os", "", ".team"])
 def test_a_module_that_python_cannot_run_is_refused(module):
     with pytest.raises(ValueError, match="no such module"):
-        Form(is_module=True).script(module, [])
+        script_of(Form(is_module=True), module, [])
 
 
 @pytest.mark.parametrize("wrapper", ["env", "only-on-compute-nodes"])
 def test_the_script_after_a_wrapper_is_found(tmp_path, wrapper):
-    script = PROGRAM.script(wrapper, ["A=1", sys.executable, "-u", "train.py", "python"])
+    script = script_of(PROGRAM, wrapper, ["A=1", sys.executable, "-u", "train.py", "python"])
     assert script == Script(str(tmp_path / "train.py"), ("python",), 0, wrapper=(wrapper, "A=1"))
 
 
@@ -60,7 +60,7 @@ def test_the_script_after_a_wrapper_is_found(tmp_path, wrapper):
     ],
 )
 def test_any_other_program_keeps_its_command_line(words):
-    script = PROGRAM.script(words[0], words[1:])
+    script = script_of(PROGRAM, words[0], words[1:])
     assert script.is_program and list(script.command("python")) == words
 
 

@@ -29,7 +29,7 @@ class Machine:
     def __init__(self, folder):
         self.folder, self.save, self.script = folder, folder / "save", folder / "pretrain.py"
         self.gpus, self.refusals, self.missing, self.load = 8, {}, "", {}
-        self.why_no_hooks = ""
+        self.why_no_hooks, self.found = "", {}
         self.script.write_text("import megatron")
 
     def sections(self, loop):
@@ -45,7 +45,7 @@ class Machine:
     def read_flags(self, script):
         if self.why_no_hooks:
             return replace(without_hooks(script, self.why_no_hooks), own_save=str(self.save))
-        own = {"script": {"world_size": 8}, "megatron": {"load": self.load}}
+        own = {"script": {"world_size": 8}, "megatron": {"load": self.load, **self.found}}
         return Flags(self.sections("megatron") | own, [], (), (), self.missing)
 
     def read_script(self, _script):
@@ -208,3 +208,12 @@ def test_the_file_of_a_dry_run_falls_back_to_the_job_that_eversteps_loop_would_h
 def test_the_file_of_a_dry_run_with_the_option_keeps_its_loop(machine):
     path, machine.gpus = machine.written(loop="megatron"), 0
     assert load_for(Use(trains=True), path, []).on_megatron_loop
+
+
+def test_a_sign_of_trouble_lowers_the_dry_runs_level_unless_the_user_overrules_it(machine):
+    machine.found = {"sign_of_trouble": "the script changes save_checkpoint; register its state"}
+    path, trusted = machine.written(), "megatron.protection=trusted"
+    assert "protection: restarts" in path.read_text()
+    assert "To raise it, register its state." in path.read_text()
+    assert not load_for(Use(trains=True), path, [trusted]).megatron.without_snapshots
+    assert "although the script changes save_checkpoint." in machine.written(trusted).read_text()

@@ -106,7 +106,7 @@ def test_an_exit_after_slurms_signal_is_not_a_completion():
 
 def test_a_needed_node_that_drains_is_released_and_awaited():
     stage = started(replace(SHAPE, return_seconds=100.0))
-    stage.record(0, drains_since=0.1)
+    stage.record(0, draining=True)
     stage.answer()
     assert [leave.node for leave in stage.sent(Leave)] == [0]
     stage.lose_node(0)

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cache
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
@@ -17,34 +17,27 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Final
 
-from everstep.trainer.config.script import NumaBinding, Script
+from everstep.trainer.config.script import Form, Script
+from everstep.trainer.megatron_loop import variables
 
 _PYTHON: Final = re.compile(r"(.*/)?python[\d.]*")
 WRAPPER_SECONDS: Final = 60.0
 
 
-@dataclass(frozen=True, slots=True)
-class Form:
-    """torchrun's options -m, --no-python and --numa-binding."""
-
-    is_module: bool = False
-    is_program: bool = False
-    numa_binding: NumaBinding | None = None
-
-    def script(self, target: str, arguments: Sequence[str]) -> Script:
-        """Return the script for the words after torchrun's options. Raises ValueError."""
-        if self.is_program:
-            script = _in_program(target, arguments)
-        elif not self.is_module:
-            script = Script(str(Path(target).absolute()), tuple(arguments), 0)
-        elif path := _file_of(target):
-            script = Script(path, tuple(arguments), 0, module=target)
-        else:
-            raise ValueError(
-                f"-m {target}: There is no such module, or no package with a __main__.py. Check "
-                "the working directory and PYTHONPATH."
-            )
-        return replace(script, numa_binding=self.numa_binding)
+def script_of(form: Form, target: str, arguments: Sequence[str]) -> Script:
+    """Return the script for the words after torchrun's options. Raises ValueError."""
+    if form.is_program:
+        script = _in_program(target, arguments)
+    elif not form.is_module:
+        script = Script(str(Path(target).absolute()), tuple(arguments), 0)
+    elif path := _file_of(target):
+        script = Script(path, tuple(arguments), 0, module=target)
+    else:
+        raise ValueError(
+            f"-m {target}: There is no such module, or no package with a __main__.py. Check "
+            "the working directory and PYTHONPATH."
+        )
+    return replace(script, numa_binding=form.numa_binding)
 
 
 def _in_program(program: str, arguments: Sequence[str]) -> Script:
@@ -71,7 +64,7 @@ def python_prefix(command: tuple[str, ...]) -> str | None:
     with suppress(OSError, subprocess.SubprocessError):
         said = subprocess.run(
             [*command, "-c", asks],
-            env=os.environ | Script("", (), 1).first_rank_variables(),
+            env=os.environ | variables_for_reading(1),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             timeout=WRAPPER_SECONDS,
@@ -79,6 +72,19 @@ def python_prefix(command: tuple[str, ...]) -> str | None:
         if found := re.search(rb"^prefix: (.*)", said, re.M):
             return os.fsdecode(found[1])
     return None
+
+
+def variables_for_reading(world_size: int) -> dict[str, str]:
+    """Return torchrun's variables for the only rank of a read, which has no store to connect to."""
+    return variables.of_rank(
+        rank=0,
+        nodes=[0] * (world_size or 1),
+        local_rank=0,
+        address="127.0.0.1:0",
+        job="read",
+        restarts=0,
+        most_restarts=0,
+    )
 
 
 def missing_program(script: Script) -> str | None:
