@@ -74,7 +74,7 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
     ]
     metrics = ProcessMetrics(run, run.metrics.port)
     candidate = make_candidate(run, store, "launcher", metrics.wrap_listener(listener), clock)
-    handler = StopHandler(candidate.stop, listener, saves=run.checkpoint.is_on)
+    handler = StopHandler(candidate.stop, listener, saves=run.may_save)
     on_stop_signals(handler)
     for received in early:
         handler(received)

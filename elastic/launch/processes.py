@@ -107,7 +107,7 @@ async def _run(
         except asyncio.CancelledError:
             return RunResult("interrupted", "the launcher was stopped before the job began", {})
         end = JobEnd(store, run.job, endpoints)
-        on_stop_signals(StopHandler(end.request, listener, saves=run.checkpoint.is_on))
+        on_stop_signals(StopHandler(end.request, listener, saves=run.may_save))
         variables = {**os.environ, **environment, PARENT: str(os.getpid())}
         processes = {
             spec.name: ProcessKeeper(spec, run.logs, variables)

@@ -112,6 +112,11 @@ class RunSpec:
         return tuple(fault for fault in self.faults if fault.id not in fired)
 
     @property
+    def may_save(self) -> bool:
+        """Whether the job, or a command that is only restarted, may save when it is stopped."""
+        return self.checkpoint.is_on or bool(self.obstacles and self.obstacles.hooks)
+
+    @property
     def lease_seconds(self) -> float:
         """The longest time by which a process's keys in the store outlive the process."""
         return max(self.health.lease_seconds, self.health.leader_lease_seconds)

@@ -63,6 +63,7 @@ def profile(
     try:
         with refusing(ValueError, OSError):
             job = RunningJob(run_dir)
+            job.require_steps("profile")
             progress = ProfileProgress(job, math.inf if timeout is None else timeout)
             progress.wait(lambda: job.stats.phase == "running" and job.stats.line)
             progress.ask(profile_request(job, rank or ["0"], steps))

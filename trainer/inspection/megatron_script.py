@@ -88,6 +88,8 @@ def _read(script: Script) -> Flags:
     files = tuple(
         path for namespace in modules if isinstance(path := namespace.get("__file__"), str)
     )
+    # A wrapper starts Python only once the rank is known, so nothing can be preloaded.
+    imports = () if script.wrapper else imports
     missing = installation.missing_here(args)
     return Flags(settings, notes, files, tuple(map(str, sys.path)), missing, imports)
 

@@ -47,7 +47,7 @@ from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.messages import PROTOCOL
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import STDERR, STDOUT, open_log
-from everstep.elastic.run_files.run_dir import STEPS
+from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.tail import RunTail
 from everstep.elastic.store.etcd_members import EtcdMembers, check_programs, reserved_port
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
@@ -162,7 +162,7 @@ def _participate(
 
 def _serve(work: NodeWork, job: Prepared, stdout: int) -> tuple[End, bool]:
     name, is_first = work.allocation.node_name, not work.allocation.node
-    before = _steps_bytes(job)
+    before = _progress_bytes(job)
     try:
         with ExitStack() as showing:
             if is_first:
@@ -172,7 +172,7 @@ def _serve(work: NodeWork, job: Prepared, stdout: int) -> tuple[End, bool]:
                 showing.enter_context(shown_node(job.config, job.run.logs, node, stdout, _say))
             result = asyncio.run(serve_node(work, say if is_first else _say))
     except (ValueError, OSError, ProcessRefused, StoreRefused, StoreUnavailable) as error:
-        if work.is_late or _steps_bytes(job) != before:
+        if work.is_late or _progress_bytes(job) != before:
             # The job is running, and continues without this node.
             return _NodeLeft(ExitCode.UNDRAINED, f"{name} has left the job: {error}"), True
         result = End(ExitCode.REFUSED, f"refused: On {name}: {error}")
@@ -180,7 +180,7 @@ def _serve(work: NodeWork, job: Prepared, stdout: int) -> tuple[End, bool]:
         return end, False
     if result is None or (work.is_late and isinstance(result, End)):
         return result or End(ExitCode.UNDRAINED, f"{name} has left the job."), False
-    end = _end_of_job(result, job, work, has_trained=_steps_bytes(job) != before)
+    end = _end_of_job(result, job, work, has_trained=_progress_bytes(job) != before)
     tells = is_first
     with suppress(OSError):
         tells = work.folder.decide(end)
@@ -189,9 +189,11 @@ def _serve(work: NodeWork, job: Prepared, stdout: int) -> tuple[End, bool]:
     return end, tells
 
 
-def _steps_bytes(job: Prepared) -> int:
+def _progress_bytes(job: Prepared) -> int:
+    """Return the size of the file that grows while the job trains."""
+    name = JOURNAL if job.config.megatron.why_no_hooks else STEPS
     with suppress(OSError):
-        return (job.run.run_dir / STEPS).stat().st_size
+        return (job.run.run_dir / name).stat().st_size
     return 0
 
 

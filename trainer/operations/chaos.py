@@ -104,6 +104,7 @@ class Campaign:
 
     def run(self, job: RunningJob, faults: float, seconds: float) -> None:
         """Inject up to `faults` faults within `seconds`. Raises ValueError if none applies."""
+        job.require_steps("chaos")
         rng, until = Random(self.seed), time.monotonic() + seconds
         self._until = until
         if not self._await_recovery(job):

@@ -62,6 +62,13 @@ class RunningJob:
         """The number of the step that the job is computing."""
         return int(self.stats.line["step"]) + 1 if self.stats.line else 0
 
+    def require_steps(self, command: str) -> None:
+        """Raise ValueError if everstep does not see the steps that `command` would wait for."""
+        if not self.stats.sees_steps:
+            raise ValueError(
+                f"`everstep {command}` needs to see the job's steps. {self.stats.protection}"
+            )
+
     def wait(self, happened: Callable[[], object], seconds: float) -> bool:
         """Follow the job until `happened` is true. Return False on a timeout or if the job ends."""
         until = time.monotonic() + seconds
