@@ -1,6 +1,7 @@
-# Every target works from a fresh checkout, and installs what it needs on first use. There are two
-# environments: .venv, and .venv-conda with the newest Python, torch and megatron-core. Another
-# interpreter gets its own .venv: for example, PYTHON=python3.12 uses .venv-3.12.
+# Every target works from a fresh checkout, and installs what it needs on first use. There are three
+# environments: .venv, .venv-conda with the newest Python, torch and megatron-core, and .venv-vendor
+# with the oldest packages that everstep accepts, as in a vendor's container. Another interpreter
+# gets its own .venv: for example, PYTHON=python3.12 uses .venv-3.12.
 
 include versions.mk
 
@@ -10,6 +11,7 @@ VENV := .venv$(if $(filter-out python3,$(PYTHON)),-$(shell $(PYTHON) -c '$(SAY_V
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip
 CONDA := .venv-conda
+VENDOR := .venv-vendor
 RUNS ?= 3
 SUDO := $(if $(filter 0,$(shell id -u)),,sudo)
 
@@ -28,19 +30,22 @@ REQUIREMENTS := $(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 STAMP := $(VENV)/.everstep-$(TORCH)-$(REQUIREMENTS)
 KUBE_STAMP := $(VENV)/.kube-$(REQUIREMENTS)
 CONDA_STAMP := $(CONDA)/.python-$(CONDA_PYTHON)-torch-$(CONDA_TORCH)-megatron-$(NEWEST_MEGATRON)
+VENDOR_STAMP := $(VENDOR)/.python-$(VENDOR_PYTHON)-torch-$(VENDOR_TORCH)-megatron-$(NEWEST_MEGATRON)-$(REQUIREMENTS)
 # Suites inherit this, so that a new commit does not reinstall everstep under running tests.
 export TESTED_COMMIT := $(or $(TESTED_COMMIT),$(shell git rev-parse --short HEAD 2>/dev/null))
 COMMIT_STAMP := $(CONDA)/.commit-$(TESTED_COMMIT)
 
 # Megatron's loop runs in .venv with this directory on PYTHONPATH.
 MEGATRON := $(VENV)/packages/megatron
-OLDEST := $(CONDA)/packages/oldest-megatron $(CONDA)/packages/muon
+OLDEST := $(CONDA)/packages/oldest-megatron
+MUON := $(CONDA)/packages/megatron19 $(CONDA)/packages/muon
 
 # $(call path,DIRECTORIES) puts add-ons, and this checkout's code, on the path of a command.
 path = PYTHONPATH=$(subst $() ,:,$(abspath $(1) src))
 PYTEST_OPTIONS := -q -rfEs $(if $(CI),--durations 15)
 PYTEST := $(BIN)/python -m pytest $(PYTEST_OPTIONS)
 conda-pytest = $(call path,$(1)) $(CONDA)/bin/python -m pytest $(PYTEST_OPTIONS)
+vendor-pytest = $(call path,$(1:%=$(VENDOR)/packages/%)) $(VENDOR)/bin/python -m pytest $(PYTEST_OPTIONS)
 # Without RUNLEVEL, Debian would start the programs as services.
 APT_INSTALL := $(SUDO) env RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends
 
@@ -113,19 +118,19 @@ $(WHEELS)/unpacked:
 test-all: setup-all conda-setup ## Run the tests that `make test` leaves out (most of an hour, needs micromamba)
 	@$(PYTHON) -m tests.suites --jobs 2 --background test-kubernetes --background test-planted-bugs \
 		test-megatron-loop test-services test-jobs test-slurm test-rest test-engine test-gloo test-cuda \
-		test-weights test-scripts test-gpu-check test-oldest-megatron test-installed test-newest-torch
+		test-weights test-scripts test-gpu-check test-oldest-megatron test-installed test-vendor test-newest-torch
 
 # These files of tests/e2e/jobs run a second time, on emulated GPUs.
 ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares expert_parallel_jobs
 
-chaos: setup-all conda-setup $(CONDA)/packages/loaders $(CONDA)/packages/nvrx test-s3 ## Run the long failure tests that CI only samples (hours, needs micromamba)
+chaos: setup-all conda-setup $(CONDA)/packages/loaders $(CONDA)/packages/nvrx test-s3 test-vendor-all ## Run the long failure tests that CI only samples (hours, needs micromamba)
 	EVERSTEP_SIM_SEEDS=2000 $(PYTEST) -n auto tests/simulated/jobs
 	EVERSTEP_SEARCH=20 $(PYTEST) -n auto -m hypothesis
 	$(PYTEST) -m chaos tests/integration/processes
 	$(PYTEST) -n 2 --dist loadfile -m chaos tests --ignore tests/integration/processes
 	$(call conda-pytest) $(MEGATRON_RECOVERY_TESTS)
 	$(call conda-pytest) -m chaos $(ENGINE_TESTS) tests/gpu/megatron_loop
-	$(call conda-pytest,$(OLDEST)) -m chaos tests/gpu/megatron_loop/test_muon.py tests/gpu/megatron_loop/test_reference_model.py
+	$(call conda-pytest,$(MUON)) -m chaos tests/gpu/megatron_loop/test_muon.py tests/gpu/megatron_loop/test_reference_model.py
 	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos tests/gpu/megatron_loop/test_asynchronous_saves.py
 	$(BIN)/python -m tests.emulator --gpus 16 -- $(PYTEST) -n 2 --dist loadfile -m 'chaos or not chaos' \
 		$(ON_GPUS:%=tests/e2e/jobs/test_%.py) tests/integration/gloo/test_sharded_optimizer.py
@@ -201,6 +206,13 @@ test-slurm: $(STAMP)
 test-planted-bugs: $(STAMP)
 	nice $(PYTEST) tests/simulated/planted_bugs
 
+# A job whose two nodes talk through etcd, with the old packages of a vendor's container.
+TWO_NODE_TEST := tests/e2e/jobs/test_separate_processes.py::test_sigterm_to_all_processes_on_all_hosts_saves_the_job
+test-vendor: $(STAMP)
+	$(if $(filter 3.11 3.12,$(shell $(BIN)/python -c '$(SAY_VERSION)')), \
+		make $(VENV)/packages/vendor && $(call path,$(VENV)/packages/vendor) $(PYTEST) -m chaos $(TWO_NODE_TEST), \
+		@echo "Skipped, because the oldest packages have no wheels for this Python.")
+
 test-gpu-check:
 	$(MAKE) gpu-check CPU=1
 
@@ -225,19 +237,29 @@ test-scripts: conda-setup
 		tests/integration/gloo/test_models.py tests/integration/gloo/test_models_beside_megatron.py
 
 test-oldest-megatron: conda-setup
-	$(call conda-pytest,$(OLDEST)) -m 'chaos or not chaos' tests/gpu/megatron_loop/test_any_version.py \
+	$(call conda-pytest,$(OLDEST)) -m 'chaos or not chaos' tests/gpu/megatron_loop/test_any_version.py
+	$(call conda-pytest,$(MUON)) -m 'chaos or not chaos' \
 		tests/gpu/megatron_loop/test_muon.py::test_layer_wise_muon_with_qk_clip_ends_on_the_same_bits
 
 test-newest-torch: conda-install
 	$(call conda-pytest) tests/unit/ntp/sync tests/unit/trainer/own_loop/step/test_optim.py tests/unit/ntp/model/test_rotary.py
 
-# The installed package must work in a directory whose modules have the same names as ours.
+# The installed package must work in a directory whose modules have the same names as ours, and
+# without triton, which it does not install.
 test-installed: conda-install
-	folder=$$(mktemp -d) && cd $$folder && mkdir health && touch health/__init__.py \
+	folder=$$(mktemp -d) && cd $$folder && mkdir health startup && touch health/__init__.py \
 		&& echo 'raise SystemExit("this is the trainer of a user")' > trainer.py \
-		&& $(abspath $(CONDA))/bin/python -m everstep demo && rm -r $$folder
+		&& echo 'import sys; sys.modules["triton"] = None' > startup/sitecustomize.py \
+		&& PYTHONPATH=$$folder/startup $(abspath $(CONDA))/bin/python -m everstep demo && rm -r $$folder
 
-# A suite of `make chaos`.
+# Suites of `make chaos`.
+
+# The test that is left out needs a click that captures standard error separately.
+test-vendor-all: $(STAMP) $(VENDOR)/packages/triton
+	$(call vendor-pytest) -m 'chaos or not chaos' $(TWO_NODE_TEST) tests/integration/store/test_conformance.py
+	$(call vendor-pytest,triton) $(addprefix tests/unit/,elastic/checkpoint elastic/protocol trainer/config) \
+		--ignore tests/unit/trainer/config/test_input_limits.py \
+		tests/gpu/cuda/test_jobs_on_gpus.py tests/gpu/megatron_loop/test_on_several_hosts.py
 
 WEED := $(VENV)/packages/seaweedfs-$(SEAWEEDFS)/bin/weed
 test-s3: $(WEED) $(VENV)/packages/s3fs
@@ -260,7 +282,7 @@ clean: ## Remove runs and caches, but keep .venv*
 
 # What `make test-all` needs in each environment.
 setup-all: $(KUBE_STAMP) $(VENV)/packages/transformers4
-conda-setup: conda-install $(OLDEST) $(addprefix $(CONDA)/packages/,engine optional bridge)
+conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engine optional bridge)
 
 # The stamp is written last, so that an interrupted installation is retried. One test needs
 # nvidia-resiliency-ext. Its dependency pynvml is skipped, as it prints a warning in every process.
@@ -284,9 +306,11 @@ $(KUBE_STAMP): $(STAMP)
 	rm -f $(VENV)/.kube-*
 	touch $@
 
+NEEDS_MICROMAMBA = @command -v micromamba || { echo "$(@D) needs micromamba on PATH."; exit 2; }
+
 # conda-forge's Python is common, and lacks some system calls. Stock Megatron imports triton.
 $(CONDA_STAMP):
-	@command -v micromamba || { echo "The conda environment needs micromamba on PATH."; exit 2; }
+	$(NEEDS_MICROMAMBA)
 	micromamba create --yes --quiet --prefix $(abspath $(CONDA)) --channel conda-forge \
 		python=$(CONDA_PYTHON) pytorch-cpu=$(CONDA_TORCH) pip
 	$(CONDA)/bin/python -m pip install megatron-core==$(NEWEST_MEGATRON) triton
@@ -296,6 +320,19 @@ $(COMMIT_STAMP): $(CONDA_STAMP)
 	rm -f $(CONDA)/.commit-*
 	$(CONDA)/bin/python -m pip uninstall --yes everstep
 	$(CONDA)/bin/python -m pip install git+file://$(CURDIR) $(call pinned,hypothesis) $(call pinned,pytest)
+	touch $@
+
+# Like NVIDIA's containers, the environment pins all that it has, so installing everstep fails if it
+# would replace a package. It has no triton.
+$(VENDOR_STAMP):
+	$(NEEDS_MICROMAMBA)
+	rm -rf $(VENDOR)
+	micromamba create --yes --quiet --no-pyc --prefix $(abspath $(VENDOR)) --channel conda-forge \
+		python=$(VENDOR_PYTHON) pytorch-cpu=$(VENDOR_TORCH) pip
+	$(VENDOR)/bin/python -I -m pip install --quiet megatron-core==$(NEWEST_MEGATRON) $(LOWER_BOUNDS)
+	$(VENDOR)/bin/python -I -m pip list --format freeze > $(VENDOR)/pinned.txt
+	$(VENDOR)/bin/python -I -m pip install --quiet -c $(VENDOR)/pinned.txt 'everstep[etcd,metrics] @ git+file://$(CURDIR)' \
+		$(call pinned,hypothesis) $(call pinned,pytest)
 	touch $@
 
 # Installs an add-on of versions.mk into ENVIRONMENT/packages/NAME. The directory gets its name last,
@@ -314,6 +351,9 @@ $(VENV)/packages/%: versions.mk $(STAMP)
 	$(install-add-on)
 
 $(CONDA)/packages/%: versions.mk constraints.txt $(CONDA_STAMP)
+	$(install-add-on)
+
+$(VENDOR)/packages/%: versions.mk $(VENDOR_STAMP)
 	$(install-add-on)
 
 $(WEED): | $(STAMP)

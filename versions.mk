@@ -4,14 +4,20 @@
 pinned = $(shell grep '^$(1)==' constraints.txt)
 
 NEWEST_MEGATRON := 0.21.0
-OLDEST_MEGATRON := 0.19.2
+OLDEST_MEGATRON := 0.17.0
 CONDA_PYTHON := 3.13
 CONDA_TORCH := 2.14.1
 SEAWEEDFS := 4.18
 
+# .venv-vendor has exactly the lower bounds of pyproject.toml, and a click that is as old as its typer.
+VENDOR_PYTHON := 3.12
+VENDOR_TORCH := 2.7.1
+LOWER_BOUNDS = click==8.1.7 $(filter-out torch==%,$(shell \
+	sed -nE '/^(dependencies|metrics) =/,/^]/s/^ *"(.*)>=([^"]*)".*/\1==\2/p' pyproject.toml))
+
 # Add-ons are packages that must stay out of an environment, because Megatron imports them wherever
-# it finds them, or because the environment has another version. `make .venv/packages/NAME` or
-# `make .venv-conda/packages/NAME` installs one into that directory, from these variables:
+# it finds them, or because the environment has another version. `make ENVIRONMENT/packages/NAME`
+# installs one into that directory, from these variables:
 #
 #   NAME.alone      pip's arguments for packages without their dependencies, such as a second torch
 #   NAME.with-deps  pip's arguments for packages with their dependencies
@@ -24,7 +30,15 @@ megatron.alone = --ignore-requires-python megatron-core==$(NEWEST_MEGATRON) \
 megatron.patch = find megatron -name '*.py' \
 	-exec sed -i '/^from typing import .*override/s/typing/typing_extensions/' {} +
 
+# The oldest wheel that contains megatron.training.
 oldest-megatron.alone = megatron-core==$(OLDEST_MEGATRON)
+megatron19.alone = megatron-core==0.19.2
+
+# The lower bounds for .venv, but with the protobuf that NeMo pins.
+vendor.with-deps = protobuf==5.29.5 $(filter-out protobuf==%,$(LOWER_BOUNDS))
+
+# For stock Megatron in .venv-vendor.
+triton.alone = triton==3.3.1
 
 cpu-torch.alone = $(call pinned,torch) --index-url $(CPU_INDEX) --retries 2 --timeout 15
 

@@ -102,11 +102,15 @@ class EtcdCalls:
         self.revision = 0
         self.closed = False
         self._channels: list[grpc.aio.Channel] = []
+        self._streams: set[grpc.aio.Call] = set()
         self._connect(access)
 
     async def close(self) -> None:
         """Close the connection and all open streams."""
         self.closed = True
+        # In older versions of gRPC, closing a channel leaves its streams waiting.
+        for stream in self._streams:
+            stream.cancel()
         for channel in self._channels:
             await channel.close()
 
@@ -163,11 +167,13 @@ class EtcdCalls:
         Raises grpc.aio.AioRpcError if the stream breaks.
         """
         stream = WATCH.on(self._channel)(metadata=call_metadata(self.token))
+        self._streams.add(stream)
         try:
             await stream.write({"create_request": {**keys, "start_revision": start_revision}})
             async for response in stream:
                 yield response
         finally:
+            self._streams.remove(stream)
             stream.cancel()
 
     async def _valid_token(self) -> str | None:

@@ -52,7 +52,7 @@ class _Loader(SourceFileLoader):
         try:
             super().exec_module(module)
         except ModuleNotFoundError as error:
-            if error.name != "triton":
+            if str(error.name).partition(".")[0] != "triton":
                 raise
             vars(module)["__builtins__"] = vars(builtins) | {"__import__": _import}
             super().exec_module(module)

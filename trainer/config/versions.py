@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
 from typing import Final
 
-OWN_LOOP_NEEDS: Final = {"torch": "2.10", "megatron-core": "0.16"}
+from everstep.ntp.layout.model_metadata import ModelRefused
+
+OWN_LOOP_NEEDS: Final = {"torch": "2.7", "megatron-core": "0.16"}
 _PACKAGE_INFO: Final = "megatron/core/package_info.py"
 
 
@@ -38,15 +39,17 @@ def is_older(package: str, than: str) -> bool:
     return found is not None and _release(found) < _release(than)
 
 
-def too_old_for_own_loop() -> Iterator[str]:
-    """Yield a sentence with a remedy for each package that is too old for everstep's loop."""
-    for package, oldest in OWN_LOOP_NEEDS.items():
-        if is_older(package, oldest):
-            yield (
-                f"everstep's loop needs {package} {oldest} or newer, but this environment has "
-                f"{installed_version(package)}. Use an environment with a newer one, or train a "
-                "script on GPUs with `everstep megatron --loop megatron`, which takes older ones."
-            )
+def check_own_loop_versions() -> None:
+    """Raise ModelRefused if torch or megatron-core is too old for everstep's loop."""
+    if needs := [
+        f"{package} {oldest} or newer (this environment has {installed_version(package)})"
+        for package, oldest in OWN_LOOP_NEEDS.items()
+        if is_older(package, oldest)
+    ]:
+        raise ModelRefused(
+            f"everstep's loop needs {' and '.join(needs)}. Install everstep into a new virtual "
+            "environment, or train a script on GPUs with `everstep megatron --loop megatron`."
+        )
 
 
 def hidden_checkout() -> str | None:

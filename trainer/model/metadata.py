@@ -21,7 +21,7 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.ntp.layout.model_metadata import NOT_IN_FLOAT64, ModelMetadata, ModelRefused
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.versions import installed_version
+from everstep.trainer.config.versions import check_own_loop_versions, installed_version
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.model.request import Request, request_of
 from everstep.trainer.script import snapshot
@@ -139,6 +139,7 @@ def _cached_answer(request: bytes, check: bool) -> Answer:
 
 
 def _measured(request: bytes, check: bool) -> Answer:
+    check_own_loop_versions()
     function, doing = ("checked", "checking") if check else ("measured", "measuring")
     try:
         answer = run_in_subprocess(

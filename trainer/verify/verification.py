@@ -10,9 +10,9 @@ import json
 from pathlib import Path
 
 import yaml
-from everstep.elastic.planning.protection import Obstacles
 from msgspec.structs import replace
 
+from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.journal.checkpoints import NoSnapshotsEntry
 from everstep.elastic.protocol.journal.recovery import (
     GuestsRefusedEntry,

@@ -20,7 +20,7 @@ from tests.e2e.scripts.test_megatron_lm import BASE, SCRIPT, STEPS
 pytestmark = pytest.mark.skipif(not find_spec("megatron.training"), reason="megatron-core is old")
 
 ROOT = Path(__file__).parents[3]
-OLDEST = add_on("oldest-megatron")
+OLDER = add_on("megatron19")
 SGD = "--optimizer sgd"
 
 
@@ -111,7 +111,7 @@ def test_a_script_that_calls_everstep_train_is_for_eversteps_loop(tmp_path):
     assert run.exit_code == 2 and "everstep.train, which needs --loop everstep" in run.output
 
 
-ON_THE_OLDEST = """
+ON_AN_OLDER = """
 from megatron.core import package_info
 from megatron.training import pretrain
 from megatron.training.arguments import parse_and_validate_args
@@ -126,10 +126,10 @@ pretrain(None, None, None, None)
 """
 
 
-@pytest.mark.skipif(not OLDEST.exists(), reason=how_to_install("oldest-megatron"))
-def test_the_oldest_megatron_beside_a_script_is_used_and_has_all_names(tmp_path):
-    shutil.copytree(OLDEST / "megatron", tmp_path / "megatron")
-    (tmp_path / "pretrain.py").write_text(ON_THE_OLDEST)
+@pytest.mark.skipif(not OLDER.exists(), reason=how_to_install("megatron19"))
+def test_an_older_megatron_beside_a_script_is_used_and_has_all_names(tmp_path):
+    shutil.copytree(OLDER / "megatron", tmp_path / "megatron")
+    (tmp_path / "pretrain.py").write_text(ON_AN_OLDER)
     line = f"megatron --dry-run {tmp_path}/pretrain.py {BASE} {STEPS} --flag-of-a-fork"
     environment = os.environ | {"PYTHONPATH": str(ROOT / "src")}
     command = [sys.executable, "-m", "everstep", *line.split()]

@@ -67,10 +67,10 @@ def test_sft_continues_on_fewer_replicas(stock, tmp_path, mode):
 
 
 @pytest.mark.chaos
-def test_the_oldest_megatron_has_the_same_validation_loss_on_fewer_replicas(tmp_path):
+def test_megatron_0_19_has_the_same_validation_loss_on_fewer_replicas(tmp_path):
     """With --sft it takes the mean over microbatches, of which one is padding here."""
     flags = FLAGS, "--sft --global-batch-size 6 --train-iters 2"
-    run = partial(run_stock, transformer_engine=True, checkout=add_on("oldest-megatron"))
+    run = partial(run_stock, transformer_engine=True, checkout=add_on("megatron19"))
     full = run(tmp_path / "full", *flags, script=UNPACKED, ranks=3)
     fewer = run(
         tmp_path / "fewer", 3, UNPACKED, *flags, script=WRAPPER, ranks=2, with_everstep=True

@@ -92,7 +92,8 @@ def rank_variables(transformer_engine, checkout=None):
     """The environment of a rank, whichever GPUs and packages the caller has in its own."""
     # These add-ons are the exception, as a whole suite runs with them or without them.
     on_path = {Path(each).resolve() for each in sys.path}
-    kept = [each for each in map(add_on, ("megatron", "muon")) if each.resolve() in on_path]
+    names = "megatron", "muon", "triton"
+    kept = [each for each in map(add_on, names) if each.resolve() in on_path]
     path = os.pathsep.join(map(str, filter(None, (ROOT, checkout, *kept))))
     with patch.dict(os.environ, PYTHONPATH=path, CUDA_DEVICE_MAX_CONNECTIONS="1"):
         os.environ.pop("CUDA_VISIBLE_DEVICES", None)

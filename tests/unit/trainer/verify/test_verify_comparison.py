@@ -2,9 +2,9 @@
 
 import msgspec
 import pytest
-from everstep.elastic.planning.protection import Obstacles
 from rich.console import Console
 
+from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.journal.failures import FaultInjectedEntry
 from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, RecoveryCheckedEntry
 from everstep.trainer.operations.simulation_costs import calibrate
