@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import psutil
 
@@ -72,6 +72,14 @@ def run_and_exit(main: Callable[[], None]) -> NoReturn:
         traceback.print_exc()
     finally:
         os._exit(status)
+
+
+def receive(parent: Connection) -> Any:
+    """Wait for an object from the parent process, or exit quietly if that has ended."""
+    try:
+        return parent.recv()
+    except EOFError:
+        os._exit(0)
 
 
 def end_orphans(but: Collection[Child]) -> None:

@@ -37,7 +37,7 @@ from everstep.elastic.run_files.output import STDERR
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
-from everstep.trainer.megatron_loop.children import end_orphans, exit_like_child
+from everstep.trainer.megatron_loop.children import end_orphans, exit_like_child, receive
 from everstep.trainer.megatron_loop.command_exits import Cause, cause_of, status_behind_shell
 from everstep.trainer.megatron_loop.faults import RankFaults
 from everstep.trainer.megatron_loop.variables import RendezvousLost, set_variables
@@ -52,7 +52,7 @@ _IGNORED_SIGNALS: Final = (*MANAGERS_SIGNALS, signal.SIGINT, signal.SIGPIPE, sig
 
 def run_command(worker: Connection) -> None:
     """Wait to be assigned a rank, and run the job's command for it."""
-    gpu, assignment = worker.recv()
+    gpu, assignment = receive(worker)
     with recording_errors(assignment.spec):
         adopt_orphans()
         try:

@@ -1,4 +1,4 @@
-"""Tells from a command's exit status and last output why it failed. This module is pure."""
+"""Tells from a command's exit status and last output why it failed."""
 
 from __future__ import annotations
 

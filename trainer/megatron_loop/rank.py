@@ -2,7 +2,7 @@
 
 The script starts as under torchrun, and everstep hooks into Megatron once that is imported. If a
 standby could not preload it, the process has not even loaded torch by then, which is why this
-module imports the rest of everstep so late. CUDA starts when the script starts it.
+module imports the rest of everstep so late. Only the script and its imports start CUDA.
 
 A rank never exits by itself. When it has finished or cannot continue, it reports that and waits for
 its worker to kill it. Its peers therefore see no broken connection, and any exit is a failure,
@@ -104,6 +104,7 @@ class Rank:
             # The hooks import more of a preloaded Megatron, before the script can point to it.
             with preloading.conditions_of(preloaded[-1]) if preloaded else nullcontext():
                 when_imported(loop, lambda: ending.enter_context(self._join(assignment).running()))
+            preloading.set_cuda_variables(preloaded)
             preloading.check_imports(preloaded, _start_again)
             _run_script(assignment)
             if not self._is_listening:
@@ -148,7 +149,8 @@ def _default_to_own_gpu() -> None:
     """Select the rank's GPU as soon as CUDA starts, since GPU 0 may be the one that has failed."""
     from torch import cuda
 
-    cuda._lazy_call(lambda: cuda.set_device(_local_rank()))
+    # `set_device` would create the context, before the script has set all of its variables.
+    cuda._lazy_call(lambda: cuda._maybe_exchange_device(_local_rank()))
 
 
 def _local_rank() -> int:

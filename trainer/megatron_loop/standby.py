@@ -27,7 +27,7 @@ from everstep.elastic.run_files.output import survive_lost_output
 from everstep.trainer.megatron_loop.adapter import preloading
 from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
 from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
-from everstep.trainer.megatron_loop.children import run_and_exit
+from everstep.trainer.megatron_loop.children import receive, run_and_exit
 from everstep.trainer.megatron_loop.rank import Rank
 from everstep.trainer.process.errors import recording_errors
 from everstep.trainer.script import code_changes, snapshot
@@ -57,7 +57,7 @@ class Standby:
             if is_forked:
                 self._use_code(worker)
             # A large plan does not fit into the socket, and the worker must not wait for it.
-            coming = ThreadPoolExecutor(1).submit(lambda: self.start or worker.recv())
+            coming = ThreadPoolExecutor(1).submit(lambda: self.start or receive(worker))
             if not self._preload():
                 replace(self, may_preload=False, start=coming.result())._restart_interpreter(worker)
             gpu, assignment = start = coming.result()
@@ -102,7 +102,7 @@ class Standby:
         return True
 
     def _start_wrapper(self, worker: Connection) -> NoReturn:
-        gpu, assignment = start = worker.recv()
+        gpu, assignment = start = receive(worker)
         if not (rank := Rank(worker, gpu, ())).set_variables(assignment):
             rank.wait_to_be_killed()
         files = assignment.snapshots.changed_files

@@ -121,7 +121,7 @@ class Watch:
 
     def __init__(self, gpu: Gpu, assignment: Assignment, link: AgentLink) -> None:
         os.environ.update(ENVIRONMENT)
-        self._link, spec = link, assignment.spec
+        self._link, self._gpu, spec = link, gpu.index, assignment.spec
         self._faults, self._own_time = RankFaults(gpu, assignment, link), OwnTime()
         self._profiler = Profiler(spec, link, has_gpu=True)
         self._log = RankLog(assignment, self._patience)
@@ -149,8 +149,6 @@ class Watch:
 
     def attach(self) -> None:
         """Hook into Megatron for the current plan."""
-        # The script decides when CUDA starts.
-        torch.cuda._lazy_call(lambda: setattr(self._locator, "stream", current_stream()))
         self._fault_points = FaultPoints(self._faults, self.step)
         hooks.attach(self._fault_points, self._waits)
 
@@ -248,6 +246,9 @@ class Watch:
         least = health.progress_initial_seconds if is_unlearned else health.progress_floor_seconds
         awaits_step = self._activity is Activity.AWAITING_STEP
         has_lasted = not awaits_step and time.monotonic() - self._log.waits_since > least / 2
+        # Until the script uses its GPU, asking for a stream might create the CUDA context.
+        if has_lasted and self._locator.stream is None and torch.distributed.is_initialized():
+            self._locator.stream = torch.cuda.default_stream(self._gpu)
         found = self._locator.stack_snapshot(
             self._log.identity,
             self.step,

@@ -10,7 +10,6 @@ import os
 import sys
 from contextlib import suppress
 from functools import cache
-from importlib.metadata import version
 from importlib.util import find_spec
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -20,6 +19,7 @@ import torch
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.trainer.config.script import Script
+from everstep.trainer.config.versions import installed_version
 from everstep.trainer.script import bridge, megatron_lm, snapshot
 from everstep.trainer.script.recipe import RUNNING, Called, Recipe
 from everstep.trainer.script.tracebacks import users_frames, users_traceback
@@ -62,8 +62,8 @@ def recipe_of(script: Script) -> tuple[Recipe, list[str]]:
         problem = f"raised:\n{users_traceback(error)}"
         if "megatron.training" in str(error) and not has_training:
             problem += (
-                f"\nmegatron-core {version('megatron-core')} is installed, but Megatron-LM "
-                "scripts need 0.19 or newer, which requires Python 3.12."
+                f"\nmegatron-core {installed_version('megatron-core')} is installed, but "
+                "Megatron-LM scripts need 0.19 or newer, which requires Python 3.12."
             )
     finally:
         for name, value in before.items():

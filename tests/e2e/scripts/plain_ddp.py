@@ -24,7 +24,7 @@ print(f"rank {rank} begins at step {first}")
 for step in range(first, 8):
     if step == 5 and trouble == ["wait"]:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(f"rank {rank} got SIGTERM"))
-        (folder / f"waits-{rank}").touch()
+        (folder / f"waits-{os.getpid()}").touch()
         signal.pause()
     if (step, rank) == (5, 1):
         assert trouble != ["bug"], "a bug in the script"

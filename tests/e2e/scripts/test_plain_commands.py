@@ -5,6 +5,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import psutil
 import pytest
 import torch
 
@@ -53,15 +54,17 @@ def test_a_killed_ddp_script_ends_on_the_same_weights_as_under_torchrun(killed, 
 def test_a_bug_in_the_script_halts_the_job_and_blames_no_gpu(tmp_path):
     run = run_ddp(tmp_path, "bug")
     assert run.summary["outcome"] == "halted", run.output
-    assert "AssertionError: a bug in the script" in run.summary["reason"]
+    assert "AssertionError: a bug in the script" in entries(run, "halt")[0]["reason"]
     assert not entries(run, "failure") and not run.left_over
 
 
 @pytest.mark.chaos
-def test_stopping_the_job_sends_sigterm_to_every_rank(tmp_path):
+def test_sigterm_to_the_launcher_reaches_every_rank(tmp_path):
     def stop():
         until(lambda: len([*tmp_path.glob("waits-*")]) == 2)
-        subprocess.run([sys.executable, "-m", "everstep", "stop", tmp_path / "run"], check=True)
+        command = psutil.Process(int(next(tmp_path.glob("waits-*")).name.removeprefix("waits-")))
+        _rank, _worker, launcher, *_ = command.parents()
+        launcher.terminate()
 
     with ThreadPoolExecutor(1) as user:
         stopped, run = user.submit(stop), run_ddp(tmp_path, "wait")

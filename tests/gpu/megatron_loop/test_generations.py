@@ -57,9 +57,14 @@ def keep_paused_ranks():
             rank.set_variables(assignment := pickle.loads(file.read_bytes()))
             run(rank, assignment)
 
+    earlier = []
+
     def running_script(assignment, run_script=ranks._run_script):
+        import torch
         from megatron.training import training
 
+        assert torch.cuda.is_initialized() == bool(earlier), "everstep has started CUDA"
+        earlier.append(assignment)
         # The script wraps this function each time that it runs.
         with patch.object(training, "train", training.train):
             run_script(assignment)

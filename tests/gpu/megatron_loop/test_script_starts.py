@@ -18,14 +18,14 @@ is_preloaded = "torch" in sys.modules
 import megatron.training, torch
 if os.environ.get("CUDA_VISIBLE_DEVICES") != "":
     # torch reads this variable when it is imported.
-    state = is_preloaded, torch._dynamo.config.verbose, torch.cuda.is_initialized()
+    state = is_preloaded, torch._dynamo.config.verbose
     print(*state, file=open("starts", "a"), flush=True)
 runpy.run_path({script!r}, run_name="__main__")
 """
 
 
 def starts_of(stock, folder, first_line, script):
-    """For both starts of a killed job: was torch preloaded, saw it the variable, and ran CUDA?"""
+    """For both starts of a killed job: was torch preloaded, and did it see the variable?"""
     (folder / "train.py").write_text(SCRIPT.format(first_line=first_line, script=str(FOCAL)))
     faults = [kill(2, "backward", heal_at_step=0)]
     job = run_job(folder, *FLAGS, gpus=1, script=script, faults=faults)
@@ -37,11 +37,11 @@ def starts_of(stock, folder, first_line, script):
 
 def test_preloading_has_the_variables_of_a_module_and_ends_when_they_vary(stock, tmp_path):
     line = "os.environ['TORCHDYNAMO_VERBOSE'] = '0' if os.path.exists('starts') else '1'"
-    assert starts_of(stock, tmp_path, line, "-m train") == ["True True False", "False False False"]
+    assert starts_of(stock, tmp_path, line, "-m train") == ["True True", "False False"]
 
 
 def test_a_shell_wrapper_gets_the_ranks_variables_and_keeps_snapshots(stock, tmp_path):
     (wrapper := tmp_path / "bind").write_text('#!/bin/sh\nTORCHDYNAMO_VERBOSE=$WORLD_SIZE "$@"\n')
     wrapper.chmod(0o755)
     command = f"--numa-binding node --no-python ./bind {sys.executable} train.py"
-    assert starts_of(stock, tmp_path, "", command) == ["False True False"] * 2
+    assert starts_of(stock, tmp_path, "", command) == ["False True"] * 2

@@ -26,6 +26,7 @@ from everstep.trainer.megatron_loop.adapter import imports
 from everstep.trainer.megatron_loop.adapter.imports import BRIDGE, MEGATRON_LOOP, Statement
 from everstep.trainer.script.snapshot import Import
 
+_OF_CUDA: Final = re.compile(r"CUDA_(?!VISIBLE)|PYTORCH_(\w+_)?ALLOC_CONF")
 _SECRET: Final = re.compile(r"(^|_)((API)?KEY|TOKEN|SECRET|PASSWORD|CREDENTIALS)(_|$)")
 """The variables that are left out of the record, which is stored in the run directory."""
 
@@ -73,6 +74,15 @@ def conditions_of(seen: Import) -> Iterator[None]:
             for folder in filter(sys.path.__contains__, folders):
                 sys.path.remove(folder)
             sys.path.reverse()
+
+
+def set_cuda_variables(seen: Sequence[Import]) -> None:
+    """Set the script's variables for CUDA now, which a preloaded import may have started with them.
+
+    All others are left to the script, which may append to them or set them on only some ranks.
+    """
+    variables = seen[-1].variables if seen else {}
+    _set_variables({name: variables[name] for name in filter(_OF_CUDA.match, variables)})
 
 
 def has_foreign_imports(seen: Sequence[Import]) -> bool:
