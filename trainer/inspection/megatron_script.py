@@ -35,8 +35,9 @@ def read(question: bytes) -> Flags:
     """Return the job settings that follow from the flags of a JSON-encoded Script."""
     script = msgspec.json.decode(question, type=Script)
     os.environ.update(variables_for_reading(script.world_size))
+    notes: list[str] = []
     try:
-        return _read(script)
+        return _read(script, notes)
     except NoHooks as error:
         why = str(error)
     except AttributeError as error:
@@ -44,6 +45,8 @@ def read(question: bytes) -> Flags:
             raise
         why = f"this Megatron has no args.{error.name}; {reading.NEWER_MEGATRON}"
     flags, args = without_hooks(script, why), reading.parsed_flags()
+    # The other notes are about flags that the hooks would have switched off.
+    flags.notes.extend(note for note in notes if note.startswith("WARNING"))
     save, load = (_absolute(getattr(args, name, None)) for name in ("save", "load"))
     if args is not None and not (save and is_same_folder(load, save)):
         flags.notes.append(
@@ -53,8 +56,8 @@ def read(question: bytes) -> Flags:
     return msgspec.structs.replace(flags, own_save=save)
 
 
-def _read(script: Script) -> Flags:
-    before, notes = set(sys.modules), list[str]()
+def _read(script: Script, notes: list[str]) -> Flags:
+    before = set(sys.modules)
     hooks.attach(grids := Grids())
     args, imports = reading.flags_of(script, notes)
     if getattr(args, "bridge", False):

@@ -15,6 +15,7 @@ from msgspec import structs
 
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.model.measure import measure
+from everstep.ntp.model.without_triton import tolerate_missing_triton
 from everstep.trainer.inspection.check import check
 from everstep.trainer.inspection.copies import in_forked_children
 from everstep.trainer.model.in_subprocess import Inconclusive
@@ -42,6 +43,7 @@ def reply(function: str, question: bytes, _doing: str = "") -> bytes:
     exception was `Inconclusive`.
     """
     snapshot.install()
+    tolerate_missing_triton()
     # A script on Megatron's loop chooses its Megatron itself, and may have none.
     if not function.startswith("everstep.trainer.inspection.megatron_script:"):
         import_megatron()

@@ -15,6 +15,7 @@ import msgspec
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
+from everstep.trainer.config.versions import check_own_loop_versions
 from everstep.trainer.launch.job_code import keep_script
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.model.metadata import inspect_model, model_metadata
@@ -69,6 +70,7 @@ def read_script(script: Script) -> Read:
             "Python script, or use `everstep megatron --loop megatron`."
         )
     use_checkout(script.path)
+    check_own_loop_versions()
     return run_in_subprocess(
         f"{READING}:read", msgspec.json.encode(script), Read, f"reading {script.path}"
     )

@@ -26,6 +26,7 @@ import torch
 from everstep.health.formatting import gist
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.script import Script
+from everstep.trainer.config.versions import hidden_checkout
 from everstep.trainer.megatron_loop.adapter import features, hooks, imports, preloading
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.mimo.feature import FINDING_GRIDS
@@ -209,6 +210,8 @@ class _Reader:
 
     def install(self) -> None:
         """Hook into the Megatron that the script has just imported."""
+        if warning := hidden_checkout():
+            self.notes.append(f"WARNING: {warning}")
         if why := READING.why_off():
             raise NoHooks(f"{why}; {NEWER_MEGATRON}")
         # Like a rank, look at Megatron before the script changes it. What is needed is known later.

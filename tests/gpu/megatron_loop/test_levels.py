@@ -1,0 +1,60 @@
+"""Reading a script decides its level of protection, and never trains."""
+
+import pytest
+
+from tests.gpu.megatron_loop.jobs import run_job
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
+from tests.gpu.stock_megatron.oracle import FOCAL
+
+pytestmark = pytest.mark.chaos
+
+OWN_COPY = """
+copy = {"__name__": "own_loop", "__package__": "megatron.training"}
+sys.modules["own_loop"] = training
+exec(inspect.getsource(training), copy)
+megatron.training.pretrain = training.pretrain = copy["pretrain"]
+"""
+WRAPS_SAVING = """
+save = training.save_checkpoint
+training.save_checkpoint = lambda *some, **named: save(*some, **named)
+"""
+
+
+def dry_run(folder, change, flags="", patches=()):
+    (script := folder / "train.py").write_text(
+        "import inspect, runpy, sys, megatron.training\nfrom megatron.training import training\n"
+        f"{change}\nrunpy.run_path({str(FOCAL)!r}, run_name='__main__')"
+    )
+    given = SMALL, LOCAL_LAYERS, "--save saved --save-interval 1", flags
+    run = run_job(folder, *given, script=script, options="--dry-run", patches=patches).run
+    assert not (folder / "saved").exists()
+    return run
+
+
+def test_an_own_copy_of_the_loop_gets_restarts_and_a_warning_without_load(tmp_path):
+    said = dry_run(tmp_path, OWN_COPY).output
+    assert "protection: restarts" in said and "because the script has its own training" in said
+    assert "unless --save and --load name the same directory" in said
+
+
+def test_invalid_flags_are_refused_also_for_an_own_loop(tmp_path):
+    run = dry_run(tmp_path, OWN_COPY, "--fp16 --bf16")
+    assert run.exit_code == 2 and "validate_args" in run.output, run.output
+
+
+def remove_a_name():
+    from megatron.training import training
+
+    del training.checkpoint_and_decide_exit
+
+
+def test_a_fork_without_a_name_that_every_job_needs_gets_restarts(tmp_path):
+    said = dry_run(tmp_path, "", patches=[remove_a_name]).output
+    assert "protection: restarts" in said and "checkpoint_and_decide_exit" in said
+    assert "loop: megatron" in said
+
+
+def test_a_script_that_wraps_saving_is_told_to_register_its_state(tmp_path):
+    said = dry_run(tmp_path, WRAPS_SAVING).output
+    assert "protection: restarts" in said and "why_no_hooks" not in said
+    assert "To raise it, pass that state to everstep.register_state" in said
