@@ -255,8 +255,9 @@ test-installed: conda-install
 # Suites of `make chaos`.
 
 # The test that is left out needs a click that captures standard error separately.
-test-vendor-all: $(STAMP) $(VENDOR)/packages/triton
+test-vendor-all: $(STAMP) $(VENDOR)/packages/triton $(VENDOR)/packages/triton33
 	$(call vendor-pytest) -m 'chaos or not chaos' $(TWO_NODE_TEST) tests/integration/store/test_conformance.py
+	$(call vendor-pytest,triton33) -m chaos tests/unit/ntp/model/test_without_triton.py
 	$(call vendor-pytest,triton) $(addprefix tests/unit/,elastic/checkpoint elastic/protocol trainer/config) \
 		--ignore tests/unit/trainer/config/test_input_limits.py \
 		tests/gpu/cuda/test_jobs_on_gpus.py tests/gpu/megatron_loop/test_on_several_hosts.py

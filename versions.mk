@@ -37,8 +37,9 @@ megatron19.alone = megatron-core==0.19.2
 # The lower bounds for .venv, but with the protobuf that NeMo pins.
 vendor.with-deps = protobuf==5.29.5 $(filter-out protobuf==%,$(LOWER_BOUNDS))
 
-# For stock Megatron in .venv-vendor.
-triton.alone = triton==3.3.1
+# For .venv-vendor: the triton of its torch, and the first that stock Megatron imports without a GPU.
+triton33.alone = triton==3.3.1
+triton.alone = triton==3.4.0
 
 cpu-torch.alone = $(call pinned,torch) --index-url $(CPU_INDEX) --retries 2 --timeout 15
 

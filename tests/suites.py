@@ -5,10 +5,13 @@ file needs only the standard library, because CI also installs the environments 
 """
 
 import argparse
+import os
+import signal
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -41,6 +44,21 @@ def run(target, *, to_log):
     return result
 
 
+def forward_sigterm():
+    """Pass SIGTERM on to every process below this one, as make would not reach past a shell."""
+    children = {}
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):
+            parent = int(stat.read_bytes().rpartition(b")")[2].split()[1])
+            children.setdefault(parent, []).append(int(stat.parent.name))
+    below = children.get(os.getpid(), [])
+    while below:
+        pid = below.pop(0)
+        below += children.get(pid, [])
+        with suppress(OSError):
+            os.kill(pid, signal.SIGTERM)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("targets", nargs="+", help="They start in this order.")
@@ -50,15 +68,20 @@ def main():
     )
     options = parser.parse_args()
     LOGS.mkdir(exist_ok=True)
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     with ThreadPoolExecutor() as background, ThreadPoolExecutor(options.jobs) as queue:
-        runs = [background.submit(run, each, to_log=True) for each in options.background]
-        runs += [queue.submit(run, each, to_log=options.jobs > 1) for each in options.targets]
         try:
+            runs = [background.submit(run, each, to_log=True) for each in options.background]
+            runs += [queue.submit(run, each, to_log=options.jobs > 1) for each in options.targets]
             results = [each.result() for each in runs]
         except KeyboardInterrupt:
             # Ctrl-C has reached the running targets too.
             queue.shutdown(cancel_futures=True)
             return 130
+        except SystemExit:
+            queue.shutdown(wait=False, cancel_futures=True)
+            forward_sigterm()
+            raise
     print("", *results, sep="\n")
     return 0 if all(each.passed for each in results) else 1
 

@@ -1,9 +1,9 @@
-"""Lets megatron-core be imported without Triton, which CPU builds of torch lack.
+"""Lets megatron-core be imported without Triton, or without a GPU for Triton.
 
-everstep cannot require Triton: vendors ship it under other package names, and pip would overwrite
-their files. Most modules of megatron-core check for it, but a few import it unconditionally to
-define kernels that a CPU never runs. Only these get a placeholder, so that torch and all other code
-still see that Triton is missing.
+CPU builds of torch lack Triton, and everstep cannot require it: vendors ship it under other package
+names, and pip would overwrite their files. Most modules of megatron-core check for it, but a few
+import it unconditionally to define kernels that a CPU never runs. Only these get a placeholder, so
+that torch and all other code still see that Triton is missing.
 """
 
 from __future__ import annotations
@@ -11,17 +11,28 @@ from __future__ import annotations
 import builtins
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
+from importlib import import_module
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import find_spec
 from types import ModuleType
 from typing import Any, Final, NoReturn, Self
 
+import torch
+
 
 def tolerate_missing_triton() -> None:
-    """Prepare this process to import megatron-core, if Triton is missing. Idempotent."""
-    if _FINDER not in sys.meta_path and not find_spec("triton"):
-        sys.meta_path.insert(sys.meta_path.index(PathFinder), _FINDER)
+    """Prepare this process to import megatron-core where Triton cannot run. Idempotent."""
+    if not find_spec("triton"):
+        if _FINDER not in sys.meta_path:
+            sys.meta_path.insert(sys.meta_path.index(PathFinder), _FINDER)
+    elif not torch.cuda.is_available():
+        # In Triton 3.3, merely defining an autotuned kernel asks the GPU's driver for a timer. That
+        # would fail even on a GPU node, because everstep hides the GPUs while it reads a script.
+        with suppress(ImportError, KeyError):
+            lazy_driver = vars(import_module("triton.runtime").driver)["default"]
+            vars(lazy_driver)["get_benchmarker"] = _Placeholder
 
 
 class _Placeholder:

@@ -114,3 +114,16 @@ def test_a_failed_suite_fails_the_run_and_the_others_still_run(tmp_path: Path) -
     assert "bad output" in ended.stdout and "worse output" in ended.stdout
     summary = {line.split()[-1]: line.split()[0] for line in ended.stdout.splitlines()[-3:]}
     assert summary == {"worse": "FAILED", "bad": "FAILED", "good": "ok"}
+
+
+def test_sigterm_ends_the_running_suite_and_starts_no_other(tmp_path: Path) -> None:
+    recipes = "waits:\n\t@sh -c 'echo begun; exec cat'; true\nlater:\n\t@echo later\n"
+    (tmp_path / "Makefile").write_text(recipes)
+    command = [sys.executable, suites.__file__, "waits", "later"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=tmp_path, text=True, **pipes) as runner:
+        assert runner.stdout.readline() == "begun\n"
+        runner.terminate()
+        # The output ends only once cat, which shares it, has ended too.
+        assert "later" not in runner.stdout.read()
+    assert runner.returncode == 143

@@ -1,0 +1,58 @@
+"""The versions of packages and checkouts, and the refusal of those that are too old."""
+
+import sys
+
+import pytest
+
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.versions import (
+    check_own_loop_versions,
+    hidden_checkout,
+    installed_version,
+)
+
+
+def checkout(folder, minor):
+    (core := folder / "megatron/core").mkdir(parents=True)
+    (core / "package_info.py").write_text(f"MAJOR = 0\nMINOR = {minor}\nPATCH = 0\n")
+    return str(folder)
+
+
+def install(folder, **versions):
+    for name, version in versions.items():
+        (info := folder / f"{name}-{version}.dist-info").mkdir()
+        (info / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+
+
+@pytest.mark.parametrize(
+    ("path", "version", "warns"),
+    [
+        ("", None, False),
+        ("fork", "0.13.0", False),
+        ("fork wheel", "0.13.0", False),
+        ("wheel wheel", "0.21.0rc1", False),
+        ("wheel fork", "0.21.0rc1", True),
+    ],
+)
+def test_the_first_megatron_on_the_path_counts(tmp_path, monkeypatch, path, version, warns):
+    checkout(tmp_path / "fork", 13)
+    checkout(tmp_path / "wheel", 21)
+    install(tmp_path / "wheel", megatron_core="0.21.0rc1")
+    with monkeypatch.context() as patch:
+        library = [each for each in sys.path if "packages" not in each]
+        patch.setattr(sys, "path", [*(str(tmp_path / each) for each in path.split()), *library])
+        assert installed_version("megatron-core") == version
+        assert bool(hidden_checkout()) is warns
+
+
+def test_own_loop_accepts_pre_releases_of_the_oldest_versions(tmp_path, monkeypatch):
+    install(tmp_path, torch="2.7.0a0+nv25.3", megatron_core="0.16.0rc0")
+    monkeypatch.syspath_prepend(checkout(tmp_path, 16))
+    check_own_loop_versions()
+
+
+def test_own_loop_names_each_package_that_is_too_old(tmp_path, monkeypatch):
+    install(tmp_path, torch="2.6.0")
+    monkeypatch.syspath_prepend(checkout(tmp_path, 9))
+    with pytest.raises(ModelRefused, match=r"torch 2\.7 .*2\.6\.0.*megatron-core 0\.16 .*0\.9\.0"):
+        check_own_loop_versions()
