@@ -103,6 +103,7 @@ def stale_parameter():
     ],
 )
 def test_a_planted_bug_is_caught(stock, tmp_path, bug):
+    # In the first step, no known result lets the check of the recovery find the bug first.
     faults = [kill(0, "forward", 1)]
     job = run_with_guests(tmp_path, JOB, gpus=4, faults=faults, patches=[bug] if bug else [])
     assert (job.run.summary["outcome"], degrees(job)[-1]) == ("completed", [2, 1]), job.run.output

@@ -1,0 +1,73 @@
+"""If the hooks for fewer replicas or reduced TP fail, the check of the recovery stops the step."""
+
+import pytest
+
+from tests.gpu.megatron_loop.guests import FLAGS, check_like_stock, degrees, run_with_guests
+from tests.gpu.megatron_loop.jobs import kill
+from tests.gpu.megatron_loop.test_fewer_replicas import FORKED
+from tests.gpu.megatron_loop.test_guests_planted_bugs import added_twice
+
+pytestmark = pytest.mark.chaos
+
+JOB = f"{FLAGS} --train-iters 5 --eval-iters 0"
+LOSS = kill(2, "optimizer", replica=1)
+"""By this phase, the snapshot of the step before is taken, but not committed."""
+
+
+def miss_the_scripts_schedule():
+    from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
+
+    Padding._run_step = lambda _, schedule, **named: schedule(**named)
+
+
+def count_no_microbatches():
+    from everstep.trainer.megatron_loop.adapter.fewer_replicas.audit import Audit
+
+    Audit.problems = lambda _: iter(())
+
+
+def added_after_the_scripts_mask():
+    from everstep.trainer.megatron_loop.guest_exchange import GuestExchange
+
+    add, end = GuestExchange.gradients_reduced, GuestExchange.passes_ended
+    GuestExchange.gradients_reduced = lambda _: None
+    GuestExchange.passes_ended = lambda exchange, *given: (add(exchange), end(exchange, *given))
+
+
+def verdicts(job):
+    return [(entry["kind"], entry["outcome"]) for entry in job.entries("recovery_checked")]
+
+
+@pytest.mark.parametrize(
+    ("flags", "patches", "reason"),
+    [
+        pytest.param("", [count_no_microbatches], "gradient norm", id="by the repeated step"),
+        pytest.param("--hidden-dropout 0.1", [], "bypassed the schedule", id="despite dropout"),
+    ],
+)
+def test_half_a_batch_is_never_committed(tmp_path, flags, patches, reason):
+    job = run_with_guests(
+        tmp_path,
+        f"{JOB} {flags} --habit=own_schedule --save saved --save-interval 100",
+        script=FORKED,
+        faults=[LOSS],
+        patches=[miss_the_scripts_schedule, *patches],
+        settings=["cluster.return_timeout_seconds=1"],
+    )
+    assert verdicts(job)[-1:] == [("fewer_replicas", "mismatch")], job.run.output
+    assert reason in job.entries("recovery_checked")[-1]["reason"]
+    assert job.run.summary["outcome"] != "completed"
+    assert [line["step"] for line in job.run.steps] in ([0], [0, 1])
+
+
+@pytest.mark.parametrize("bug", [added_after_the_scripts_mask, added_twice])
+def test_a_guest_with_wrong_gradients_is_dropped_and_frozen_rows_stay(stock, tmp_path, bug):
+    flags = f"{JOB} --tensor-model-parallel-size 2 --habit=frozen_rows"
+    job = run_with_guests(tmp_path, flags, gpus=4, script=FORKED, faults=[LOSS], patches=[bug])
+    assert verdicts(job) == [
+        ("reduced_tp", "retried"),
+        ("reduced_tp", "mismatch"),
+        ("fewer_replicas", "verified"),
+    ], job.run.output
+    assert degrees(job) == [[2, 2], [2, 1], [2, 1], [2]]
+    check_like_stock(job, stock(flags, ranks=4, script=FORKED, transformer_engine=True))
