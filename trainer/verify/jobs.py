@@ -27,7 +27,7 @@ _POLL_SECONDS: Final = 0.5
 _PROGRESS_SECONDS: Final = 10.0
 _STOP_SECONDS: Final = 30.0
 _JOIN_SECONDS: Final = 1800.0
-_LOG_LINES: Final = 50
+_LOG_LINES: Final = 20
 
 
 class Node:
@@ -48,7 +48,8 @@ class Node:
         with self._running(line, orders, output) as process:
             self._follow(title, process, orders)
             if process.poll():
-                orders.end(self._exit_message(process, orders))
+                said = self._log(orders).read_text(errors="replace")
+                orders.end(said.rpartition("refused: ")[2].strip() or f"{title} failed.")
         if problem := orders.ending():
             raise ValueError(problem)
         return output.read_text()
@@ -154,13 +155,13 @@ class Node:
 
     def _exit_message(self, process: subprocess.Popen[bytes], orders: Orders) -> str:
         log = self._log(orders)
-        if process.returncode == 0:
-            return (
-                f"The script ended before {orders.schedule.steps} updates of a torch or Megatron "
-                f"optimizer. Let it train longer. Its output is in {log}."
-            )
-        lines = log.read_text(errors="replace").splitlines()[-_LOG_LINES:]
-        return "\n".join([f"It exited with code {process.returncode}. Its log is {log}.", *lines])
+        # torchrun's own traceback would crowd out the script's.
+        printed = log.read_text(errors="replace").partition("] failed (exitcode")[0]
+        summary = (
+            f"It exited with code {process.returncode} before it had trained "
+            f"{orders.schedule.steps} steps. Its log is {log}."
+        )
+        return "\n".join([summary, *printed.splitlines()[-_LOG_LINES:]])
 
     def _log(self, orders: Orders) -> Path:
         return Path(orders.folder, f"node-{self.number}.log")

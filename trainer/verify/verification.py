@@ -7,6 +7,7 @@ takes another, since a job either drops its damaged replicas or keeps them.
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
 
 import yaml
@@ -173,7 +174,10 @@ class _Jobs:
 
     def _everstep(self, title: str, orders: Orders, *options: str) -> Run:
         line = self._command.under_everstep(orders.scratch, f"--run-dir={orders.run_dir}", *options)
-        return self._train(title, line, orders)
+        run = self._train(title, line, orders)
+        if run.problem:
+            print(run.problem, file=sys.stderr)
+        return run
 
     def _train(self, title: str, line: list[str], orders: Orders) -> Run:
         launched_at = records.now()

@@ -43,7 +43,7 @@ class Updates:
         self._update: records.Update | None = None
         self._built_at, self._step, self._first = 0.0, -1, 0
         self._rank, self._world_size = 0, 1
-        self._has_megatron_optimizer = False
+        self._peak_bytes, self._has_megatron_optimizer = 0, False
         around(torch.optim.Optimizer, "__init__", self._build)
         register_optimizer_step_pre_hook(self._torch_update_begins)
         register_optimizer_step_post_hook(self._torch_update_ends)
@@ -99,13 +99,16 @@ class Updates:
         else:
             self._step = max(self._step + 1, (iteration or 0) - self._first)
         step, is_whole = self._step, self._world_size == self._orders.world_size
-        peak = torch.cuda.max_memory_allocated() if torch.cuda.is_initialized() else 0
-        self._update = records.Update(step, at, peak, fingerprint=weights)
+        self._peak_bytes = max(self._peak_bytes, torch.cuda.max_memory_allocated())
+        self._update = records.Update(step, at, self._peak_bytes, fingerprint=weights)
         if step == schedule.last or (is_whole and step in (schedule.saved, schedule.recovered)):
             # A model that the script has discarded must not count.
             gc.collect()
             digests = self._inventory.digests(optimizer)
             self._record(records.State(step, *digests, seconds=records.now() - at))
+            if self._peak_bytes:
+                # Some optimizers copy their state for `state_dict`.
+                torch.cuda.reset_peak_memory_stats()
         is_victim = self._orders.kills and self._rank == self._orders.world_size - 1
         if is_victim and step == schedule.killed and not any(p.killed_at for p in self._earlier()):
             self._record(records.Killed(records.now()))
