@@ -83,6 +83,7 @@ class Resume:
             self._give_up(f"the script changed {changed} before the first step")
         self._state.load_random_states()
         self._own.training_begins()
+        del self._saved
 
     def close(self) -> None:
         """Close the connections to the agents. A rank may call this alone."""
