@@ -10,8 +10,9 @@ All ranks must call the methods together.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -28,7 +29,8 @@ from everstep.trainer.megatron_loop.snapshot_layout import Index
 from everstep.trainer.megatron_loop.votes import Votes
 
 
-class _Saved(NamedTuple):
+@dataclass(frozen=True)
+class _Saved:
     index: Index
     values: dict[str, Any]
     tensors: dict[str, Tensor]

@@ -17,6 +17,7 @@ from torch import Tensor
 from everstep.elastic.protocol.messages import StepDone
 
 ALIGNMENT = 64
+BULKY_BYTES = 1 << 16
 SEGMENT_BYTES = 16 << 20
 WEIGHT = "weight"
 """The kind of state that the optimizer updates. In mixed precision, that is the master weight."""
@@ -91,6 +92,17 @@ def lay_out(regions: Sequence[Region], offset: int = 0) -> tuple[list[Entry], in
         entries.append(Entry(parameter, kind, form, start, values.numel(), offset))
         offset += -(-values.nbytes // ALIGNMENT) * ALIGNMENT
     return entries, max(offset, ALIGNMENT)
+
+
+def is_bulky(tensor: Tensor) -> bool:
+    """Return whether a buffer, or a tensor of a script's own state, is too large for the index."""
+    return type(tensor) is Tensor and tensor.numel() * tensor.itemsize >= BULKY_BYTES
+
+
+def lay_out_bulky(tensors: dict[str, Tensor], offset: int) -> tuple[list[Entry], int]:
+    """Return the locations of whole tensors from byte `offset` on, and the shard's size."""
+    forms = {name: Form(str(it.dtype), False, tuple(it.shape)) for name, it in tensors.items()}
+    return lay_out([Region(name, "", forms[name], 0, it) for name, it in tensors.items()], offset)
 
 
 def view_of(entry: Entry, memory: Tensor) -> Tensor:

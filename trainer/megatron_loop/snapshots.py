@@ -32,11 +32,12 @@ from everstep.trainer.megatron_loop.host_copies import HostCopies, current_strea
 from everstep.trainer.megatron_loop.snapshot_layout import (
     WEIGHT,
     Entry,
-    Form,
     Index,
     Region,
     in_segments,
+    is_bulky,
     lay_out,
+    lay_out_bulky,
     view_of,
 )
 from everstep.trainer.megatron_loop.state_entries import StateUnsupported
@@ -44,8 +45,6 @@ from everstep.trainer.megatron_loop.state_entries import StateUnsupported
 PIECE_SECONDS = 0.001
 """The interval at which the copy thread checks whether part of a snapshot has reached host memory.
 """
-BULKY_BYTES = 1 << 16
-"""The size from which a tensor of `SmallState` is stored in the shard's buffer, not its index."""
 
 
 class WeightsNotFinite(FloatingPointError):
@@ -155,11 +154,8 @@ class Snapshots:
         copies = HostCopies(small.tensors, self._small_stream)
         updated = current_stream().record_event()
         self._is_awaited.clear()
-        bulky = [
-            Region(name, "", Form(str(it.dtype), False, tuple(it.shape)), 0, it.detach())
-            for name, it in small.tensors.items()
-            if it.nbytes >= BULKY_BYTES and type(it) is Tensor
-        ]
+        # The next step may resize these tensors, but not their aliases.
+        bulky = {name: it.detach() for name, it in small.tensors.items() if is_bulky(it)}
         launched = self._launched = self._copier.submit(self._launch, slot, updated, bulky)
         self._arrived = self._copier.submit(self._await_copies, slot, launched, copies)
         self._sent[step] = self._sender.submit(self._send, step, slot, small, self._arrived)
@@ -225,13 +221,13 @@ class Snapshots:
         self._unpin()
 
     def _launch(
-        self, number: int, updated: torch.cuda.Event, bulky: list[Region]
+        self, number: int, updated: torch.cuda.Event, bulky: dict[str, Tensor]
     ) -> torch.cuda.Event:
         if (addresses := self._state.addresses()) != self._addresses or not self._size:
             # The optimizer makes its state in the first update that is not skipped.
             self._addresses = addresses
             self._update_layout()
-        self._bulky, size = lay_out(bulky, self._end_of_regions)
+        self._bulky, size = lay_out_bulky(bulky, self._end_of_regions)
         if size > self._size:
             self._size = size
             self._unpin()

@@ -231,7 +231,7 @@ class Steps:
             self._state.load_random_states()
             if assignment.snapshots.trial is None:
                 self.commit_now()
-        self._guests.training_begins(self._loop.training_callback)
+        self._guests.training_begins(self._loop.training_callback, self._own.outside_optimizer())
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
 

@@ -71,6 +71,13 @@ def test_each_element_is_saved_once_and_read_by_its_new_owner(sizes, writers, re
     assert torch.equal(loaded, torch.cat(saved))
 
 
+@pytest.mark.parametrize("writers", [1, 3])
+def test_a_rank_has_a_counterpart_only_if_there_was_another_replica(writers):
+    reading = restore.Restore(Written([torch.ones(4)], writers), 0, 2)
+    own = reading.index_at("")
+    assert (reading.counterpart_of(own) not in (None, own)) == (writers > 1)
+
+
 def test_a_larger_model_is_refused():
     reading = restore.Restore(Written([torch.ones(4)], 2), 0, 1)
     with pytest.raises(restore.SnapshotMismatch, match="lacks weight of 0, elements"):
