@@ -10,10 +10,10 @@ from pathlib import Path
 import torch
 from megatron.core import mpu, package_info
 from megatron.core.enums import ModelType
+from megatron.core.models.gpt import GPTModel
+from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
 from megatron.core.packed_seq_params import PackedSeqParams
-from megatron.training import get_args, global_vars, pretrain, training
-from megatron.training.argument_utils import gpt_config_from_args, pretrain_cfg_container_from_args
-from megatron.training.arguments import parse_and_validate_args
+from megatron.training import argument_utils, arguments, get_args, global_vars, pretrain, training
 from megatron.training.utils import average_losses_across_data_parallel_group
 
 
@@ -124,10 +124,31 @@ def train_and_report(train, *given, **named):
     return iteration, operations
 
 
-if __name__ == "__main__":
-    training.train = partial(train_and_report, training.train)
-    args = parse_and_validate_args(add_arguments, args_defaults={"tokenizer_type": "NullTokenizer"})
-    config = pretrain_cfg_container_from_args(args, gpt_config_from_args(args))
+def model_provider(config=None, **placement):
+    args = get_args()
+    config = config or arguments.core_transformer_config_from_args(args)
+    return GPTModel(
+        config,
+        get_gpt_decoder_block_spec(config, args.transformer_impl == "transformer_engine"),
+        args.padded_vocab_size,
+        args.max_position_embeddings,
+        share_embeddings_and_output_weights=not args.untie_embeddings_and_output_weights,
+        position_embedding_type=args.position_embedding_type,
+        **placement,
+    )
+
+
+def pretrain_from_flags(**parsing):
+    """Up to 0.17, `pretrain` parses the flags, and the script builds the model."""
+    pretrain(
+        datasets_provider, model_provider, ModelType.encoder_or_decoder, forward_step, **parsing
+    )
+
+
+def pretrain_from_config(**parsing):
+    args = arguments.parse_and_validate_args(**parsing)
+    model = argument_utils.gpt_config_from_args(args)
+    config = argument_utils.pretrain_cfg_container_from_args(args, model)
     if args.freeze:
         config.model.pre_wrap_hooks.append(freeze)
     if hasattr(global_vars, "set_run_config"):
@@ -143,3 +164,9 @@ if __name__ == "__main__":
         forward_step,
         get_embedding_ranks=embedding_ranks,
     )
+
+
+if __name__ == "__main__":
+    training.train = partial(train_and_report, training.train)
+    main = pretrain_from_config if package_info.MINOR > 17 else pretrain_from_flags
+    main(extra_args_provider=add_arguments, args_defaults={"tokenizer_type": "NullTokenizer"})

@@ -7,10 +7,12 @@ closure, a global, an attribute or a `partial`.
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from types import FunctionType, MethodType
+from itertools import chain
+from types import CodeType, FunctionType, MethodType
 from typing import Any, Final
 
 _DEEPEST: Final = 4
@@ -44,11 +46,12 @@ def callees(function: object) -> Iterator[Callable[..., Any]]:
     """Yield the functions that `function` refers to, and then those that they refer to."""
     seen, level = {id(function)}, [function]
     for _ in range(_DEEPEST):
-        found = {id(it): it for each in level for it in _referents(each) if callable(it)}
-        fresh = [it for key, it in found.items() if key not in seen]
-        yield from fresh
-        seen |= found.keys()
-        level = [it for it in fresh if not isinstance(it, type)]
+        callers, level = level, []
+        for found in chain.from_iterable(map(_referents, callers)):
+            if callable(found) and not issubclass(type(found), type) and id(found) not in seen:
+                seen.add(id(found))
+                level.append(found)
+                yield found
 
 
 def signature_of(function: Callable[..., Any], name: str) -> inspect.Signature:
@@ -72,14 +75,29 @@ def _referents(function: object) -> list[Any]:
         return [function.__func__, *_attributes(function.__self__).values()]
     if type(function) is not FunctionType:
         return [*_attributes(function).values()]
-    code = function.__code__
+    names, texts = _words(function.__code__)
     held = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-    held += map(function.__globals__.get, code.co_names)
+    held += map(function.__globals__.get, names)
+    held += map(sys.modules.get, names)  # It may import them as it runs.
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # The variable has no value yet.
             held.append(cell.cell_contents)
-    keys = [*code.co_names, *(it for it in code.co_consts if isinstance(it, str))]
-    return held + [each[key] for each in map(_attributes, held) for key in keys if key in each]
+    keys = names | texts
+    owners = held
+    for _ in range(3):  # As in `megatron.training.training.train_step`.
+        tables = filter(None, map(_attributes, {id(it): it for it in owners}.values()))
+        owners = [table[key] for table in tables for key in table.keys() & keys]
+        held = held + owners
+    return held
+
+
+def _words(code: CodeType) -> tuple[set[str], set[str]]:
+    """Return the names and the strings in a function, with those of the functions within it."""
+    names, texts = set(code.co_names), {it for it in code.co_consts if isinstance(it, str)}
+    for inner in (_words(it) for it in code.co_consts if isinstance(it, CodeType)):
+        names |= inner[0]
+        texts |= inner[1]
+    return names, texts
 
 
 def _attributes(value: Any) -> Any:

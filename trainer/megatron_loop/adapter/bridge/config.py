@@ -6,18 +6,16 @@ flags, in a Namespace with `bridge` set.
 
 from __future__ import annotations
 
-import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterator
 from dataclasses import fields
-from importlib.util import find_spec
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, Final, NoReturn
 
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.megatron import LACKS
 from everstep.trainer.config.run import MOST_STEPS
+from everstep.trainer.megatron_loop.adapter.imports import when_imported
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
@@ -140,7 +138,7 @@ def _obstacles(config: Any) -> Iterator[str]:
         yield "with dist.use_decentralized_pg, a snapshot fits only the same number of ranks"
     if config.dist.eval_context_parallel_size is not None:
         yield "dist.eval_context_parallel_size gives evaluations their own data-parallel layout"
-    if config.dpo is not None:
+    if getattr(config, "dpo", None) is not None:  # From 0.8 on.
         yield "everstep does not know which samples the DPO data loader gives to each replica"
     is_by_microbatch = getattr(config.dataset, "dataloader_type", None) != "batch"
     if is_by_microbatch and not getattr(config.dataset, "drop_last", True):
@@ -153,21 +151,4 @@ def _wrap_once_imported(name: Name, wrapper: Callable[[Call], Any]) -> None:
             raise ModelRefused(f"everstep cannot read Bridge's config, because {LACKS} {missing}.")
         around(*name.place(), wrapper)
 
-    if name.module in sys.modules:
-        patch()
-        return
-
-    def execute(call: Call) -> None:
-        call()
-        patch()
-
-    def find(wanted: str, *_: Any) -> Any:
-        if wanted != name.module:
-            return None
-        sys.meta_path.remove(finder)
-        if spec := find_spec(wanted):
-            around(spec.loader, "exec_module", execute)
-        return spec
-
-    finder: Any = SimpleNamespace(find_spec=find)
-    sys.meta_path.insert(0, finder)
+    when_imported(name.module, patch)

@@ -80,7 +80,6 @@ class BridgeLoop(TrainingLoop):
         )
 
     def finish_saving(self) -> None:
-        """Wait for asynchronous saves before everstep ends the loop. All ranks must call this."""
         self._manager.finalize_async_saves(state=self._bridge.state, blocking=True, terminate=True)
 
     def create_manager(self, call: Call) -> Any:
@@ -144,9 +143,11 @@ class BridgeLoop(TrainingLoop):
         )
 
     def count_step(self, call: Call) -> Any:
-        self._log_step()
         self._count()
         return call()
+
+    def _ensure_logged(self, step: int) -> None:
+        self._log_step()
 
     def _count(self) -> None:
         counters = self._bridge.counters()

@@ -93,7 +93,6 @@ MEGATRON_LM: Final = Feature(
         MegatronLoop: {
             "setup_model_and_optimizer": MegatronLoop.set_up,
             "train": MegatronLoop.keep_time_limit,
-            "train_step": MegatronLoop.count_samples,
             "num_floating_point_operations?": MegatronLoop.count_flops,
             "training_log(iteration, loss_dict, grad_norm, skipped_iter, learning_rate, "
             "loss_scale)": MegatronLoop.log,

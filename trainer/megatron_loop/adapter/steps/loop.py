@@ -17,6 +17,7 @@ from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import warn_of_checkpoint
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, counters
+from everstep.trainer.megatron_loop.adapter.steps.order import StepOrder, why_not_followed
 from everstep.trainer.megatron_loop.adapter.steps.schedules import ScheduleLookup
 from everstep.trainer.megatron_loop.adapter.steps.tokens import tokens_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -88,6 +89,9 @@ class Listener(Protocol):
     def graph_capture_begins(self) -> None:
         """Run before a CUDA graph is captured, which may happen at any time."""
 
+    def do_without_snapshots(self, why: str) -> None:
+        """Run when the script's loop has left out a hook, with a clause that says which."""
+
 
 class TrainingLoop(ABC):
     """The hooks common to Megatron-LM's and Bridge's loops.
@@ -102,6 +106,7 @@ class TrainingLoop(ABC):
         self._state: TrainingState
         self._train_arguments: dict[str, Any] = {}
         self._library = library.current()
+        self._order = StepOrder(listener.do_without_snapshots)
         hooks.attach(ScheduleLookup())
 
     @property
@@ -120,8 +125,16 @@ class TrainingLoop(ABC):
         return self._library.is_saving()
 
     @abstractmethod
+    def finish_saving(self) -> None:
+        """Wait for asynchronous saves before everstep ends the loop. All ranks must call this."""
+
+    @abstractmethod
     def _is_finished(self) -> bool:
         """Return whether the job's last step is done."""
+
+    @abstractmethod
+    def _ensure_logged(self, step: int) -> None:
+        """Tell the listener of a step that is about to end, unless it has been logged."""
 
     def build_iterators(self, call: Call) -> Any:
         args, state = self._library.arguments(), self._state
@@ -134,6 +147,9 @@ class TrainingLoop(ABC):
 
     def train(self, call: Call) -> Any:
         self._train_arguments = dict(call.arguments)
+        # The launcher has asked that too, but the script may have changed the loop since.
+        if hooks.is_changed_by_script("train") and (why := why_not_followed()):
+            self._listener.do_without_snapshots(f"{why}, or set megatron.protection=restarts")
         self._listener.training_begins()
         try:
             result = call()
@@ -148,12 +164,24 @@ class TrainingLoop(ABC):
 
         def run_passes(*given: Any, **named: Any) -> Any:
             losses = passes(*given, **named)
+            self._order.end_passes()
             self._listener.update_begins()
             return losses
 
         call.arguments["forward_backward_func"] = run_passes
-        self._listener.step_begins(self._library.iteration(call))
+        self._begin(self._library.iteration(call))
         return call()
+
+    def _begin(self, step: int) -> None:
+        # Without the end of a step, the ranks would never report a checkpoint or obey an order.
+        if (unended := self._order.unended_before(step)) is not None:
+            self._state.iteration = step
+            self._ensure_logged(unended)
+            if self._end(unended, exits=False):
+                self.finish_saving()
+                raise SystemExit
+        self._order.begin(step)
+        self._listener.step_begins(step)
 
     def evaluate(self, call: Call) -> Any:
         with self._listener.evaluating():
@@ -168,8 +196,13 @@ class TrainingLoop(ABC):
             return call()
 
     def end_step(self, call: Call) -> bool:
-        step = self._state.iteration - 1
-        if exits := bool(call()) or self._listener.step_ends(step, self._is_finished()):
+        self._ensure_logged(step := self._state.iteration - 1)
+        return self._end(step, exits=bool(call()))
+
+    def _end(self, step: int, *, exits: bool) -> bool:
+        if self._order.end(step) and not exits:
+            exits = self._listener.step_ends(step, self._is_finished())
+        if exits:
             self._listener.loop_exits()
         return exits
 
@@ -202,7 +235,6 @@ class MegatronLoop(TrainingLoop):
         save(*[named.pop(name) for name in required], **named)
 
     def finish_saving(self) -> None:
-        """Wait for asynchronous saves before everstep ends the loop. All ranks must call this."""
         from megatron.training.async_utils import maybe_finalize_async_save
 
         # Before 0.12, each save has its own process, which ends with it.
@@ -223,9 +255,9 @@ class MegatronLoop(TrainingLoop):
         self._training._TRAIN_START_TIME = started
         return call()
 
-    def count_samples(self, call: Call) -> Any:
+    def _begin(self, step: int) -> None:
+        super()._begin(step)
         self._consumed = counters().consumed_train_samples
-        return call()
 
     def count_flops(self, call: Call) -> Any:
         """Record the FLOP count that Megatron computes for a step before it logs the step."""
@@ -250,8 +282,18 @@ class MegatronLoop(TrainingLoop):
             args.tensorboard_log_interval,
             self._step_flops,
         )
-        self._listener.step_logged(given["iteration"] - 1, logged)
+        if self._order.log(step := given["iteration"] - 1):
+            self._listener.step_logged(step, logged)
         return call()
+
+    def _ensure_logged(self, step: int) -> None:
+        if self._order.lacks_log(step):
+            args = self._library.arguments()
+            samples = range(self._consumed, counters().consumed_train_samples)
+            tokens = tokens_of(len(samples), None, args, self._state.model)
+            interval = args.tensorboard_log_interval
+            logged = Logged({}, None, False, None, None, samples, tokens, interval)
+            self._listener.step_logged(step, logged)
 
     def count_step(self, call: Call) -> Any:
         state = self._state

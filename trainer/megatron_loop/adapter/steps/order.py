@@ -1,28 +1,105 @@
-"""The evidence that a script's loop runs everstep's hooks, in the order that snapshots need."""
+"""The evidence that a script's loop runs everstep's hooks, in the order that snapshots need.
+
+Before the job starts, the loop's code must refer to the hooked functions. Then each step must
+really pass them.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from types import FunctionType
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import hooks, origins
+from everstep.trainer.megatron_loop.adapter import library, origins
 from everstep.trainer.megatron_loop.adapter.names import Name
 
-_IN_A_STEP: Final = ("train_step", "training_log", "checkpoint_and_decide_exit")
+_CALLS: Final = {
+    "pretrain": ("setup_model_and_optimizer", "train"),
+    "train": ("train_step", "training_log", "checkpoint_and_decide_exit"),
+}
+"""The functions that drive the training, with the hooked functions that each must call."""
 
 
 def why_not_followed() -> str:
-    """Return why the script's own `train` will not run the hooks of a step, or "" if it may."""
-    if not hooks.is_changed_by_script("train"):
-        return ""
-    unseen = {name: getattr(*Name.parse(name).place()) for name in _IN_A_STEP}
-    for callee in origins.callees(getattr(*Name.parse("train").place())):
-        is_megatrons = type(callee) is FunctionType and not origins.is_scripts(callee)
-        known = callee.__qualname__ if is_megatrons else ""
-        unseen = {name: it for name, it in unseen.items() if it is not callee and name != known}
-        if known == "train" or not unseen:
-            return ""
-    return (
-        f"the script replaces Megatron's train with a loop that does not call Megatron's "
-        f"{' or '.join(unseen)}; call {', '.join(_IN_A_STEP)} in each step, or wrap train instead"
-    )
+    """Return why the loop that is now in Megatron's place cannot run the hooks, or ""."""
+    for caller, needed in _CALLS.items():
+        if not Name.parse(caller).missing() and (unused := _unused(caller, needed)):
+            return (
+                f"the script's {caller} does not call Megatron's {' or '.join(unused)}; wrap "
+                f"Megatron's {caller} instead of replacing it, or add what it lacks"
+            )
+    return ""
+
+
+def _unused(caller: str, needed: tuple[str, ...]) -> list[str]:
+    """Return those `needed` functions that neither `caller` nor one that it wraps refers to."""
+    unseen = {name: _assigned(name) for name in needed if not Name.parse(name).missing()}
+    # The search is shallow, so it begins again where the script's wrappers end.
+    starts, loop = [_assigned(caller)], library.current().LOOP
+    for start in starts:
+        for callee in origins.callees(start):
+            is_loops = type(callee) is FunctionType and callee.__globals__.get("__name__") == loop
+            found = callee.__name__ if is_loops else ""
+            unseen = {name: it for name, it in unseen.items() if it is not callee and name != found}
+            if not unseen:
+                return []
+            if found == caller and callee not in starts:
+                starts.append(callee)
+    return [*unseen]
+
+
+def _assigned(name: str) -> object:
+    return getattr(*Name.parse(name).place())
+
+
+class StepOrder:
+    """The hooks that the current step has passed. `complain` is told which one it has missed."""
+
+    def __init__(self, complain: Callable[[str], None]) -> None:
+        self._complain = complain
+        self._begun: int | None = None
+        self._logged = self._ended = -1
+        self._has_passes = False
+
+    def unended_before(self, step: int) -> int | None:
+        """Return the earlier step that the loop has left without ending it, if there is one."""
+        if self._begun is None or self._begun >= step:
+            return None
+        self._complain(
+            f"iteration {self._begun + 1} did not end with Megatron's checkpoint_and_decide_exit; "
+            "call it after every train_step"
+        )
+        return self._begun
+
+    def begin(self, step: int) -> None:
+        """Note a call of `train_step`."""
+        self._begun, self._has_passes = step, False
+
+    def end_passes(self) -> None:
+        """Note that the schedule has returned, so the optimizer waits for the snapshot's copy."""
+        self._has_passes = True
+
+    def log(self, step: int) -> bool:
+        """Note that a step is logged, and return whether that is the first time."""
+        is_first, self._logged = step != self._logged, step
+        return is_first
+
+    def lacks_log(self, step: int) -> bool:
+        """Return whether a step that is about to end was never logged."""
+        if is_lacking := self.log(step):
+            self._complain(
+                f"iteration {step + 1} did not call Megatron's training_log; call it between "
+                "train_step and checkpoint_and_decide_exit"
+            )
+        return is_lacking
+
+    def end(self, step: int) -> bool:
+        """Note that a step ends, and return whether that is the first time."""
+        if self._begun is not None and not self._has_passes:
+            self._complain(
+                "the script's train_step did not run the schedule that it was given, so its update "
+                "could overtake a snapshot; assign your schedule to get_forward_backward_func in "
+                "Megatron's training module instead"
+            )
+        is_first, self._begun, self._ended = step != self._ended, None, step
+        return is_first

@@ -1,0 +1,28 @@
+"""A script that replaces functions of Megatron's loop gets the protection that is still safe."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
+
+FLAGS = SMALL, TUNED, LOCAL_LAYERS
+SAVES = "--save saved --load saved --save-interval 3"
+SCRIPT = Path(__file__).with_name("pretrain_patched.py")
+KILL = kill(5, "backward", heal_at_step=0)
+
+
+def test_replaced_and_wrapped_functions_keep_the_snapshots(stock, tmp_path):
+    job = run_job(tmp_path, "like_a_patch_library", *FLAGS, script=SCRIPT, faults=[KILL])
+    check_same_bits(job, stock(*FLAGS, ranks=2))
+    assert job.entries("plan")[-1]["state_source"] == "peers"
+    assert len({line["samples"] for line in job.run.steps}) == 1
+
+
+@pytest.mark.chaos
+def test_a_loop_that_leaves_out_a_hook_recovers_from_its_checkpoint(stock, tmp_path):
+    job = run_job(tmp_path, "rare_ends", *FLAGS, SAVES, script=SCRIPT, faults=[KILL])
+    assert [line["loss"] for line in job.run.steps] == stock(*FLAGS, ranks=2).losses, job.run.output
+    assert "iteration 1 did not end with" in job.entries("no_snapshots")[0]["reason"]
+    assert job.entries("plan")[-1]["state_source"] == "checkpoint"
