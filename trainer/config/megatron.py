@@ -11,8 +11,6 @@ from everstep.elastic.config.base import Settings, Text
 from everstep.elastic.config.cluster import MOST_DEVICES
 
 LARGEST = 10**12
-LACKS = "the installed Megatron lacks"
-"""How a reason such as `why_not_fewer` begins if its cause is a name that Megatron lacks."""
 
 
 def is_same_folder(folder: str | None, other: str) -> bool:

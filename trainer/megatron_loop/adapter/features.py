@@ -6,7 +6,7 @@ runs without hooks, and is never moved to everstep's own loop.
 
 from __future__ import annotations
 
-from importlib import import_module
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +27,12 @@ from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.steps import feature as steps
 from everstep.trainer.megatron_loop.adapter.steps import order
 
-REMEDY: Final = "Use Megatron 0.13 to 0.21 (with Megatron Bridge 0.7 or 0.8, if any)"
+REMEDY: Final = "All nodes need the same Megatron"
+_IN_LEVELS: Final = (
+    *(SNAPSHOTS, FSDP_SNAPSHOTS, DUMMY_MICROBATCHES, FEWER_REPLICAS, REDUCED_TP),
+    *(MIMO, MIMO_FEWER_REPLICAS, bridge.BRIDGE_FEWER_REPLICAS),
+)
+"""The features that need no note, because a job that misses them says so with its level."""
 
 
 def in_order() -> tuple[Feature, ...]:
@@ -58,29 +63,12 @@ def in_order() -> tuple[Feature, ...]:
     )
 
 
-def check_version() -> None:
-    """Raise ModelRefused if Megatron has no training loop."""
-    try:
-        import_module("megatron.training")
-    except ImportError as error:
-        raise ModelRefused(f"{_installed()} cannot import megatron.training: {error}") from None
-
-
 def check() -> list[str]:
     """Return a note for each feature that is off. Raises ModelRefused if every job needs it."""
-    off = {feature: why for feature in in_order() if (why := feature.why_off())}
-    require(*(feature for feature in off if not feature.without))
-    return [f"Switched off {it.name}, because {why}. {it.without}" for it, why in off.items()]
-
-
-def require(*features: Feature) -> None:
-    """Raise ModelRefused if Megatron lacks a name for one of these features."""
-    for feature in features:
-        if why := feature.why_off():
-            raise ModelRefused(
-                f"The job cannot run without {feature.name}, but {why}. It is {_installed()}. "
-                f"{REMEDY}, restore that name in your fork, or upgrade everstep."
-            )
+    if why := _why_off(feature for feature in in_order() if not feature.without):
+        raise ModelRefused(f"everstep cannot follow the steps of {_installed()}, because {why}.")
+    off = ((it, it.why_off()) for it in in_order() if it not in _IN_LEVELS)
+    return [f"Switched off {it.name}, because {why}. {it.without}" for it, why in off if why]
 
 
 def joint_features() -> str:
@@ -92,26 +80,32 @@ def joint_features() -> str:
 def why_no_hooks() -> str:
     """Return why everstep cannot follow the script's steps, or "". Ask as it calls `pretrain`."""
     needed = (feature for feature in in_order() if not feature.without)
-    if why := next(filter(None, map(Feature.why_off, needed)), ""):
-        return f"{why}; u{REMEDY[1:]}, or restore that name in your fork"
-    return order.why_not_followed()
+    return _why_off(needed) or order.why_not_followed()
 
 
 def why_no_snapshots(*, has_fsdp: bool) -> str:
     """Return what Megatron lacks for the job's snapshots, or ""."""
-    return SNAPSHOTS.why_off() or (FSDP_SNAPSHOTS.why_off() if has_fsdp else "")
+    return _why_off([SNAPSHOTS]) or _why_off([FSDP_SNAPSHOTS] if has_fsdp else [], "0.19")
 
 
 def why_not_fewer(*, is_mimo: bool = False) -> str:
     """Return what Megatron lacks to run the job on fewer replicas, or ""."""
     own = bridge.BRIDGE_FEWER_REPLICAS if isinstance(library.current(), Bridge) else FEWER_REPLICAS
     needed = DUMMY_MICROBATCHES, own, *[MIMO_FEWER_REPLICAS] * is_mimo
-    return next(filter(None, map(Feature.why_off, needed)), "")
+    return _why_off(needed, "0.19" if is_mimo else "0.16")
 
 
 def why_no_guests() -> str:
     """Return what Megatron lacks to run a replica at reduced TP, or ""."""
-    return why_not_fewer() or REDUCED_TP.why_off()
+    return why_not_fewer() or _why_off([REDUCED_TP], "0.16")
+
+
+def _why_off(features: Iterable[Feature], oldest: str = "0.13") -> str:
+    """Return why the first of `features` is off. Megatron has them all from version `oldest` on."""
+    why = next(filter(None, map(Feature.why_off, features)), "")
+    is_bridge = isinstance(library.current(), Bridge)
+    versions = "Megatron Bridge 0.8" if is_bridge else f"Megatron {oldest} to 0.21"
+    return why and f"{why}; use {versions}, or restore that in your fork"
 
 
 def _installed() -> str:

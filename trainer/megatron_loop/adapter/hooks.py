@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
 
-from everstep.trainer.config.megatron import LACKS
 from everstep.trainer.megatron_loop.adapter import origins
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.patches import Patch
@@ -53,7 +52,8 @@ class Feature:
     def why_off(self) -> str:
         """Return a clause that says what the installed Megatron lacks for this feature, or ""."""
         found = {name.missing() for name in self.names() if not name.is_optional} - {""}
-        return f"{LACKS} {', '.join(sorted(found))}" if found else ""
+        more = f" and {len(found) - 2} more" * (len(found) > 2)
+        return f"this Megatron lacks {', '.join(sorted(found)[:2])}{more}" if found else ""
 
 
 _installed: set[Feature] = set()

@@ -78,21 +78,22 @@ def test_whether_a_name_exists(entry, exists):
 @pytest.fixture
 def old_megatron(monkeypatch):
     core = ModuleType("megatron.core")
-    core.package_info = Namespace(MAJOR=0, MINOR=18, __file__=__file__, __version__="0.18.3")
+    core.package_info = Namespace(__file__=__file__, __version__="0.18.3")
     monkeypatch.setitem(sys.modules, "megatron.core", core)
 
 
-def test_a_missing_name_refuses_the_job_only_if_every_job_needs_it(monkeypatch, old_megatron):
+def test_a_missing_name_rules_out_hooks_only_if_every_job_needs_it(monkeypatch, old_megatron):
     listed = [
         features.Feature("flying", "The job walks.", uses=("os:getpid", "os:wing", "os:fin?"))
     ]
     monkeypatch.setattr(features, "in_order", lambda: listed)
     assert features.check() == [
-        "Switched off flying, because the installed Megatron lacks os.wing. The job walks."
+        "Switched off flying, because this Megatron lacks os.wing. The job walks."
     ]
     listed.append(features.Feature("walking", uses=("os:leg",)))
-    with pytest.raises(ModelRefused, match=r"without walking, .* lacks os.leg. It is .*0.18.3"):
+    with pytest.raises(ModelRefused, match=r"0.18.3 .* lacks os.leg; use Megatron 0.13"):
         features.check()
+    assert features.why_no_hooks().startswith("this Megatron lacks os.leg; ")
 
 
 @pytest.mark.parametrize(("kind", "interval"), [("local", None), ("global", 5)])

@@ -12,12 +12,11 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.config.megatron import LACKS
 from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.megatron_loop.adapter.imports import when_imported
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.steps import arguments
+from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 VALIDATE: Final = "megatron.bridge.training.pretrain:runtime_config_update(cfg)"
@@ -67,9 +66,9 @@ def intercept(set_world_size: Callable[[Namespace], None], notes: list[str]) -> 
         raise Configured(flags)
 
     def refuse(_: Call) -> NoReturn:
-        raise ModelRefused(
-            "The script calls Bridge's pretrain_megatron_mimo, whose loop everstep does not "
-            "support. Train the MIMO model with Megatron-LM's pretrain."
+        raise NoHooks(
+            "the script calls Bridge's pretrain_megatron_mimo, which has its own loop; train the "
+            "MIMO model with Megatron-LM's pretrain"
         )
 
     _wrap_once_imported(Name.parse(VALIDATE), read)
@@ -148,7 +147,7 @@ def _obstacles(config: Any) -> Iterator[str]:
 def _wrap_once_imported(name: Name, wrapper: Callable[[Call], Any]) -> None:
     def patch() -> None:
         if missing := name.missing():
-            raise ModelRefused(f"everstep cannot read Bridge's config, because {LACKS} {missing}.")
+            raise NoHooks(f"this Megatron Bridge lacks {missing}; use version 0.7 or 0.8")
         around(*name.place(), wrapper)
 
     when_imported(name.module, patch)

@@ -101,7 +101,7 @@ class TrainingLoop(ABC):
     """
 
     def __init__(self, listener: Listener, job_started: float) -> None:
-        self.has_exited = False
+        self.has_exited = self._has_begun = False
         self._listener, self._job_started = listener, job_started
         self._state: TrainingState
         self._train_arguments: dict[str, Any] = {}
@@ -150,7 +150,7 @@ class TrainingLoop(ABC):
         # The launcher has asked that too, but the script may have changed the loop since.
         if hooks.is_changed_by_script("train") and (why := why_not_followed()):
             self._listener.do_without_snapshots(f"{why}, or set megatron.protection=restarts")
-        self._listener.training_begins()
+        self._begin_training()
         try:
             result = call()
         except SystemExit:
@@ -158,6 +158,10 @@ class TrainingLoop(ABC):
             raise
         self._listener.training_ended()
         return result
+
+    def _begin_training(self) -> None:
+        self._has_begun = True
+        self._listener.training_begins()
 
     def train_step(self, call: Call) -> Any:
         passes: Callable[..., Any] = call.arguments["forward_backward_func"]
@@ -173,6 +177,12 @@ class TrainingLoop(ABC):
         return call()
 
     def _begin(self, step: int) -> None:
+        if not self._has_begun:
+            self._listener.do_without_snapshots(
+                "the script's wrapper of Megatron's train runs another loop; assign that loop "
+                "itself to train"
+            )
+            self._begin_training()
         # Without the end of a step, the ranks would never report a checkpoint or obey an order.
         if (unended := self._order.unended_before(step)) is not None:
             self._state.iteration = step
@@ -196,6 +206,8 @@ class TrainingLoop(ABC):
             return call()
 
     def end_step(self, call: Call) -> bool:
+        # If the script has bypassed `train`, this call has what a save needs.
+        self._train_arguments = self._train_arguments or dict(call.arguments)
         self._ensure_logged(step := self._state.iteration - 1)
         return self._end(step, exits=bool(call()))
 
