@@ -10,7 +10,8 @@ ALIGNMENT = 16
 def install():
     _resize_storages()
     _copy_storages()
-    _align_grouped_mm()
+    if hasattr(torch, "_grouped_mm"):  # It came with torch 2.8.
+        _align_grouped_mm()
     # It would ask NVML.
     torch.cuda.device_memory_used = lambda device=None: library.reserved_bytes()
 

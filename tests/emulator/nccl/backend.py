@@ -178,7 +178,8 @@ class ProcessGroupNCCL:
         if _OPEN.depth or not operations:
             return Work(torch.cuda.current_stream())
         self._collectives += 1
-        asynchronous = getattr(opts, "asyncOp", True)
+        # Before torch 2.8, every collective ran on the stream of its communicator.
+        asynchronous = getattr(opts, "asyncOp", True) or torch.__version__.startswith("2.7.")
         stream = self._communicator().launch(operations, asynchronous=asynchronous)
         outputs = [tensor for each in operations for tensor in each.writes]
         return Work(stream, outputs=outputs) if asynchronous else None
