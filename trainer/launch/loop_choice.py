@@ -22,9 +22,11 @@ from everstep.trainer.config.megatron_checks import is_of_own_loop
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loops import loop_named
 from everstep.trainer.launch.megatron.flags import Flags
+from everstep.trainer.launch.megatron.source_search import names_a_loop
 from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.launch.resume import has_everstep_checkpoints, loop_of_run
 from everstep.trainer.model.in_subprocess import Inconclusive
+from everstep.trainer.script import snapshot
 from everstep.trainer.weights.find_checkpoint import newest_checkpoint
 
 NO_GPUS: Final = "this machine has no GPUs"
@@ -128,7 +130,7 @@ def _kept_loop(command: Command, job: ScriptJob) -> tuple[str, str] | None:
 
 def _new_job(command: Command) -> ScriptJob:
     if count_accelerators() == 0 and not command.is_dry_run:
-        return _on_everstep(command, NO_GPUS)
+        return _with_own_training(command) or _on_everstep(command, NO_GPUS)
     if names := [name for name in _names(overridden(command.overrides)) if is_of_own_loop(name)]:
         return _on_everstep(command, f"Megatron's loop does not take --set {', '.join(names)}")
     try:
@@ -150,6 +152,15 @@ def _new_job(command: Command) -> ScriptJob:
         with suppress(ModelRefused, ConfigError):
             return command.on("everstep")._replace(why=job.flags.missing)
     return job._replace(why="that is the default on GPUs", is_default=True)
+
+
+def _with_own_training(command: Command) -> ScriptJob | None:
+    """Return the job of a script that trains by itself, which only Megatron's read can stop."""
+    if (code := snapshot.current()) is not None and not names_a_loop(code):
+        with suppress(ModelRefused, ConfigError):
+            if (job := command.on("megatron")).config.megatron.why_no_hooks:
+                return job
+    return None
 
 
 def _on_everstep(command: Command, why: str) -> ScriptJob:

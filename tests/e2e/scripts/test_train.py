@@ -65,7 +65,7 @@ def test_a_loss_of_logits_sees_the_whole_sequence_of_a_ep_group_with_unlike_degr
 )
 def test_a_mistake_is_refused_before_anything_is_trained(tmp_path, right, wrong, words):
     (tmp_path / "mine.py").write_text(EXAMPLE.read_text().replace(right, wrong))
-    run = run_script(tmp_path, tmp_path / "mine.py")
+    run = run_script(tmp_path, "--loop everstep", tmp_path / "mine.py")
     assert run.exit_code == 2 and words in run.output, run.output
     assert "everstep/trainer" not in run.output and not run.directory.exists()
 
@@ -73,7 +73,7 @@ def test_a_mistake_is_refused_before_anything_is_trained(tmp_path, right, wrong,
 def test_a_checkout_of_another_version_is_refused(tmp_path):
     (tmp_path / "megatron/core").mkdir(parents=True)
     (tmp_path / "megatron/core/package_info.py").write_text("MAJOR = 0\nMINOR = 9\nPATCH = 0\n")
-    (tmp_path / "pretrain.py").touch()
+    (tmp_path / "pretrain.py").write_text("from megatron.training import pretrain")
     run = run_script(tmp_path, tmp_path / "pretrain.py")
     assert run.exit_code == 2 and "has Megatron 0.9.0, but megatron-core 0." in run.output
 

@@ -19,12 +19,13 @@ _MAY_LEAD_THERE: Final = re.compile(
 )
 _IMPORTS_IT: Final = re.compile(rb"""(import |from |["'])(megatron|everstep)\b""")
 _IMPORT: Final = re.compile(rb"(?:^|[;:])[ \t]*(?:from +(\w+)\S* +import|import +([\w., ]+))", re.M)
+_CALLS_A_LOOP: Final = re.compile(rb"\b(pretrain|finetune|everstep(\.| import .*)train)\b")
 _UNRELATED: Final = sys.stdlib_module_names | {"torch", "numpy"}
 
 
 def may_use_megatron(code: Snapshot) -> bool:
     """Return whether the script of `code` may call Megatron or `everstep.train`."""
-    own = {name: at for name, at in code.imported.items() if not name.startswith("megatron/")}
+    own = _own_files(code)
     source = b"\n".join(code.files[path] for path in own.values())
     if _MAY_LEAD_THERE.search(source):
         return True
@@ -33,6 +34,15 @@ def may_use_megatron(code: Snapshot) -> bool:
     packages -= {"", *_UNRELATED, *(re.split(r"\W", name)[0] for name in own)}
     # A module that was given with -m may itself be installed, and import its neighbors.
     return b"from ." in code.files[code.entry] or any(map(_may_import_megatron, sorted(packages)))
+
+
+def names_a_loop(code: Snapshot) -> bool:
+    """Return whether the script's own files mention `pretrain`, `finetune` or `everstep.train`."""
+    return any(_CALLS_A_LOOP.search(code.files[path]) for path in _own_files(code).values())
+
+
+def _own_files(code: Snapshot) -> dict[str, str]:
+    return {name: at for name, at in code.imported.items() if not name.startswith("megatron/")}
 
 
 def _may_import_megatron(package: str) -> bool:

@@ -127,7 +127,7 @@ def test_reading_a_script_with_its_own_loop_neither_trains_nor_saves(training, f
         "torch.distributed.init_process_group('nccl')\n"
         f"model = torch.nn.Linear(1, 1)\ntry:\n    {training}\nfinally:\n    {saving}\n"
     )
-    config = Launch("train.py", ["--lr", "1"], 2, is_dry_run=True).job().config
+    config = Launch("train.py", ["--lr", "1"], 2).job().config
     assert finding in config.megatron.why_no_hooks
 
 
