@@ -299,7 +299,8 @@ class Supervisor:
     def _check_store(self) -> None:
         """Report the end of the TCPStore, for which starting ranks would wait forever."""
         if self._store is not None and self._store.has_ended:
-            self._store, why = None, f"rank 0's TCPStore: {describe_exit(self._store.join())}"
+            why = f"rank 0's TCPStore: {describe_exit(self._store.join())}"
+            self._store = None
             self._send(ConnectionLost(self._assignment.plan.generation, self._spec.member, why))
 
     def _check_update(self, order: CheckUpdate) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from fractions import Fraction
 from multiprocessing.connection import Connection
 
+import torch
 import torch.distributed as dist
 from setproctitle import setproctitle
 
@@ -92,5 +93,13 @@ def serve_store(host: str) -> dist.TCPStore:
     listener = socket.create_server(where, family=family, backlog=socket.SOMAXCONN)
     port = listener.getsockname()[1]
     return dist.TCPStore(
-        host, port, None, True, FOREVER, wait_for_workers=False, master_listen_fd=listener.detach()
+        host,
+        port,
+        None,
+        True,
+        FOREVER,
+        wait_for_workers=False,
+        master_listen_fd=listener.detach(),
+        # Before 2.8, only the older implementation accepts a socket.
+        use_libuv=torch.__version__ >= "2.8",
     )
