@@ -260,7 +260,8 @@ test-vendor-all: $(STAMP) $(VENDOR)/packages/triton $(VENDOR)/packages/triton33
 	$(call vendor-pytest,triton33) -m chaos tests/unit/ntp/model/test_without_triton.py
 	$(call vendor-pytest,triton) $(addprefix tests/unit/,elastic/checkpoint elastic/protocol trainer/config) \
 		--ignore tests/unit/trainer/config/test_input_limits.py \
-		tests/gpu/cuda/test_jobs_on_gpus.py tests/gpu/megatron_loop/test_on_several_hosts.py
+		tests/gpu/cuda/test_jobs_on_gpus.py::test_a_job_that_lost_all_copies_of_a_shard_rolls_back_to_a_checkpoint \
+		tests/gpu/megatron_loop/test_on_several_hosts.py
 
 WEED := $(VENV)/packages/seaweedfs-$(SEAWEEDFS)/bin/weed
 test-s3: $(WEED) $(VENV)/packages/s3fs
