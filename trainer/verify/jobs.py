@@ -116,14 +116,18 @@ class Node:
 
     def _end_if_unprobed(self, orders: Orders, probed: set[int]) -> None:
         """End the job if a process loads torch without the probe, and so could really save."""
+
+        def is_unprobed(pid: int) -> bool:
+            maps = Path(f"/proc/{pid}/maps").read_bytes()
+            has_torch = b"libtorch_python" in maps
+            if has_torch and bytes(self._orders_file(orders)) in maps:
+                probed.add(pid)
+            return has_torch and pid not in probed
+
         for child in psutil.Process().children(recursive=True):
             with suppress(OSError, psutil.Error):
-                maps = b"" if child.pid in probed else Path(f"/proc/{child.pid}/maps").read_bytes()
-                if b"libtorch_python" not in maps:
-                    continue
-                # A process that is exiting may have unmapped the orders.
-                if bytes(self._orders_file(orders)) in maps or not child.cmdline():
-                    probed.add(child.pid)
+                # The first look is cut short if the process exits or calls exec meanwhile.
+                if child.pid in probed or not (is_unprobed(child.pid) and is_unprobed(child.pid)):
                     continue
                 orders.end(
                     f"`{' '.join(child.cmdline()[:3])}` was stopped, because everstep cannot "

@@ -93,6 +93,9 @@ class Outputs:
             return
         if event == "open" and not arguments[2] & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
             return
+        if event in ("os.remove", "os.rmdir") and arguments[1] != -1:
+            # The path is relative to an open directory, as in `rmtree`, which has its own event.
+            return
         for path in (arguments[position] for position in _CHANGED_PATHS[event]):
             if self._is_protected(path) and not (event == "os.mkdir" and _real(path).exists()):
                 self._refuse_write(path)

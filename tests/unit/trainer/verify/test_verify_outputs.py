@@ -71,6 +71,7 @@ os.makedirs(saves.save), os.makedirs(logger.tensorboard_dir)
     "write",
     [
         "open('real/weights', 'w')",
+        "os.remove('real/weights')",
         "shutil.rmtree('real')",
         "os.mkdir('real/iter_1')",
         "os.rename('real', 'old')",
