@@ -5,8 +5,10 @@ import os
 import runpy
 import signal
 import sys
-from pathlib import Path
+from pathlib import Path, PosixPath
 
+from megatron.core import safe_globals
+from megatron.core.datasets import utils
 from megatron.core.pipeline_parallel import schedules
 from megatron.training import training
 
@@ -44,12 +46,17 @@ def rare_ends():
 
 def own_loop():
     """The loop has its own copies of a step's functions, and dies once in iteration 5."""
+    # Without hooks there are no workarounds either, so the script needs them as under torchrun.
+    utils.compile_helpers = lambda: None
+    safe_globals.SafeDCPUnpickler._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
     copies = dict(vars(training), __name__="own_loop")
     for name in "train_step", "training_log", "checkpoint_and_decide_exit":
         define_again(name, copies)
     step = copies["train_step"]
 
     def step_or_die(*given, **named):
+        with Path("iterations").open("a") as file:
+            file.write(str(named["iteration"] + 1))
         if named["iteration"] == 4 and not Path("killed").exists():
             Path("killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)

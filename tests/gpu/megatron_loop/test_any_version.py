@@ -1,6 +1,6 @@
 """Jobs that touch most private names, for whichever megatron-core is first on the path.
 
-`make test-all` runs them on the oldest version. All other tests have the newest.
+`make test-all` runs them on the oldest wheel that has `megatron.training`.
 """
 
 import re

@@ -26,3 +26,13 @@ def test_a_loop_that_leaves_out_a_hook_recovers_from_its_checkpoint(stock, tmp_p
     assert [line["loss"] for line in job.run.steps] == stock(*FLAGS, ranks=2).losses, job.run.output
     assert "iteration 1 did not end with" in job.entries("no_snapshots")[0]["reason"]
     assert job.entries("plan")[-1]["state_source"] == "checkpoint"
+
+
+@pytest.mark.chaos
+def test_a_replaced_train_is_restarted_from_its_own_checkpoint(tmp_path):
+    # Without Transformer Engine, stock Megatron cannot load a distributed optimizer.
+    job = run_job(tmp_path, "own_loop", SMALL, LOCAL_LAYERS, SAVES, script=SCRIPT, gpus=1)
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert "train does not call Megatron's train_step" in job.run.output
+    assert (tmp_path / "iterations").read_text() == "12345456"
+    assert not job.entries("hang")
