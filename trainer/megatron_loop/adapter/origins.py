@@ -33,7 +33,9 @@ def is_scripts(function: object) -> bool:
     """Return whether a function, or one that it decorates, was defined outside Megatron."""
     if isinstance(function, partial):
         return is_scripts(function.func)
-    if isinstance(function, FunctionType | MethodType):
+    if isinstance(function, MethodType):
+        return is_scripts(function.__func__)
+    if isinstance(function, FunctionType):
         module = function.__globals__.get("__name__", "")
     else:
         module = (function if isinstance(function, type) else type(function)).__module__

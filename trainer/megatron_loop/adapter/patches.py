@@ -81,7 +81,7 @@ class Patch:
         function, running = getattr(*place), self._running
         names = _merged(positional_names(inspect.signature(function)), self._parameters)
         # Layers are called too often to look for the script's assignments each time.
-        on_call = (lambda: None) if self._is_method else self._on_call
+        on_call: Callable[[], None] = (lambda: None) if self._is_method else self._on_call
 
         @wraps(function)
         def entry(*given: Any, **named: Any) -> Any:
