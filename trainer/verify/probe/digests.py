@@ -14,6 +14,7 @@ from torch.nn import Module
 
 _CHUNK_ELEMENTS: Final = 1 << 26
 _SAMPLED_ELEMENTS: Final = 16
+_EMPTY: Final = xxhash.xxh3_64().hexdigest()
 Digests = dict[str, str]
 
 
@@ -116,7 +117,9 @@ def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _digests(values: Mapping[str, Any]) -> Digests:
-    return {name: _digest(value) for name, value in values.items()}
+    # With FSDP, the moments of an empty shard exist only after a process's first update.
+    digests = {name: _digest(value) for name, value in values.items()}
+    return {name: digest for name, digest in digests.items() if digest != _EMPTY}
 
 
 def _digest(value: Any) -> str:
