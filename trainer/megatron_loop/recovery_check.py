@@ -100,8 +100,8 @@ class RecoveryCheck:
         vote = self._votes.cast("check", *ballot).result()
         result = msgspec.msgpack.decode(vote.news, type=StepResult)
         seen = Evidence(result, repeatability.precision(), defect=max(vote.words))
-        if seen.defect or not differs(check, result, seen.precision):
-            return seen
         why = repeatability.why_model_is_random(state.model) if check.has_other_layout else ""
-        reasons = self._votes.cast("randomness", [why or self._data.why_random()]).result().words
+        if not why and differs(check, result, seen.precision):
+            why = self._data.why_random()
+        reasons = self._votes.cast("randomness", [why]).result().words
         return seen._replace(why_random=max(reasons))

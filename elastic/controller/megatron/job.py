@@ -301,8 +301,9 @@ class MegatronJob(Job):
                 self._states.committed_before = max(self._states.committed_before, status.committed)
             if status.finalized is not None:
                 result += self.saves.record(status.finalized, now)
-            for note in filter(None, (status.checked, status.script)):
-                result += self.record_report(note, now)
+            for note in status.checked, status.script:
+                if note is not None:
+                    result += self.record_report(note, now)
             if status.anomaly is not None and status.anomaly.generation == max(self.plans):
                 result += self.record_anomaly(status.anomaly, now)
         pending_rerun = self.plans[max(self.plans)].pending_rerun

@@ -88,7 +88,7 @@ def _finding(
     found, distance = _comparison(known, result), _distance(known, result, precision)
     if distance <= 1 and not known.grad_norm and check.has_other_layout:
         return Outcome.NOT_VERIFIED, f"{found}, but only --clip-grad gives a gradient norm", []
-    if distance <= 1:
+    if distance <= 1 and not seen.why_random:
         return Outcome.VERIFIED, found, []
 
     others = {kind: theirs for kind, theirs in attempts.items() if kind is not check.kind}

@@ -30,6 +30,7 @@ CASES = {
     "NaN": (seen(loss=math.nan), "mismatch"),
     "overflow": (seen("float16", norm=math.nan), "postponed"),
     "dropout": (seen(norm=1.1, why_random="dropout"), "not_verified"),
+    "dropout that agrees by chance": (seen(why_random="dropout"), "not_verified"),
     "half the batch with dropout": (seen(why_random="dropout", defect="2 of 4"), "mismatch"),
 }
 
