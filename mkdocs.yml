@@ -38,6 +38,8 @@ nav:
   - Getting started:
       - Introduction: index.md
       - quickstart.md
+      - verify.md
+      - forks.md
       - job-files.md
       - Comparison with other tools: comparison.md
       - Examples:
