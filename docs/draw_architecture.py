@@ -36,6 +36,7 @@ class Box(NamedTuple):
 BOXES: Mapping[str, Box] = {
     "trainer.cli": Box(1.2, 0, "commands"),
     "trainer.operations": Box(1.2, 1, "scale, chaos, profile"),
+    "trainer.verify": Box(0, 1, "beside torchrun"),
     "trainer.views": Box(1.1, 3, "status, reports"),
     "trainer.inspection": Box(2.6, 1, "checks of a script"),
     "trainer.launch": Box(1.8, 2, "preparing a run"),

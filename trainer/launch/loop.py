@@ -46,6 +46,9 @@ class Loop(ABC, Generic[Found]):
     def __init__(self, config: RunConfig) -> None:
         self.config = config
 
+    def choose_megatron(self) -> None:
+        """Select the Megatron that the job imports, unless the script does that itself."""
+
     # Preflight checks
 
     @abstractmethod

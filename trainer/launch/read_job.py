@@ -11,7 +11,6 @@ from everstep.elastic.faults.schema import Fault
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loops import loop_of
-from everstep.trainer.launch.script_job import use_checkout
 from everstep.trainer.launch.written_job import Use, load_for
 
 
@@ -43,8 +42,7 @@ def with_faults(
     not accept the faults.
     """
     loop = loop_of(loaded)
-    if loaded.script.path and not loaded.on_megatron_loop:
-        use_checkout(loaded.script.path)
+    loop.choose_megatron()
     injected = load_faults(faults) if faults is not None else ()
     if injected and allocation and not loaded.faults.allowed:
         raise ValueError(

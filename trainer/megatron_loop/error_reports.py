@@ -48,7 +48,10 @@ def report_of(error: BaseException, assignment: Assignment, step: int) -> Worker
     if isinstance(error, Paused):
         return Quiesced(generation, member, None, False, 0.0)
     if isinstance(error, StateChanged):
-        verdict = Verdict(RecoveryKind.SAME_LAYOUT, Outcome.MISMATCH, str(error))
+        # The full job may still load the snapshot, which would save its committed steps.
+        is_full = assignment.world_size == assignment.config.parallel.devices
+        kind = RecoveryKind.SAME_LAYOUT if is_full else RecoveryKind.FEWER_REPLICAS
+        verdict = Verdict(kind, Outcome.MISMATCH, str(error))
         return RecoveryChecked(generation, member, (verdict,))
     if isinstance(error, GuestUnfit):
         return GuestsRefused(generation, member, str(error))

@@ -34,6 +34,7 @@ from everstep.trainer.launch.own_loop.resume import (
 from everstep.trainer.launch.own_loop.run_spec import run_spec
 from everstep.trainer.launch.own_loop.update_file import overrides_of
 from everstep.trainer.launch.process_role import Existing, Role
+from everstep.trainer.launch.script_job import use_checkout
 from everstep.trainer.model.metadata import model_metadata
 from everstep.trainer.model.revisions import may_differ
 from everstep.trainer.model.stage_record import may_have_other_stages
@@ -44,6 +45,11 @@ class OwnLoop(Loop[OwnStart]):
 
     restarts_ranks = False
     campaign = CAMPAIGN
+
+    def choose_megatron(self) -> None:
+        """Use the checkout next to the script, since this loop imports Megatron before it."""
+        if self.config.script.path:
+            use_checkout(self.config.script.path)
 
     def gpu_problems(self, present: int, *, is_short: bool) -> Iterator[str]:
         """Require a GPU for every worker, unless the job runs on CPUs."""
