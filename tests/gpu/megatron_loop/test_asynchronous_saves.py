@@ -27,7 +27,9 @@ def test_a_save_that_a_failure_cuts_short_is_made_again(stock, tmp_path):
         # The emulator cannot share a GPU's memory with another process.
         "--async-ckpt-use-cpu-shm",
         gpus=1,
-        faults=[kill(3, "backward", heal_at_step=0)],
+        # The first recovery would go back before the save, to repeat a step.
+        faults=[kill(2, "backward", heal_at_step=0), kill(3, "backward", heal_at_step=0)],
+        settings=["health.flap_window_seconds=0.001"],
         transformer_engine=True,
     )
     whole = stock(*FLAGS, transformer_engine=True)

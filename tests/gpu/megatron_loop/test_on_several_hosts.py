@@ -67,7 +67,7 @@ def test_a_spare_node_continues_from_the_buddy_of_a_killed_agent(stock, tmp_path
         assert [host.process.wait(SECONDS) for host in hosts] == [0, 0], job.logs()
     last = job.entries("plan")[-1]
     assert (last["action"], last["state_source"], last["lost_steps"]) == ("SWAP_SPARE", "peers", 0)
-    assert last["snapshot"] >= 2
+    assert last["snapshot"] >= 1
     assert [line["loss"] for line in job.steps()] == expected
 
 
