@@ -27,6 +27,8 @@ def megatrons(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path / "wheel")
     monkeypatch.setattr("gc.freeze", lambda: None)
+    # Other tests leave a process group behind.
+    monkeypatch.setattr(preloading, "_has_process_group", lambda: False)
     plain = builtins.__import__
     with patch.dict(sys.modules), patch.dict(os.environ), patch.dict(sys.path_importer_cache):
         forget_megatron()
