@@ -20,7 +20,14 @@ from everstep.trainer.inspection.megatron_modules import add_grids, of_language_
 from everstep.trainer.inspection.megatron_sizes import expert_layers, model_sizes
 from everstep.trainer.launch.megatron.command_form import variables_for_reading
 from everstep.trainer.launch.megatron.flags import Flags, without_hooks
-from everstep.trainer.megatron_loop.adapter import features, hooks, installation, library, reading
+from everstep.trainer.megatron_loop.adapter import (
+    features,
+    hooks,
+    installation,
+    library,
+    preloading,
+    reading,
+)
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO
@@ -93,6 +100,11 @@ def _read(script: Script, notes: list[str]) -> Flags:
     )
     # A wrapper starts Python only once the rank is known, so nothing can be preloaded.
     imports = () if script.wrapper else imports
+    if not preloading.reaches_loop(imports):
+        why = "the script patches a library or joins its peers before that"
+        if script.wrapper:
+            why = "it runs under a wrapper (--numa-binding needs none)"
+        notes.append(f"Each recovery waits for the script to import Megatron, because {why}.")
     missing = installation.missing_here(args)
     return Flags(settings, notes, files, tuple(map(str, sys.path)), missing, imports)
 

@@ -106,7 +106,10 @@ def chosen_job(command: Command) -> ScriptJob:
         why = f"the run in {command.run_dir} began on it"
         return command.on(begun)._replace(why=why, is_resumed=True)
     if command.needs_megatron():
-        return command.on("megatron")
+        job = command.on("megatron")
+        if why := next(_obstacles(job.config, None), ""):
+            raise ModelRefused(f"{why}, and everstep's loop cannot run this command.")
+        return job
     job = _new_job(command)
     # Only the flags say where the checkpoints and the default run directory are.
     if (kept := _kept_loop(command, job)) is None:

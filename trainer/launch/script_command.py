@@ -14,7 +14,7 @@ from everstep.trainer.config.script import Form, Script
 from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
 from everstep.trainer.launch.megatron.command_form import script_of
-from everstep.trainer.launch.megatron.first_save import first_save
+from everstep.trainer.launch.megatron.first_save import first_save, has_new_arguments
 from everstep.trainer.launch.megatron.flags import (
     Flags,
     check_against_flags,
@@ -108,7 +108,9 @@ class Launch(Command):
         if self.run_dir is None:
             return flags
         first = first_save(script, flags.settings, self.run_dir, has_other_nodes=self.is_allocated)
-        return keeping_save(script, flags, first)
+        return keeping_save(
+            script, flags, first, is_new_command=has_new_arguments(script, self.run_dir)
+        )
 
     def _cluster(self) -> dict[str, int]:
         """Return the numbers of nodes, devices and spares that the options and overrides give."""

@@ -58,3 +58,10 @@ def test_a_script_that_wraps_saving_is_told_to_register_its_state(tmp_path):
     said = dry_run(tmp_path, WRAPS_SAVING).output
     assert "protection: restarts" in said and "why_no_hooks" not in said
     assert "To raise it, pass that state to everstep.register_state" in said
+
+
+def test_a_script_that_insists_on_a_gpu_keeps_its_level(tmp_path):
+    lines = "import torch\nassert torch.cuda.is_available()\nprint(3 % torch.cuda.device_count())"
+    said = dry_run(tmp_path, lines).output
+    assert "protection: " in said and "protection: restarts" not in said
+    assert "Each recovery waits" not in said

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import pairwise
@@ -33,18 +34,30 @@ def first_save(script: Script, read: Sections, run_dir: Path, *, has_other_nodes
     return own
 
 
+def has_new_arguments(script: Script, run_dir: Path) -> bool:
+    """Return whether the run was last started with other arguments."""
+    earlier = dict(read_config(run_dir)).get("script", {}).get("arguments", script.arguments)
+    return tuple(earlier) != script.arguments
+
+
 def with_first_save(
-    script: Script, read: Sections, first: str, read_again: Callable[[], Sections]
+    script: Script,
+    read: Sections,
+    first: str,
+    read_again: Callable[[], Sections],
+    *,
+    is_new_command: bool,
 ) -> Sections | None:
     """Return the settings with `first` as --save, or None unless the script alone changed it."""
     now, given = _save_in(read), _given(script)
     if now in ("", first, given) or not Path(first).is_absolute():
         return None
-    if given and now.startswith(given):
-        is_scripts_doing = first.startswith(given)
-    else:
-        is_scripts_doing = _save_in(read_again()) != now
-    if not is_scripts_doing:
+    appends = bool(given) and now.startswith(given)
+    if appends and not first.startswith(given):
+        return None
+    # A date stays the same between two reads, but new arguments may name another experiment.
+    is_dated = appends and re.sub(r"\d", "", now) == re.sub(r"\d", "", first)
+    if (is_new_command or not is_dated) and _save_in(read_again()) == now:
         return None
     megatron = dict(read["megatron"])
     if "load" in megatron:

@@ -91,9 +91,17 @@ def read_flags(script: Script) -> Flags:
     return flags
 
 
-def keeping_save(script: Script, flags: Flags, first: str) -> Flags:
+def keeping_save(
+    script: Script, flags: Flags, first: str, *, is_new_command: bool = False
+) -> Flags:
     """Return `flags` with the run's `first` --save, if the script names a new one each time."""
-    settings = with_first_save(script, flags.settings, first, lambda: read_flags(script).settings)
+    settings = with_first_save(
+        script,
+        flags.settings,
+        first,
+        lambda: read_flags(script).settings,
+        is_new_command=is_new_command,
+    )
     if settings is None:
         return flags
     note = f"The script names a new --save at each start, but this run keeps {first}."

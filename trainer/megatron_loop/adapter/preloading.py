@@ -87,7 +87,7 @@ def set_cuda_variables(seen: Sequence[Import]) -> None:
 
 def has_foreign_imports(seen: Sequence[Import]) -> bool:
     """Return whether this process has imported a library in another way than the script would."""
-    if not seen or (MEGATRON_LOOP in sys.modules and not _reaches_loop(seen)):
+    if not seen or (MEGATRON_LOOP in sys.modules and not reaches_loop(seen)):
         return True
     for each in seen:
         # Every library imports torch.
@@ -102,7 +102,7 @@ def has_foreign_imports(seen: Sequence[Import]) -> bool:
 
 def is_plain(seen: Sequence[Import]) -> bool:
     """Return whether a script sets no variable and patches nothing before it has its Megatron."""
-    return _reaches_loop(seen) and not any(each.variables for each in seen)
+    return reaches_loop(seen) and not any(each.variables for each in seen)
 
 
 def check_imports(seen: Sequence[Import], on_difference: Callable[[str], None]) -> None:
@@ -151,7 +151,7 @@ class _Recorder:
             yield
             return
         changes = _changes_since(self._environment)
-        is_past_imports = _has_process_group() or (changes and _reaches_loop(self.seen))
+        is_past_imports = _has_process_group() or (changes and reaches_loop(self.seen))
         if is_past_imports or self._libraries.are_patched():
             imports.stop_observing(self.importing)
             yield
@@ -226,7 +226,8 @@ def _contents(module: object) -> dict[str, object]:
     return getattr(module, "__dict__", {})
 
 
-def _reaches_loop(seen: Iterable[Import]) -> bool:
+def reaches_loop(seen: Iterable[Import]) -> bool:
+    """Return whether a record includes the import of Megatron's training loop."""
     return any(each.module.startswith((MEGATRON_LOOP, BRIDGE)) for each in seen)
 
 

@@ -15,7 +15,7 @@ import sys
 import traceback
 from argparse import ArgumentParser, Namespace
 from dataclasses import dataclass, fields
-from functools import partial
+from functools import partial, wraps
 from importlib.util import find_spec
 from math import lcm
 from types import SimpleNamespace
@@ -66,7 +66,7 @@ def flags_of(script: Script, notes: list[str]) -> tuple[Namespace, tuple[snapsho
 
     Raises NoHooks if the script can only be restarted, and ModelRefused if it cannot run at all.
     """
-    os.environ[RUNNING] = "1"
+    os.environ.update({RUNNING: "1", "WANDB_MODE": "disabled"})
     _simulate_gpu()
     around(ArgumentParser, "error", lambda call: sys.exit(call.arguments["message"]))
     reader = _Reader(script, notes, Tripwires(script.arguments))
@@ -319,6 +319,10 @@ def _simulate_gpu() -> None:
         set_device=lambda *_: None,
         synchronize=lambda *_: None,
     )
+    # A script that merely prefers a GPU gets further without one.
+    _answer_script("is_available", True, r"\b(assert|if not) ")
+    _answer_script("device_count", 1, "% *torch")
+    _answer_script("current_device", 0)
     # Megatron requires this variable only on the simulated GPU.
     os.environ["CUDA_GRAPHS_USE_NODE_PRIORITY"] = "1"
 
@@ -332,6 +336,24 @@ def _simulate_gpu() -> None:
         return call()
 
     around(torch.distributed, "init_process_group", join_fake_group)
+
+
+def _answer_script(name: str, answer: int, in_lines: str = "") -> None:
+    """Make a function of `torch.cuda` return `answer` to the script's lines that match a pattern.
+
+    Libraries still see no GPU, or they would go on to load kernels.
+    """
+    plain = getattr(torch.cuda, name)
+
+    @wraps(plain)
+    def answering() -> Any:
+        caller = sys._getframe(1)
+        file, module = caller.f_code.co_filename, str(caller.f_globals.get("__name__"))
+        is_scripts = not (imports.is_library(module) or "-packages/" in file)
+        asks = is_scripts and re.search(in_lines, linecache.getline(file, caller.f_lineno))
+        return answer if asks else plain()
+
+    setattr(torch.cuda, name, answering)
 
 
 def _simulate_engine() -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import sys
-import zlib
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -50,6 +49,7 @@ class Outputs:
         self._orders = orders
         self._protected = {_real(folder) for folder in orders.protected}
         self._originals: dict[str, Any] = {}
+        self._is_training = False
         self._watched_classes: set[type] = set()
         self.settings: dict[int, Any] = {}
         """Megatron's `args`, config containers and their sections, by `id`."""
@@ -83,7 +83,8 @@ class Outputs:
         if self._is_ours(real := _real(path)):
             return str(path)
         self._protected = self._protected | {real}
-        moved = str(self._orders.scratch / f"{zlib.crc32(bytes(real)):08x}-{real.name}")
+        # The whole path is kept, since the script may append to both --save and --load.
+        moved = str(self._orders.scratch / real.relative_to("/"))
         self._originals[moved] = path
         return moved
 
@@ -103,12 +104,14 @@ class Outputs:
     def check_save(self, path: object) -> None:
         """End the job before torch saves to what may be a real checkpoint."""
         if isinstance(path, str | os.PathLike):
-            is_unknown = not self.settings and not self._is_ours(_real(path))
-            if is_unknown or self._is_protected(path):
+            # Before it trains, a Megatron script may cache data.
+            may_be_state = self._is_training or not self.settings
+            if (may_be_state and not self._is_ours(_real(path))) or self._is_protected(path):
                 self._refuse_write(path)
 
-    def check_training(self) -> None:
+    def check_training(self, *, updates: bool = False) -> None:
         """End the job if it is about to train, and its checkpoints are not redirected."""
+        self._is_training |= updates
         for settings in [*self.settings.values()]:
             self.redirect(settings)
         if not self.settings and not self._orders.has_placeholder:

@@ -91,7 +91,7 @@ class Updates:
         if self._update is not None or self._optimizer not in (None, optimizer):
             return False
         at, iteration, schedule = records.now(), self._iteration(), self._orders.schedule
-        self._outputs.check_training()
+        self._outputs.check_training(updates=True)
         weights = fingerprint(optimizer) if iteration is None else ""
         if self._optimizer is None:
             self._optimizer = optimizer

@@ -1,50 +1,24 @@
-"""A run keeps its --save although the script names a new one each time it is read."""
-
-from itertools import count
+"""A run keeps its first --save only if the script itself keeps changing the name."""
 
 import pytest
-import yaml
 
-from everstep.trainer.launch import script_command
-from everstep.trainer.launch.megatron import flags
-from everstep.trainer.launch.script_command import Launch
-from everstep.trainer.script import snapshot
+from everstep.trainer.config.script import Script
+from everstep.trainer.launch.megatron.first_save import with_first_save
 
-
-@pytest.fixture
-def start(tmp_path, monkeypatch):
-    """Returns the job of a script whose --save is `folder`, with the read's number for {}."""
-    (path := tmp_path / "train.py").write_text("import megatron")
-    reads = count()
-
-    def job(folder, *arguments, **options):
-        def read(script):
-            save = folder.format(next(reads))
-            settings = flags.without_hooks(script, "").settings | {
-                "megatron": {"load": {"folder": save}},
-                "checkpoint": {"location": save, "every_steps": 5},
-            }
-            return flags.Flags(settings, [], (), ())
-
-        for module in flags, script_command:
-            monkeypatch.setattr(module, "read_flags", read)
-        return Launch(path, arguments, 1, loop="megatron", run_dir=tmp_path, **options).job().config
-
-    yield job
-    snapshot.release()
+CASES = {
+    "a date": ("/ck/0101", "/ck/0102", "/ck/0102", False, True),
+    "a time, with more iterations": ("/ck/1200", "/ck/1300", "/ck/1301", True, True),
+    "another experiment": ("/ck/a", "/ck/b", "/ck/b", False, False),
+    "a numbered experiment": ("/ck/exp1", "/ck/exp2", "/ck/exp2", True, False),
+    "another --save": ("/old/1200", "/ck/1300", "/ck/1301", True, False),
+}
 
 
-@pytest.mark.parametrize("arguments", [("--save", "/ck"), ("--save=/ck",), ()])
-def test_other_nodes_and_job_files_keep_the_first_name(start, arguments):
-    first, second = (start("/ck/v{}", *arguments, is_allocated=True) for _ in range(2))
-    assert first == second and second.megatron.load.folder == "/ck/v0"
-    snapshot.release()
-    assert flags.job_code(first)
+@pytest.mark.parametrize(("first", "now", "again", "is_new", "keeps"), CASES.values(), ids=CASES)
+def test_a_new_experiment_does_not_get_the_old_checkpoints(first, now, again, is_new, keeps):
+    def read(save):
+        return {"checkpoint": {"location": save}, "megatron": {}}
 
-
-def test_a_second_start_keeps_the_name_unless_the_user_changed_it(start, tmp_path):
-    (tmp_path / "config.yaml").write_text(yaml.safe_dump({"checkpoint": {"location": "/ck/old"}}))
-    assert start("/ck/tuesday", "--save", "/ck").checkpoint.location == "/ck/old"
-    assert start("/ck/new", "--save", "/ck/new").checkpoint.location == "/ck/new"
-    assert start("/edited/in/the/script").checkpoint.location == "/edited/in/the/script"
-    assert start("/new/v{}", "--save", "/new").checkpoint.location.startswith("/new/v")
+    script = Script("train.py", ("--save", "/ck"), 1)
+    kept = with_first_save(script, read(now), first, lambda: read(again), is_new_command=is_new)
+    assert kept == (read(first) if keeps else None)

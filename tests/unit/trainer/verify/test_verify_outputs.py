@@ -58,6 +58,19 @@ assert sys.is_customized
     assert problem_of(tmp_path, program) is None
 
 
+def test_a_restart_finds_its_checkpoint_if_the_script_appends_to_save_and_load(tmp_path):
+    program = """
+for start in range(2):
+    args = parse_args(save="real", load="real")
+    args.save += "/experiment"
+    args.load += "/experiment"
+    assert (args.load == args.save) == start
+    os.makedirs(args.save, exist_ok=True)
+    Path(args.save, "latest_checkpointed_iteration.txt").touch()
+"""
+    assert problem_of(tmp_path, program) is None
+
+
 def test_a_bridge_config_is_redirected(tmp_path):
     program = """
 saves, logger = SimpleNamespace(save="real"), SimpleNamespace(tensorboard_dir="real/board")
