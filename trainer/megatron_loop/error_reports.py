@@ -47,11 +47,13 @@ def report_of(error: BaseException, assignment: Assignment, step: int) -> Worker
         return None
     if isinstance(error, Paused):
         return Quiesced(generation, member, None, False, 0.0)
-    if isinstance(error, StateChanged):
+    if isinstance(error, StateChanged) and not assignment.config.megatron.is_trusted:
         # The full job may still load the snapshot, which would save its committed steps.
         is_full = assignment.world_size == assignment.config.parallel.devices
         kind = RecoveryKind.SAME_LAYOUT if is_full else RecoveryKind.FEWER_REPLICAS
-        verdict = Verdict(kind, Outcome.MISMATCH, str(error))
+        # A transient error, such as a missing mount, must not cost the snapshots.
+        repeats = any(it.kind is kind and it.stops_ranks for it in assignment.snapshots.verdicts)
+        verdict = Verdict(kind, Outcome.MISMATCH if repeats else Outcome.RETRIED, str(error))
         return RecoveryChecked(generation, member, (verdict,))
     if isinstance(error, GuestUnfit):
         return GuestsRefused(generation, member, str(error))

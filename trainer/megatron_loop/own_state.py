@@ -19,6 +19,7 @@ from everstep.trainer.script.registered_state import Stateful, registered, watch
 from everstep.trainer.script.tracebacks import is_device_error
 
 _KEY: Final = "own state"
+_REGISTERED: Final = "the registered state"
 
 Parts = dict[str, tuple[Any, list[Tensor]]]
 """The states of parts by name, each as `to_plain` converts it and with its tensors."""
@@ -107,10 +108,16 @@ class OwnState:
                     _raise_if_failure(error)
                     raise StateChanged(f"loading {name} raised {describe(error)}") from error
 
+    def without_target(self) -> list[str]:
+        """Name the snapshot's additions that the new model and optimizer have no place for."""
+        unloaded = self._restored.keys() - self._loaded.keys()
+        return sorted(name for name in unloaded if not name.startswith(_REGISTERED))
+
     def training_begins(self) -> None:
         """Let the loaded parts change from now on."""
         self._has_begun = True
-        self._restored = {n: part for n, part in self._restored.items() if n not in self._loaded}
+        done = {*self._loaded, *self.without_target()}
+        self._restored = {name: part for name, part in self._restored.items() if name not in done}
 
     def _load_registered(self, name: str) -> None:
         self.load([_name_of(name)])
@@ -135,7 +142,7 @@ def is_of_optimizer(name: str) -> bool:
 
 
 def _name_of(registered_as: str) -> str:
-    return f"the registered state {registered_as!r}"
+    return f"{_REGISTERED} {registered_as!r}"
 
 
 def _raise_if_failure(error: Exception) -> None:

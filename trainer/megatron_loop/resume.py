@@ -41,6 +41,7 @@ class Resume:
 
     def __init__(self, assignment: Assignment, votes: Votes, own: OwnState) -> None:
         self._assignment, self._votes, self._own = assignment, votes, own
+        self._is_update = assignment.snapshots.trial is not None
         self._reader: SnapshotReader | None = None
         self._state: TrainingState
         self._loaded_into: object = None
@@ -71,7 +72,8 @@ class Resume:
         if self._loaded_into is None:
             return
         self._load_own_state()
-        of_host = _differing(self._of_host_state, self._host_checksums())
+        # An update may mean to change hyperparameters, as it could in a resume under torchrun.
+        of_host = [] if self._is_update else _differing(self._of_host_state, self._host_checksums())
         if changed := self._on_any_rank(self._changed_tensors() + of_host):
             self._mend(changed)
             if changed := self._on_any_rank(self._changed_tensors()):
@@ -83,6 +85,8 @@ class Resume:
         # The loop and the data loaders have read the counters, so it is too late to mend them.
         if changed := self._on_any_rank(self._state.changed_counters(self._saved.values)):
             self._give_up(f"the script changed {changed} before the first step")
+        if (lost := self._on_any_rank(self._own.without_target())) and not self._is_update:
+            self._give_up(f"{lost} cannot be loaded before the first step, which creates it")
         self._state.load_random_states()
         self._own.training_begins()
         del self._saved

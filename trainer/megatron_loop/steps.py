@@ -64,6 +64,8 @@ from everstep.trainer.megatron_loop.watch import Watch
 
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
 NO_SNAPSHOTS = "no snapshots"
+AUDIT_STEPS = 32
+"""The first interval between two searches for a fork's own state. It then keeps doubling."""
 INTERVAL_STEPS = 20
 """The number of steps over which the interval between snapshots is averaged."""
 
@@ -124,9 +126,10 @@ class Steps:
         self._objection = ""
         """The reason for which this rank votes against snapshots."""
         self._doubts: set[str] = set()
-        self._is_loading = self._has_begun = self._was_audited = False
+        self._is_loading = self._has_begun = False
         self._own = OwnState(self.do_without_snapshots)
         self._resources.callback(self._own.close)
+        self._next_audit = 0
         self._resume: Resume | None = None
         """The recovery from a snapshot, until its first step begins."""
         if assignment.snapshots.restore is not None:
@@ -258,7 +261,10 @@ class Steps:
         self._own.find(self._state.additions())
         if why := self._state.why_incomplete():
             self.do_without_snapshots(why)
-        self._was_audited = True
+        # Other state appears after a warm-up, or after the overflows of float16.
+        self._next_audit = self._done + max(
+            AUDIT_STEPS, self._done - self._assignment.plan.resume_step
+        )
 
     def _check_megatron(self) -> None:
         """Do without snapshots if this node's Megatron lacks what they need."""
@@ -348,7 +354,7 @@ class Steps:
         assert self._snapshots is not None
         self._watch.show(Activity.VOTE)
         agreed = self._count_vote()
-        if self._snapshots.are_on and (not self._was_audited or self._saves.newest == step):
+        if self._snapshots.are_on and (step >= self._next_audit or self._saves.newest == step):
             self._audit()
         needs_checkpoint = not self._snapshots.are_on or self._check.doubts_snapshots
         is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and needs_checkpoint)

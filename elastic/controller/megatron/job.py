@@ -500,7 +500,8 @@ class MegatronJob(Job):
             self.pending_reruns.open or self._pending_rerun_is_open or self._states.rollback
         )
         if self.ending or self._next_trial or is_suspect:
-            return self._checks.hand_to(plan, None)
+            check = self._checks.without_repeat(plan, is_trial=self._next_trial is not None)
+            return self._checks.hand_to(plan, check)
         check, loaded = self._checks.choose(plan, state, self._states.loadable(), self.committed)
         if loaded != state:
             earlier = plan_restart(self.shape, situation, self._restart(loaded))

@@ -86,7 +86,7 @@ class RecoveryChecks:
     ) -> tuple[Check | None, State]:
         """Return the check that a plan needs, and the state to load for it instead of `state`."""
         if (before := self._job.plan) is None:
-            return None, state
+            return self.without_repeat(plan), state
         last = self._open_check(before, state)
         kind = self._layout_of(plan) or (RecoveryKind.SAME_LAYOUT if state.snapshot else None)
         if last is not None and self.why_not(RecoveryKind.SAME_LAYOUT):
@@ -113,6 +113,11 @@ class RecoveryChecks:
         if earlier is None:
             return Check(kind), state
         return Check(kind, known[earlier.step + 1], _ranks(origin) != _ranks(plan)), earlier
+
+    def without_repeat(self, plan: Plan, *, is_trial: bool = False) -> Check | None:
+        """Return the check of a plan that may repeat no step, but can count its microbatches."""
+        kind = self._layout_of(plan)
+        return Check(kind) if kind and (is_trial or not self._is_settled(kind)) else None
 
     def hand_to(self, plan: Plan, check: Check | None) -> Plan:
         """Add a check and the verdicts so far to a plan."""

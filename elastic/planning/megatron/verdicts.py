@@ -93,7 +93,10 @@ def _finding(
 
     others = {kind: theirs for kind, theirs in attempts.items() if kind is not check.kind}
     if alike := [kind for kind in others if _distance(others[kind], result, precision) <= 1]:
-        why = "two kinds of recovery agree on that, so the failing GPU may have computed wrongly"
+        why = (
+            "two kinds of recovery agree on that, so either the failing GPU computed wrongly, or "
+            "the script has a fault that both share (everstep verify tells which)"
+        )
         return Outcome.OLD_RESULT_SUSPECT, f"{found}; {why}", alike
     if check.kind is RecoveryKind.CHECKPOINT:
         # Kernels drift apart over the steps since the checkpoint, so being much closer is enough.

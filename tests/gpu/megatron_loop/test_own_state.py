@@ -28,6 +28,13 @@ def test_a_recovery_keeps_the_scripts_weights_state_and_save_folder(stock, tmp_p
     assert len([*folder.glob("iter_*")]) == 2
 
 
+@pytest.mark.chaos
+def test_an_added_entry_is_restored_around_transformer_engines_adam(stock, tmp_path):
+    job = recovered(tmp_path, transformer_engine=True)
+    assert job.entries("plan")[-1]["snapshot"] is not None
+    check_same_bits(job, stock(*FLAGS, script=SCRIPT, with_everstep=True, transformer_engine=True))
+
+
 def load_only_once():
     """A planted bug: what the script overwrites after the restore stays overwritten."""
     from everstep.trainer.megatron_loop.resume import Resume

@@ -178,14 +178,22 @@ class OptimizerEntries(Addition):
             (inner, bool(inner.state), [dict(group) for group in inner.param_groups])
             for inner in _innermost(self._optimizer)
         ]
-        whole = self._optimizer.state_dict()
-        for (*parents, key), value in state.items():
-            holder = reduce(getitem, parents, whole)
-            if isinstance(holder, list):
-                holder[key : key + 1] = [value]
-            else:
-                holder[key] = value
-        self._optimizer.load_state_dict(whole)
+        with ExitStack() as hidden:
+            for inner, had_state, _ in before:
+                is_engines = type(inner).__module__.startswith("transformer_engine.")
+                if is_engines and had_state and inner is not self._optimizer:
+                    # Its state is loaded already, and Transformer Engine would allocate it again.
+                    torchs = partial(torch.optim.Optimizer.state_dict, inner)
+                    hidden.enter_context(patch.object(inner, "state_dict", torchs))
+                    hidden.enter_context(patch.object(inner, "load_state_dict", lambda _: None))
+            whole = self._optimizer.state_dict()
+            for (*parents, key), value in state.items():
+                holder = reduce(getitem, parents, whole)
+                if isinstance(holder, list):
+                    holder[key : key + 1] = [value]
+                else:
+                    holder[key] = value
+            self._optimizer.load_state_dict(whole)
         # Megatron mixes up groups that look alike, and allocates state for a checkpoint to fill.
         for inner, had_state, groups in before:
             for group, values in zip(inner.param_groups, groups, strict=True):

@@ -129,6 +129,14 @@ def test_the_results_of_an_unverified_layout_prove_nothing(stage):
     assert stage.plan.snapshots.check.known is None
 
 
+def test_a_smaller_job_counts_its_microbatches_even_after_a_rollback(stage):
+    stage.commit(4)
+    lose_gpu(stage)
+    stage.run()
+    stage.weights_differ(5, sound_before=2)
+    assert (stage.plan.resume_step, stage.plan.snapshots.check.kind) == (2, "reduced_tp")
+
+
 def test_each_mismatch_leads_to_the_next_safer_kind(stage):
     train(stage, 4)
     lost = lose_gpu(stage)
