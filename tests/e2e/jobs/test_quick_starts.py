@@ -31,6 +31,7 @@ NOT_RUN = {
     r"sbatch |.*--submit|.*status runs/job$": "needs Slurm: tests/e2e/slurm submits such a script",
     r"torchrun ": "needs 30 hosts; its options are checked below, and tests/e2e/torchrun runs it",
     r"everstep megatron": "needs Megatron-LM and Python 3.12: tests/e2e/scripts",
+    r"everstep verify": "needs GPUs: tests/gpu/megatron_loop/test_verify.py",
     r"everstep (inject|chaos|update|scale|status job.yaml)": "needs a running job, or minutes",
     r"everstep health": "depends on the devices of the host",
 }
