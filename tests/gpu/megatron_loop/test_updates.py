@@ -7,12 +7,15 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from importlib import import_module
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
 from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.script import user_files
+from tests import emulator
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.megatron_loop.disturbances import wait_for_updates
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
@@ -36,6 +39,12 @@ def update(folder, words=""):
     return CliRunner().invoke(app, ["update", str(folder / "run"), *words.split()])
 
 
+def treat_the_emulator_as_installed():
+    """A patch: the emulator stands in for packages. As new code of the user's, it would give the
+    ranks a new interpreter, which lacks the other patches."""
+    user_files._NEVER_THE_USERS += (Path(emulator.__file__).parent,)
+
+
 def run_with(user, folder, *flags, settings=(), patches=(), **options):
     """Run a job, and call `user` once it trains. Returns the job and what `user` returned."""
 
@@ -52,7 +61,7 @@ def run_with(user, folder, *flags, settings=(), patches=(), **options):
     # The job gets this thread, as the fork server ends with the thread that started it.
     with ThreadPoolExecutor(1) as thread:
         acting = thread.submit(act)
-        patches = [partial(wait_for_updates, 3), *patches]
+        patches = [treat_the_emulator_as_installed, partial(wait_for_updates, 3), *patches]
         job = run_job(
             folder, *flags, settings=[*PATIENT, *settings], patches=patches, **ENGINE, **options
         )
