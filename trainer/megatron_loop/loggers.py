@@ -141,7 +141,9 @@ class Loggers:
         """Record a finished step, and log the speed and memory metrics every `interval` steps."""
         if self._iteration is None:
             return
-        began, self._last_step_at = self._last_step_at or done.started_at, done.at
+        # The speed leaves out a save before the step, so the first step's time must include it too.
+        began = self._last_step_at or done.started_at - done.save_seconds
+        self._last_step_at = done.at
         line = asdict(done) | asdict(done.step_metrics) | {"seconds": done.at - began}
         line["peak_memory_bytes"] = max(done.peak_memory_bytes or 0, peak_of_others) or None
         self._unplotted.append(line)

@@ -83,6 +83,8 @@ class Index(msgspec.Struct, frozen=True):
     """Whether an asynchronous save was under way, which a failure would cut short."""
     bulky: tuple[Entry, ...] = ()
     """The tensors that are too large for `values`, and are stored after the regions."""
+    save_seconds: float = 0.0
+    """The time for which a save blocked training after this step, which the next step reports."""
 
 
 def lay_out(regions: Sequence[Region], offset: int = 0) -> tuple[list[Entry], int]:

@@ -103,6 +103,7 @@ class SmallState:
     values: dict[str, Any]
     unreported: Sequence[Future[StepDone]]
     owes_checkpoint: bool
+    save_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,6 +298,7 @@ class Snapshots:
             unreported,
             small.owes_checkpoint,
             tuple(bulky),
+            small.save_seconds,
         )
         self._memory.finalize(slot, step, msgspec.msgpack.encode(index))
 

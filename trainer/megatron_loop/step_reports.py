@@ -32,7 +32,8 @@ GRAD_NORM, VALID_LOSS = "grad norm", "validation loss"
 class StepReports:
     """The steps that this rank has not yet reported to the controller, oldest first.
 
-    `peak_memory` is this rank's peak GPU memory after its newest step.
+    `peak_memory` is this rank's peak GPU memory after its newest step, and `save_seconds` is the
+    time for which saves have blocked it since.
     """
 
     def __init__(self, assignment: Assignment, link: AgentLink) -> None:
@@ -41,7 +42,7 @@ class StepReports:
         self._metrics: dict[int, StepMetrics] = {}
         self._announced, self.peak_memory = -1, 0
         self._valid_loss: Tensor | None = None
-        self._valid_seconds = self._save_seconds = 0.0
+        self._valid_seconds = self.save_seconds = 0.0
         self._stream: torch.cuda.Stream | None = None
 
     @cached_property
@@ -83,7 +84,7 @@ class StepReports:
 
     def add_save(self, seconds: float) -> None:
         """Record the time for which a checkpoint save delayed the next step."""
-        self._save_seconds += seconds
+        self.save_seconds += seconds
 
     def add(
         self, step: int, logged: Logged, started_at: float, own_seconds: Callable[[], float]
@@ -108,7 +109,7 @@ class StepReports:
             compute_seconds=now - started_at,
             at=now,
             valid_seconds=self._valid_seconds,
-            save_seconds=self._save_seconds,
+            save_seconds=self.save_seconds,
             peak_memory_bytes=self.peak_memory or None,
         )
         copies = None
@@ -117,7 +118,7 @@ class StepReports:
             named = {**logged.losses, GRAD_NORM: logged.grad_norm, VALID_LOSS: self._valid_loss}
             tensors = {name: value for name, value in named.items() if isinstance(value, Tensor)}
             copies = HostCopies(tensors, self._stream)
-        self._valid_loss, self._valid_seconds, self._save_seconds = None, 0.0, 0.0
+        self._valid_loss, self._valid_seconds, self.save_seconds = None, 0.0, 0.0
 
         def completed() -> StepDone:
             metrics = _metrics(logged, copies.result(), gpus, peak) if copies else done.step_metrics

@@ -195,6 +195,9 @@ class Steps:
         else:
             index = self._resume.load(state)
             self._reports.take_over(index.unreported)
+            # A snapshot on disk may be from an earlier start, whose time is not part of this step.
+            if not assignment.snapshots.folder:
+                self._reports.add_save(index.save_seconds)
             self._owes_checkpoint = index.owes_checkpoint
             if index.owes_checkpoint:
                 hooks.attach(FinishedData())
@@ -412,7 +415,8 @@ class Steps:
             owes = self._owes_checkpoint or self._is_retrying or bool(self._saves.unfinalized)
             tensors, values = state.tensors(), state.values()
             self._own.add_to(values, tensors)
-            small = SmallState(state.position, tensors, values, self._reports.unreported, owes)
+            unreported, save_seconds = self._reports.unreported, self._reports.save_seconds
+            small = SmallState(state.position, tensors, values, unreported, owes, save_seconds)
             self._snapshots.take(self._done, slot, small)
             self._snapshot_step = self._done
         return slot is not None
