@@ -131,8 +131,14 @@ def test_reading_a_script_with_its_own_loop_neither_trains_nor_saves(training, f
     assert finding in config.megatron.why_no_hooks
 
 
-def test_a_script_that_needs_a_gpu_at_once_gets_restarts_but_a_broken_one_is_refused():
+def test_a_script_that_picks_its_gpu_by_the_device_count_is_read_to_its_end():
     Path("train.py").write_text("import torch, everstep\n1 % torch.cuda.device_count()")
+    job = Launch("train.py", [], 2, loop="megatron").job()
+    assert "ended without calling pretrain" in job.config.megatron.why_no_hooks
+
+
+def test_a_script_that_needs_a_gpu_at_once_gets_restarts_but_a_broken_one_is_refused():
+    Path("train.py").write_text("import torch, everstep\ntorch.zeros(1).cuda()")
     launch = Launch("train.py", [], 2, loop="megatron")
     assert "without a GPU" in launch.job().config.megatron.why_no_hooks
     Path("broken.py").write_text("import everstep\nraise ValueError('CUDA graphs need X')")
