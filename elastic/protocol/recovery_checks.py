@@ -83,3 +83,9 @@ def why_ruled_out(kind: RecoveryKind, verdicts: Iterable[Verdict]) -> str:
     """Return the mismatch that rules out a kind of recovery, or "" if there is none."""
     found = (it.reason for it in verdicts if (it.kind, it.outcome) == (kind, Outcome.MISMATCH))
     return next(found, "")
+
+
+def why_unusable(kind: RecoveryKind, verdicts: Iterable[Verdict]) -> str:
+    """Return `why_ruled_out` as a clause that fits after "because", or ""."""
+    why = why_ruled_out(kind, verdicts)
+    return why and f"a recovery {kind.phrase} failed its check: {why}"

@@ -16,7 +16,7 @@ from typing import Final
 from everstep.ntp.layout.model_metadata import ModelRefused
 
 OWN_LOOP_NEEDS: Final = {"torch": "2.7", "megatron-core": "0.16"}
-_PACKAGE_INFO: Final = "megatron/core/package_info.py"
+PACKAGE_INFO: Final = "megatron/core/package_info.py"
 
 
 def installed_version(package: str) -> str | None:
@@ -25,12 +25,17 @@ def installed_version(package: str) -> str | None:
     For megatron-core, this may be that of a checkout on the path, which pip knows nothing about.
     """
     if package == "megatron-core" and (copies := _megatron_copies()) and copies[0] != _wheel():
-        text = (copies[0] / _PACKAGE_INFO).read_text(encoding="utf-8")
-        if numbers := re.findall(r"^(?:MAJOR|MINOR|PATCH) = (\d+)", text, re.M):
-            return ".".join(numbers)
+        text = (copies[0] / PACKAGE_INFO).read_text(encoding="utf-8")
+        if version := megatron_version(text):
+            return version
     with suppress(metadata.PackageNotFoundError):
         return metadata.version(package)
     return None
+
+
+def megatron_version(package_info: str) -> str:
+    """Return the version in the source of Megatron's package_info.py, or "" if it has none."""
+    return ".".join(re.findall(r"^(?:MAJOR|MINOR|PATCH) = (\d+)", package_info, re.M))
 
 
 def is_older(package: str, than: str) -> bool:
@@ -71,7 +76,7 @@ def _megatron_copies() -> list[Path]:
     found = []
     for entry in sys.path:
         with suppress(OSError):
-            if Path(entry, _PACKAGE_INFO).is_file():
+            if Path(entry, PACKAGE_INFO).is_file():
                 found.append(Path(entry).resolve())
     return list(dict.fromkeys(found))
 

@@ -15,7 +15,7 @@ import msgspec
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
-from everstep.trainer.config.versions import check_own_loop_versions
+from everstep.trainer.config.versions import PACKAGE_INFO, check_own_loop_versions, megatron_version
 from everstep.trainer.launch.job_code import keep_script
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.model.metadata import inspect_model, model_metadata
@@ -117,12 +117,11 @@ def use_checkout(script: str) -> None:
     everstep's loop needs this, because it imports Megatron before the script does.
     """
     folder = snapshot.script_folder(script)
-    info = folder / "megatron/core/package_info.py"
+    info = folder / PACKAGE_INFO
     chosen = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     if not snapshot.exists(info) or folder in (Path(entry).resolve() for entry in chosen):
         return
-    text = snapshot.source(info).decode()
-    theirs = ".".join(re.findall(r"^(?:MAJOR|MINOR|PATCH) = (\d+)", text, re.M))
+    theirs = megatron_version(snapshot.source(info).decode())
     with suppress(ImportError):
         if not (installed := version("megatron-core")).startswith(theirs):
             raise ModelRefused(

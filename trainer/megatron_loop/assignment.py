@@ -50,6 +50,11 @@ class Assignment:
         return len(self.plan.whole_placement)
 
     @property
+    def has_all_replicas(self) -> bool:
+        """Whether the world size is the one that the job was launched with."""
+        return self.world_size == self.config.parallel.devices
+
+    @property
     def guest(self) -> Guest | None:
         """This rank's replica if it runs at a reduced TP degree (a guest), or else None."""
         return self.plan.guest_of(self.place.replica)

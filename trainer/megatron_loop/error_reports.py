@@ -49,7 +49,7 @@ def report_of(error: BaseException, assignment: Assignment, step: int) -> Worker
         return Quiesced(generation, member, None, False, 0.0)
     if isinstance(error, StateChanged) and not assignment.config.megatron.is_trusted:
         # The full job may still load the snapshot, which would save its committed steps.
-        is_full = assignment.world_size == assignment.config.parallel.devices
+        is_full = assignment.has_all_replicas
         kind = RecoveryKind.SAME_LAYOUT if is_full else RecoveryKind.FEWER_REPLICAS
         # A transient error, such as a missing mount, must not cost the snapshots.
         repeats = any(it.kind is kind and it.stops_ranks for it in assignment.snapshots.verdicts)

@@ -101,7 +101,7 @@ class _InFullReplica(Generation):
         if assignment.plan.guests:
             rendezvous = self._meet_guests()
             guests = GuestExchange(assignment, link, rendezvous, divide_global_batch(assignment))
-        elif assignment.world_size != assignment.config.parallel.devices:
+        elif not assignment.has_all_replicas:
             divide_global_batch(assignment)
         hooks.attach(Phases(assignment.spec.token))
         votes = Votes(self._world.store, assignment.rank, assignment.world_size)

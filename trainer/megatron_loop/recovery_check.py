@@ -19,6 +19,7 @@ from everstep.elastic.protocol.recovery_checks import (
     RecoveryKind,
     StepResult,
     why_ruled_out,
+    why_unusable,
 )
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
@@ -49,14 +50,14 @@ class RecoveryCheck:
     @property
     def may_repeat_last_step(self) -> bool:
         """Whether a pause leaves its step uncommitted, for the next plan to check itself by."""
-        return self._assignment.world_size == self._assignment.config.parallel.devices
+        return self._assignment.has_all_replicas
 
     @property
     def why_no_snapshots(self) -> str:
         """The reason why snapshots are useless, once no check can clear them any more, or ""."""
-        why = why_ruled_out(RecoveryKind.SAME_LAYOUT, self._verdicts.values())
-        is_final = why and self._check is None
-        return f"a recovery from a snapshot failed its check: {why}" if is_final else ""
+        if self._check is not None:
+            return ""
+        return why_unusable(RecoveryKind.SAME_LAYOUT, self._verdicts.values())
 
     def training_begins(self) -> None:
         """Give a second attempt other random numbers, if the layout has changed them anyway.

@@ -26,7 +26,7 @@ from everstep.elastic.protocol.recovery_checks import (
     Outcome,
     RecoveryKind,
     StepResult,
-    why_ruled_out,
+    why_unusable,
 )
 from everstep.elastic.protocol.snapshots import SnapshotPlan
 from everstep.elastic.protocol.updates import Update
@@ -46,8 +46,7 @@ class RecoveryChecks:
 
     def why_not(self, kind: RecoveryKind) -> str:
         """Return why the job may not use this kind of recovery, or "" if it may."""
-        why = why_ruled_out(kind, self._verdicts.values())
-        return why and f"a recovery {kind.phrase} failed its check: {why}"
+        return why_unusable(kind, self._verdicts.values())
 
     def restricting(self, situation: Situation) -> Situation:
         """Add the layouts that have failed their checks to the planner's input."""
