@@ -40,7 +40,7 @@ def verify(
     run_dir: Annotated[
         Path | None,
         typer.Option(
-            help="A new directory for the logs, with room for one checkpoint. All nodes must see "
+            help="A new directory for the logs, with space for one checkpoint. All nodes must see "
             "it.",
             show_default="runs/verify-TIME",
         ),

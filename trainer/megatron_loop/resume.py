@@ -1,7 +1,7 @@
 """Resumes a rank from a snapshot, and proves that the first step begins with that state.
 
 The snapshot is loaded where Megatron would load a checkpoint, so the script sees a resume. But the
-script finds no checkpoint on disk, and may go on to initialize the model as in a new run. So the
+script finds no checkpoint on disk, and may then initialize the model as in a new run. So the
 state gets checksums as it comes out of the snapshot's verified blocks. If it has others before the
 first step, it is loaded again, and if that does not help, the recovery is given up.
 
@@ -75,14 +75,14 @@ class Resume:
         # An update may mean to change hyperparameters, as it could in a resume under torchrun.
         of_host = [] if self._is_update else _differing(self._of_host_state, self._host_checksums())
         if changed := self._on_any_rank(self._changed_tensors() + of_host):
-            self._mend(changed)
+            self._repair(changed)
             if changed := self._on_any_rank(self._changed_tensors()):
                 self._give_up(f"{changed} lacks the snapshot's checksum before the first step")
 
     def finish(self) -> None:
         """Confirm the state for the last time, as the first step is about to begin."""
         self.confirm()
-        # The loop and the data loaders have read the counters, so it is too late to mend them.
+        # The loop and the data loaders have read the counters, so it is too late to fix them.
         if changed := self._on_any_rank(self._state.changed_counters(self._saved.values)):
             self._give_up(f"the script changed {changed} before the first step")
         if (lost := self._on_any_rank(self._own.without_target())) and not self._is_update:
@@ -130,7 +130,7 @@ class Resume:
         outdated = self._own.outdated(self._state.additions)
         self._own.load(self._votes.cast("own state", outdated).result().words)
 
-    def _mend(self, changed: str) -> None:
+    def _repair(self, changed: str) -> None:
         self._warn(
             f"The script changed {changed} after the snapshot was loaded, so it is loaded again. "
             "To save that time, initialize the model only if the iteration is 0."

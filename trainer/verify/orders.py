@@ -77,7 +77,7 @@ class Orders(msgspec.Struct, frozen=True):
         try:
             os.link(draft, Path(self.folder, "end"))
         except FileExistsError:
-            pass
+            pass  # An earlier call has decided.
         finally:
             draft.unlink()
 

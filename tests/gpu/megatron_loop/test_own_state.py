@@ -39,7 +39,7 @@ def load_only_once():
     """A planted bug: what the script overwrites after the restore stays overwritten."""
     from everstep.trainer.megatron_loop.resume import Resume
 
-    Resume._mend = lambda *_: None
+    Resume._repair = lambda *_: None
 
 
 @pytest.mark.chaos

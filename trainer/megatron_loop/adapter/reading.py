@@ -341,7 +341,7 @@ def _simulate_gpu() -> None:
 def _answer_script(name: str, answer: int, in_lines: str = "") -> None:
     """Make a function of `torch.cuda` return `answer` to the script's lines that match a pattern.
 
-    Libraries still see no GPU, or they would go on to load kernels.
+    Libraries still see no GPU, or they would then load kernels.
     """
     plain = getattr(torch.cuda, name)
 
