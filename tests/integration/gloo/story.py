@@ -235,7 +235,8 @@ def story_rank(
     plant(trap)
     member = members_of(chapters)[rank.rank]
     line = Line()
-    heart = HeartbeatSender(member, line, interval_seconds=3600.0)  # type: ignore[arg-type]
+    # Heartbeats go out at multiples of the interval since boot, so an hour would not prevent them.
+    heart = HeartbeatSender(member, line, interval_seconds=1e9)  # type: ignore[arg-type]
     groups, device, clock = rank.groups(), rank.device, job_clock()
     worker = Worker(member, line, heart, groups, device, config.train.steps, clock)  # type: ignore[arg-type]
     spec = WorkerSpec(
