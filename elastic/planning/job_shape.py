@@ -66,7 +66,7 @@ class PlacementRules:
 
     tensor_across_nodes: bool = True
     """Whether a worker on another node may replace a lost rank of a TP group that still has others.
-    """
+    On Megatron's loop, the hosts of one NVLink domain count as one node."""
     least_gain: float = 0.02
     """The throughput that a plan must gain to take a working GPU from its TP rank, as a fraction of
     the throughput of one replica at full TP."""
@@ -149,6 +149,16 @@ class MegatronRules:
     """Whether --save may have checkpoints that the run does not continue, as with --finetune."""
     only_restarts: bool = False
     """Whether the command runs without hooks, so that its steps and checkpoints are unknown."""
+    why_exact_batch: str = ""
+    """The reason why the script cannot take a smaller batch, whatever the job's tolerance."""
+    fabrics: tuple[tuple[int, str], ...] = ()
+    """The nodes whose NVLink domain spans several hosts, each with the domain's name. Every other
+    node is a domain of its own."""
+    neighbors: int = 0
+    """The size of the aligned blocks of global ranks that DeepEP or Userbuffers expects to share an
+    NVLink domain, or 0."""
+    neighbors_share_host: bool = False
+    """Whether each block of `neighbors` must even be on one host, because it uses CUDA IPC."""
 
     @property
     def keeps_every_guest(self) -> bool:

@@ -299,9 +299,8 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             del encoded["teams"]
         if self.snapshots is None:
             del encoded["snapshots"]
-        elif self.snapshots.check is None and not self.snapshots.verdicts:
-            fields = self.snapshots.__struct_fields__
-            encoded["snapshots"] = astuple(self.snapshots)[: fields.index("check")]
+        else:
+            encoded["snapshots"] = self.snapshots.digested
         if not self.full_replicas:
             del encoded["full_replicas"]
         if not self.most_replicas and not self.source_holders:

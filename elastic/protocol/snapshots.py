@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import astuple
 
 from everstep.elastic.protocol.recovery_checks import Check, StepResult, Verdict
 from everstep.elastic.protocol.updates import Update
@@ -102,6 +103,22 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The check of this recovery, if it is the first of its kind."""
     verdicts: tuple[Verdict, ...] = ()
     """What earlier checks have found since the job was started."""
+    microbatch_group: int = 0
+    """The group with which the full replicas run their interleaved pipelines, or 0 for the script's
+    own (`elastic.protocol.interleaving`)."""
+    deferred: int = 0
+    """The microbatches by which a step falls short of the job's largest global batch. Their samples
+    come first in the next step (train.batch_tolerance)."""
+
+    @property
+    def digested(self) -> tuple[object, ...]:
+        """The values for the plan's digest.
+
+        The first version of this struct ended before `check`. Later fields are left out while they
+        are unused, so that its workers compute the same digest.
+        """
+        values, known = astuple(self), self.__struct_fields__.index("check")
+        return values if any(values[known:]) else values[:known]
 
     @property
     def command(self) -> Update | None:

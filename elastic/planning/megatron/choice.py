@@ -60,6 +60,8 @@ class MegatronChoice(Choice):
 
     guests: tuple[Guest, ...]
     throughput: float
+    step: Step | None = None
+    """The split of the batch, unless the job has MIMO modules on their own GPUs."""
 
     @property
     def gpus(self) -> int:
@@ -118,7 +120,8 @@ def _choose_from(
     if whole is None:
         return _no_plan(shape, fewest_replicas(shape), len(workers))
     if len(whole) == shape.replicas:
-        return MegatronChoice(_placement(shape, whole), (), guests=(), throughput=1.0)
+        step = plan_step(shape, len(whole))
+        return MegatronChoice(_placement(shape, whole), (), guests=(), throughput=1.0, step=step)
     lack = shortage(shape, shape.replicas, len(workers))
     if problem := whole_memory_problem(shape, len(whole)):
         return NoPlan(f"{lack}; it cannot run with {len(whole)} replicas: {problem}")
@@ -144,6 +147,7 @@ def _choose_from(
         remark,
         guests=tuple(sorted(guests, key=lambda guest: guest.replicas)),
         throughput=best.step.throughput,
+        step=best.step,
     )
 
 

@@ -92,6 +92,16 @@ def guest_bytes(shape: JobShape, size: GuestSize) -> int:
     return round((model.weight_bytes + model.gradient_bytes) * parameters) + STAGING_BYTES
 
 
+def largest_group(shape: JobShape, whole: int, guests: int = 0) -> int:
+    """Return the largest microbatch group that fits the full replicas (`Interleaving.largest`)."""
+    return 0
+
+
+def largest_guest_group(shape: JobShape, size: GuestSize) -> int:
+    """Return the largest microbatch group that fits a guest (`Interleaving.largest`)."""
+    return 0
+
+
 def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
     """Explain why the replicas at full TP do not fit into memory, or return "" if they fit.
 

@@ -30,7 +30,7 @@ from everstep.elastic.planning.megatron.choice import (
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.guest_costs import whole_memory_problem
 from everstep.elastic.planning.megatron.module_choice import describe_modules
-from everstep.elastic.planning.megatron.step import slowed_time, split_samples, whole_microbatches
+from everstep.elastic.planning.megatron.step import slowed_time, split_samples
 from everstep.elastic.planning.placement import Choice, Row, layout_of
 from everstep.elastic.planning.planner import Planner, SizeRules, Slowness
 from everstep.elastic.planning.situation import Situation
@@ -278,6 +278,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
     changes = [] if situation.is_resized and len(placement) == shape.workers else [words]
     resumption = _resumption(restart, situation.rollback)
     nodes = {member.device.node for _, member in placement}
+    snapshots = _snapshot_plan(shape, restart, nodes, choice, refused)
     return Plan(
         generation=situation.generation,
         action=action,
@@ -292,7 +293,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
         kept_replicas=(),
         moves=(ReshardPlan(()),),
         moves_of_stages=(0,) * shape.stages,
-        batch_split=split_samples(shape, rows, choice.guests),
+        batch_split=split_samples(shape, rows, choice.guests, snapshots.deferred),
         resume_step=state.step + 1,
         apply_vote=None,
         redone=restart.redone and not restart.saves_first,
@@ -302,7 +303,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
         alternatives=choice.alternatives,
         reason="; ".join((*changes, *_guests(shape, choice), resumption, _batch(shape, choice))),
         checkpoint=state.checkpoint,
-        snapshots=_snapshot_plan(shape, restart, nodes, choice.guests, refused),
+        snapshots=snapshots,
     )
 
 
@@ -310,7 +311,7 @@ def _snapshot_plan(
     shape: JobShape,
     restart: Restart,
     nodes: Collection[int],
-    guests: tuple[Guest, ...],
+    choice: MegatronChoice,
     refused: str,
 ) -> SnapshotPlan:
     state, agents = restart.state, restart.agents
@@ -323,8 +324,10 @@ def _snapshot_plan(
         saves_first=restart.saves_first,
         adjacent_replicas=rules_of(shape).adjacent_replicas,
         fallback=restart.fallback,
-        guests=guests,
+        guests=choice.guests,
         why_no_guests=refused,
+        microbatch_group=choice.step.group if choice.step else 0,
+        deferred=choice.step.deferred if choice.step else 0,
     )
 
 
@@ -361,13 +364,19 @@ def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
 
 
 def _batch(shape: JobShape, choice: MegatronChoice) -> str:
-    if rules_of(shape).modules:
+    if (step := choice.step) is None:
         return f"the job has {describe_modules(shape, choice.placement.rows)}"
-    whole = len(choice.placement.rows) - sum(len(guest.replicas) for guest in choice.guests)
-    real, count = whole_microbatches(shape, whole, choice.guests)
-    text = f"{_microbatches(count)} per {'full ' * bool(choice.guests)}replica"
-    slots = count * whole // rules_of(shape).context
-    return f"{text} ({slots - real} of {slots} are dummy microbatches)" if slots > real else text
+    text = f"{_microbatches(step.whole_microbatches)} per {'full ' * bool(choice.guests)}replica"
+    if step.group:
+        text += f" in groups of {step.group}"
+    if step.dummies:
+        whole = len(choice.placement.rows) - sum(len(guest.replicas) for guest in choice.guests)
+        slots = step.whole_microbatches * whole // rules_of(shape).context
+        text += f" ({step.dummies} of {slots} are dummy microbatches)"
+    if step.deferred:
+        samples = shape.global_batch_size - step.deferred * shape.micro_batch_size
+        text += f", so a step has {samples} of {shape.global_batch_size} samples"
+    return text
 
 
 def _microbatches(count: int) -> str:

@@ -2,7 +2,8 @@
 
 All full-TP replicas run the same number of microbatches, and those with fewer real ones add dummy
 microbatches. So reduced-TP replicas (guests) shorten a step only if they take enough for every
-full-TP replica to run one microbatch less.
+full-TP replica to run one microbatch less. With train.batch_tolerance, the job can instead defer the
+last few microbatches to the next step.
 
 A pipeline with `m` microbatches takes `m + (stages - 1) / chunks`. A reduced-TP replica takes that
 time multiplied by its relative microbatch time, plus the time of its transfers
@@ -18,30 +19,52 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.guest_costs import GuestSize, pace, transfer_time
+from everstep.elastic.planning.megatron.guest_costs import (
+    GuestSize,
+    largest_group,
+    largest_guest_group,
+    pace,
+    transfer_time,
+)
 from everstep.elastic.planning.megatron.module_choice import least_throughput
 from everstep.elastic.planning.placement import Row
+from everstep.elastic.protocol.interleaving import Interleaving
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.health.events import DeviceId
 
 BISECTIONS = 40
 """The number of bisection steps, enough to separate the times of any two microbatch counts."""
+ROUNDING = 1e-9
+"""A fraction of a microbatch that is larger than any floating-point error."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The estimated timing of a step that full-TP and reduced-TP replicas share.
+    """The split of a step between full replicas and guests, and its estimated timing.
 
-    `microbatches` (per replica) and `guest_times` have one item for each group of reduced-TP
-    replicas. `whole_time` is the time of the full-TP replicas. Times are relative to a step of the
-    job without failures.
+    Times are relative to a step of the job without failures.
     """
 
     microbatches: tuple[int, ...]
+    """The microbatches per replica of each guest."""
+    whole_microbatches: int
+    """The microbatches that each full replica runs, including dummy microbatches."""
+    dummies: int
+    """The dummy microbatches of all full replicas together."""
+    group: int
+    """The full replicas' group in the interleaved schedule, or 0 for the script's own."""
+    deferred: int
+    """The microbatches of the global batch that are left for the next step."""
     whole_time: float
     guest_times: tuple[float, ...]
     throughput: float
+    """The samples per second, relative to the job without failures."""
+
+    @property
+    def time(self) -> float:
+        """The time of the step, which is that of its slowest replica."""
+        return max((self.whole_time, *self.guest_times))
 
 
 class _Runner(NamedTuple):
@@ -55,21 +78,45 @@ class _Runner(NamedTuple):
     streams: int
     pace: float
     fixed: float
+    interleaving: Interleaving
     fewest: int = 0
 
     def time(self, microbatches: int) -> float:
         return self.fixed + self.pace * microbatches if microbatches else 0.0
 
+    def each(self, microbatches: int) -> int:
+        """Return how many each data-parallel rank runs of these, including dummy microbatches."""
+        return self.interleaving.padded(-(-microbatches // self.streams))
+
+    def most(self, time: float) -> int:
+        """Return how many microbatches each data-parallel rank can run within `time`."""
+        fitting = int((time - self.fixed) / self.pace + ROUNDING)
+        return max(self.fewest, self.interleaving.runnable(fitting))
+
 
 def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> Step:
     """Split the microbatches among `whole` full-TP replicas and the reduced-TP ones in `guests`.
 
-    The split gives the shortest step. Reduced-TP replicas take no more microbatches than necessary,
+    The split gives the highest throughput. Guests take no more microbatches than necessary,
     because their speed is only an estimate. Those that are not needed get none, unless
     `keeps_every_guest` is set.
     """
-    world, runners = _runners(shape, whole, guests)
-    return _timed(shape, world, runners, _guest_counts(shape, world, runners) if guests else [])
+    world = _world(shape, whole, largest_group(shape, whole, len(guests)))
+    runners, total = _guests(shape, whole, guests), _total(shape)
+    exact = _timed(shape, world, runners, _guest_counts(total, world, runners), 0)
+    if not (deferrable := _deferrable(shape, whole)):
+        return exact
+    # The largest batch with which no full replica waits or runs a dummy microbatch.
+    each = exact.whole_microbatches
+    if exact.whole_time == exact.time:
+        each = world.interleaving.runnable(each - 1)
+    time = world.time(each)
+    smaller = sum(runner.streams * runner.most(time) for runner in (world, *runners))
+    if time < _healthy_time(shape) or not 0 < total - smaller <= deferrable:
+        return exact
+    counts = [runner.most(time) for runner in runners]
+    tolerant = _timed(shape, world, runners, counts, total - smaller)
+    return tolerant if tolerant.throughput > exact.throughput + ROUNDING else exact
 
 
 def running_step(shape: JobShape, plan: Plan) -> Step:
@@ -79,49 +126,63 @@ def running_step(shape: JobShape, plan: Plan) -> Step:
     """
     degrees = {replica.replica: replica.degree for replica in plan.layout.replicas}
     sizes = [GuestSize(len(guest.replicas), degrees[guest.replicas[0]]) for guest in plan.guests]
-    world, runners = _runners(shape, len(plan.full_tp_replicas), sizes)
-    return _timed(shape, world, runners, [guest.microbatches for guest in plan.guests])
+    assert plan.snapshots is not None
+    whole, counts = len(plan.full_tp_replicas), [guest.microbatches for guest in plan.guests]
+    world = _world(shape, whole, plan.snapshots.microbatch_group)
+    return _timed(shape, world, _guests(shape, whole, sizes), counts, plan.snapshots.deferred)
 
 
-def _runners(
-    shape: JobShape, whole: int, guests: Sequence[GuestSize]
-) -> tuple[_Runner, list[_Runner]]:
-    """Return the timing models of the full-TP replicas and of each group of reduced-TP replicas."""
+def _world(shape: JobShape, whole: int, largest: int) -> _Runner:
+    """Return the timing model of `whole` full replicas, whose groups may be up to `largest`."""
     rules = rules_of(shape)
-    bubble = (shape.stages - 1) / shape.chunks
-    world = _Runner(whole // rules.context, 1.0, bubble)
-    fewest = (rules.microbatch_group or 1) if rules.keeps_every_guest else 0
-    by_size = {
-        size: _Runner(
+    interleaving = Interleaving(shape.stages, rules.microbatch_group, largest)
+    return _Runner(whole // rules.context, 1.0, _bubble(shape), interleaving)
+
+
+def _guests(shape: JobShape, whole: int, guests: Sequence[GuestSize]) -> list[_Runner]:
+    """Return the timing model of each guest."""
+    rules = rules_of(shape)
+
+    def runner(size: GuestSize) -> _Runner:
+        slowness, largest = pace(shape, size), largest_guest_group(shape, size)
+        interleaving = Interleaving(shape.stages, rules.microbatch_group, largest)
+        return _Runner(
             streams=size.replicas // rules.context,
-            pace=pace(shape, size),
-            fixed=pace(shape, size) * bubble + transfer_time(shape, size, whole, len(guests)),
-            fewest=fewest,
+            pace=slowness,
+            fixed=slowness * _bubble(shape) + transfer_time(shape, size, whole, len(guests)),
+            interleaving=interleaving,
+            fewest=interleaving.padded(1) if rules.keeps_every_guest else 0,
         )
-        for size in set(guests)
-    }
-    return world, [by_size[size] for size in guests]
+
+    by_size = {size: runner(size) for size in set(guests)}
+    return [by_size[size] for size in guests]
 
 
 def _timed(
-    shape: JobShape, world: _Runner, runners: Sequence[_Runner], counts: Sequence[int]
+    shape: JobShape, world: _Runner, guests: Sequence[_Runner], counts: Sequence[int], deferred: int
 ) -> Step:
-    """Estimate the step time if the reduced-TP replicas run these numbers of microbatches."""
-    rules, total = rules_of(shape), _total(shape)
-    left = total - sum(
-        runner.streams * count for runner, count in zip(runners, counts, strict=True)
+    """Estimate a step in which the guests run these numbers of microbatches."""
+    batch, healthy = _total(shape) - deferred, _healthy_time(shape)
+    left = batch - sum(guest.streams * count for guest, count in zip(guests, counts, strict=True))
+    each = world.each(left)
+    group = world.interleaving.group_for(each)
+    times = [guest.time(count) for guest, count in zip(guests, counts, strict=True)]
+    return Step(
+        microbatches=tuple(counts),
+        whole_microbatches=each,
+        dummies=each * world.streams - left,
+        group=0 if group == world.interleaving.group else group,
+        deferred=deferred,
+        whole_time=world.time(each) / healthy,
+        guest_times=tuple(time / healthy for time in times),
+        throughput=batch / _total(shape) * healthy / max([world.time(each), *times]),
     )
-    whole_time = world.time(_padded(shape, left, world.streams))
-    times = [runner.time(count) for runner, count in zip(runners, counts, strict=True)]
-    full = world.time(_padded(shape, total, shape.replicas // rules.context))
-    relative = tuple(time / full for time in times)
-    return Step(tuple(counts), whole_time / full, relative, full / max([whole_time, *times]))
 
 
 def slowed_time(
     shape: JobShape, rows: Mapping[int, Row], slowness: Mapping[DeviceId, float]
 ) -> float:
-    """Return the step time of a placement with slow GPUs, relative to the healthy job.
+    """Return the time per sample of a placement with slow GPUs, relative to the healthy job.
 
     `slowness` has the factor by which each slow GPU takes longer. A slow GPU in a full-TP replica
     delays all full-TP replicas. A slow GPU in a reduced-TP replica delays only that replica's
@@ -144,29 +205,28 @@ def slowed_time(
             guests.append((size, slowest))
     step = plan_step(shape, len(whole) * together, [size for size, _ in guests])
     slowed = (time * slow for time, (_, slow) in zip(step.guest_times, guests, strict=True))
-    return max([step.whole_time * max(whole), *slowed])
+    return max([step.whole_time * max(whole), *slowed]) / (1 - step.deferred / _total(shape))
 
 
-def _guest_counts(shape: JobShape, world: _Runner, guests: Sequence[_Runner]) -> list[int]:
-    total, kinds = _total(shape), Counter(guests)
-
-    def most(runner: _Runner, time: float) -> int:
-        return max(runner.fewest, _runnable(shape, int((time - runner.fixed) / runner.pace)))
+def _guest_counts(total: int, world: _Runner, guests: Sequence[_Runner]) -> list[int]:
+    """Return the fewest microbatches for each guest that give the shortest step of `total`."""
+    if not guests:
+        return []
+    kinds = Counter(guests)
 
     def of_guests(time: float) -> int:
-        return sum(number * kind.streams * most(kind, time) for kind, number in kinds.items())
+        return sum(number * kind.streams * kind.most(time) for kind, number in kinds.items())
 
     def of_all(time: float) -> int:
-        return world.streams * most(world, time) + of_guests(time)
+        return world.streams * world.most(time) + of_guests(time)
 
-    alone = world.time(_padded(shape, total, world.streams) + 1)
-    step_time = _earliest(lambda time: of_all(time) >= total, alone)
-    needed = total - world.streams * most(world, step_time)
+    step_time = _earliest(lambda time: of_all(time) >= total, world.time(world.each(total) + 1))
+    needed = total - world.streams * world.most(step_time)
     guest_time = _earliest(lambda time: of_guests(time) >= needed, step_time)
-    counts, surplus = [most(guest, guest_time) for guest in guests], of_guests(guest_time) - needed
+    counts, surplus = [guest.most(guest_time) for guest in guests], of_guests(guest_time) - needed
     # Guests of one size reach each count at the same time, but not all of them need to reach it.
     for index, guest in reversed(list(enumerate(guests))):
-        fewer = max(guest.fewest, _runnable(shape, counts[index] - 1))
+        fewer = max(guest.fewest, guest.interleaving.runnable(counts[index] - 1))
         if (spared := guest.streams * (counts[index] - fewer)) <= surplus:
             counts[index], surplus = fewer, surplus - spared
     return counts
@@ -188,53 +248,35 @@ def _total(shape: JobShape) -> int:
     return shape.global_batch_size // shape.micro_batch_size
 
 
-def _runnable(shape: JobShape, most: int) -> int:
-    """Return the largest microbatch count up to `most` that Megatron's schedule accepts, or 0.
-
-    The interleaved schedule needs one full group of microbatches, and rejects a last group that is
-    shorter than the pipeline.
-    """
-    group = rules_of(shape).microbatch_group
-    if most < max(1, group):
+def _deferrable(shape: JobShape, whole: int) -> int:
+    """Return how many microbatches a job with `whole` full replicas may defer to the next step."""
+    if rules_of(shape).why_exact_batch:
         return 0
-    return most - most % group if group and most % group < shape.stages else most
+    samples = shape.global_batch_size - shape.fewest_samples(whole * shape.tensor)
+    return samples // shape.micro_batch_size
 
 
-def _padded(shape: JobShape, microbatches: int, streams: int) -> int:
-    """Divide `microbatches` among `streams` data-parallel ranks, and return the count per rank.
-
-    The count includes the dummy microbatches that make it equal on all ranks and valid for the
-    pipeline schedule.
-    """
-    count, group = -(-microbatches // streams), rules_of(shape).microbatch_group
-    if group and 0 < count % group < shape.stages:
-        count += shape.stages - count % group
-    return max(count, group)
+def _bubble(shape: JobShape) -> float:
+    return (shape.stages - 1) / shape.chunks
 
 
-def whole_microbatches(shape: JobShape, whole: int, guests: Sequence[Guest]) -> tuple[int, int]:
-    """Return the microbatches that the replicas at full TP run, in total and per replica.
-
-    These are the microbatches that the reduced-TP replicas in `guests` do not take. `whole` is the
-    number of replicas at full TP. The count per replica includes dummy microbatches.
-    """
-    context = rules_of(shape).context
-    taken = sum(len(guest.replicas) // context * guest.microbatches for guest in guests)
-    return _total(shape) - taken, _padded(shape, _total(shape) - taken, whole // context)
+def _healthy_time(shape: JobShape) -> float:
+    world = _world(shape, shape.replicas, largest_group(shape, shape.replicas, 0))
+    return world.time(world.each(_total(shape)))
 
 
 def split_samples(
-    shape: JobShape, rows: Mapping[int, Row], guests: Sequence[Guest]
+    shape: JobShape, rows: Mapping[int, Row], guests: Sequence[Guest], deferred: int
 ) -> tuple[int, ...]:
     """Return the number of samples of each replica, without dummy microbatches.
 
     The samples of a CP group are divided among its replicas, so that the counts add up to the
-    global batch size.
+    step's batch.
     """
     context = rules_of(shape).context
     counts = {replica: guest.microbatches for guest in guests for replica in guest.replicas}
     whole = sorted(rows.keys() - counts.keys())
-    left = whole_microbatches(shape, len(whole), guests)[0]
+    left = _total(shape) - deferred - sum(counts.values()) // context
     counts.update(zip(whole[::context], _even_parts(left, len(whole) // context), strict=True))
     return tuple(
         share

@@ -1,0 +1,13 @@
+"""Whether a faster layout is worth the pause that it takes to get there. Pure."""
+
+from __future__ import annotations
+
+
+def pays(before: float, after: float, pause_seconds: float, between_failures: float) -> bool:
+    """Return whether the job should pause to raise its throughput from `before` to `after`.
+
+    The next recovery would make the same change for free, so the gain lasts only until the next
+    failure. Failures come at random, so that is always `between_failures` seconds away, however
+    long the job has run without one.
+    """
+    return (after - before) * between_failures > before * pause_seconds
