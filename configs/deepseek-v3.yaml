@@ -1,11 +1,17 @@
-# DeepSeek-V3 on 1,024 GPUs. All 32 replicas form one expert-parallel group, so each expert gets a
-# mirror (a backup copy on another GPU).
+# DeepSeek-V3 on 2,048 GPUs, in four expert-parallel groups. The layout is NVIDIA's for H100s, from
+# the performance summary of Megatron Bridge.
 #
 #   everstep plan configs/deepseek-v3.yaml --fail node0/0
 
 job: deepseek-v3
-cluster: {nodes: 128, devices_per_node: 8}
-parallel: {tensor: 2, pipeline: 16, replicas: 32, expert: 64, sequence_parallel: true}
+cluster: {nodes: 256, devices_per_node: 8}
+parallel:
+  tensor: 2
+  pipeline: 8
+  virtual_pipeline: 4
+  replicas: 128
+  expert: 64
+  sequence_parallel: true
 
 model:
   num_layers: 61

@@ -1,13 +1,15 @@
-# Llama 3.1 405B on 1,024 GPUs. The eight replicas form four context-parallel groups of two.
+# Llama 3.1 405B on 8,192 GPUs, with the layout and batch of NVIDIA's MLPerf 5.0 run on H100s. The
+# replicas form 64 context-parallel groups of two.
 #
 #   everstep plan configs/llama-3.1-405b.yaml --fail node0/0
 
 job: llama-3-1-405b
-cluster: {nodes: 128, devices_per_node: 8}
+cluster: {nodes: 1024, devices_per_node: 8}
 parallel:
   tensor: 8
-  pipeline: 16
-  replicas: 8
+  pipeline: 8
+  virtual_pipeline: 8
+  replicas: 128
   context: 2
   sequence_parallel: true
   split_kv_groups: true
@@ -20,14 +22,13 @@ model:
   ffn_hidden_size: 53248
   vocab_size: 128256
   rotary_base: 500000
-  recompute_granularity: full
   megatron: {rope_scaling: true}
 
 train:
   steps: 1200000
-  global_batch_size: 1024
+  global_batch_size: 1536
   micro_batch_size: 1
-  seq_length: 16384
+  seq_length: 8192
   learning_rate: 0.00008
   weight_decay: 0.1
   dtype: bfloat16

@@ -1,12 +1,14 @@
-# Llama 3.1 70B on 2,048 GPUs, with two spare nodes.
+# Llama 3.1 70B on 2,048 GPUs, with two spare nodes. The layout is NVIDIA's for H100s, from the
+# performance summary of Megatron Bridge (25.11). The batch has 16M tokens.
 #
 #   everstep simulate configs/llama-3.1-70b.yaml
 
 job: llama-3-1-70b
-cluster: {nodes: 258, devices_per_node: 8, spare_devices: 16, tensor_across_nodes: false}
+cluster: {nodes: 258, devices_per_node: 8, spare_devices: 16}
 parallel:
-  tensor: 8
-  pipeline: 4
+  tensor: 4
+  pipeline: 8
+  virtual_pipeline: 5
   replicas: 64
   sequence_parallel: true
   split_kv_groups: true
@@ -24,7 +26,6 @@ model:
 train:
   steps: 900000
   global_batch_size: 2048
-  batch_tolerance: 0.02
   micro_batch_size: 1
   seq_length: 8192
   learning_rate: 0.00015

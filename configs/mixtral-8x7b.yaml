@@ -4,7 +4,7 @@
 
 job: mixtral-8x7b
 cluster: {nodes: 8, devices_per_node: 8}
-parallel: {pipeline: 4, replicas: 16, expert: 8}
+parallel: {pipeline: 4, virtual_pipeline: 8, replicas: 16, expert: 8}
 
 model:
   num_layers: 32

@@ -30,6 +30,14 @@ _SIZES = {
     "experts_per_token": "moe_router_topk",
 }
 """The name in the section `model` for each size in `megatron.guests.model`."""
+_LATENT = {
+    "q_lora_rank": 512,
+    "kv_lora_rank": 512,
+    "qk_head_dim": 128,
+    "qk_pos_emb_head_dim": 64,
+    "v_head_dim": 128,
+}
+"""The sizes of multi-latent attention, with megatron-core's defaults."""
 
 
 def failures_of(
@@ -74,7 +82,7 @@ def scenario_of(config: RunConfig, spare_nodes: int | None = None, **fields: Any
     config = config.model_copy(update={"cluster": cluster.model_copy(update=rules)})
     shape = job_shape(config)
     with suppress(ValueError):  # The other loop may not support this job.
-        other = job_shape(_on_everstep(config) if shape.megatron else _on_megatron(config))
+        other = job_shape(_on_everstep(config) if shape.megatron else on_megatron(config))
     if (megatron := shape.megatron or (other and other.megatron)) and (model := megatron.model):
         work = 6 * shape.global_batch_size * model.sequence * model.work(model.sizes)
         step = work * shape.tensor / shape.workers / model.flops
@@ -90,21 +98,12 @@ def scenario_of(config: RunConfig, spare_nodes: int | None = None, **fields: Any
     return scenario
 
 
-def _on_megatron(config: RunConfig) -> RunConfig:
-    model, parallel = config.model, config.parallel
-    hidden, experts = model.hidden_size or 0, model.num_moe_experts or 0
-    if not (hidden and model.num_layers and model.num_attention_heads):
-        raise ValueError("The job file does not have the sizes of its model.")
-    sizes = {ours: getattr(model, theirs) or 0 for ours, theirs in _SIZES.items()}
-    sizes |= dict.fromkeys(
-        ("head_parameters", "group_parameters"), 2 * hidden * model.head_channels
-    )
-    sizes |= {"query_groups": model.query_groups, "head_channels": model.head_channels}
-    sizes |= {"ffn": model.ffn_size, "mlp_matrices": 2 + model.gated_linear_unit}
-    sizes |= {"sequence_parallel": parallel.sequence_parallel, "optimizer_instances": 1}
-    if experts:
-        sizes |= {"expert_layers": model.num_layers, "expert_ffn": model.expert_ffn_size}
-        sizes |= {"expert_hidden": hidden, "expert_parallel": parallel.expert}
+def on_megatron(config: RunConfig) -> RunConfig:
+    """Return a job of everstep's loop as `everstep megatron` would describe it.
+
+    Raises ValueError if the job file lacks the model's sizes.
+    """
+    parallel, sizes = config.parallel, _model_sizes(config)
     megatron = MegatronConfig.model_validate(
         {
             "context": parallel.context,
@@ -116,6 +115,44 @@ def _on_megatron(config: RunConfig) -> RunConfig:
     )
     script = config.script.model_copy(update={"loop": "megatron"})
     return config.model_copy(update={"script": script, "megatron": megatron})
+
+
+def _model_sizes(config: RunConfig) -> dict[str, Any]:
+    """Return the setting megatron.guests.model for a job of everstep's loop."""
+    model, parallel, extra = config.model, config.parallel, dict[str, Any](config.model.megatron)
+    if not ((hidden := model.hidden_size) and model.num_layers and model.num_attention_heads):
+        raise ValueError("The job file does not have the sizes of its model.")
+    sizes = {ours: getattr(model, theirs) or 0 for ours, theirs in _SIZES.items()}
+    sizes |= {
+        "layers": model.num_layers + (extra.get("mtp_num_layers") or 0),
+        "query_groups": model.query_groups,
+        "head_channels": model.head_channels,
+        "head_parameters": 2 * hidden * model.head_channels,
+        "group_parameters": 2 * hidden * model.head_channels,
+        "ffn": model.ffn_size,
+        "mlp_matrices": 2 + model.gated_linear_unit,
+        "sequence_parallel": parallel.sequence_parallel,
+        "optimizer_instances": 1,
+    }
+    if model.num_moe_experts:
+        pattern = extra.get("moe_layer_freq", 1)
+        sparse = -(-model.num_layers // pattern) if isinstance(pattern, int) else sum(pattern)
+        sizes |= {
+            "expert_layers": sizes["layers"] - model.num_layers + sparse,
+            "expert_hidden": hidden,
+            "expert_ffn": model.expert_ffn_size,
+            "shared_ffn": extra.get("moe_shared_expert_intermediate_size") or 0,
+            "expert_parallel": parallel.expert,
+        }
+    if extra.get("multi_latent_attention"):
+        query, latent, key, rotary, value = (extra.get(*item) or 0 for item in _LATENT.items())
+        sizes |= {
+            "head_channels": (key + rotary + value) // 2,
+            "head_parameters": (query or hidden) * (key + rotary) + value * hidden,
+            "group_parameters": latent * (key + value),
+            "latent_parameters": hidden * (query + latent + rotary),
+        }
+    return sizes
 
 
 def _on_everstep(config: RunConfig) -> RunConfig:
