@@ -31,17 +31,19 @@ class ClusterConfig(Settings):
     """The nodes and GPUs that the job runs on."""
 
     nodes: int = Field(default=1, ge=1, le=MOST_DEVICES)
-    """Number of nodes (scale-up domains) that the job starts with. One agent runs on each node."""
+    """Number of nodes that the job starts with. One agent runs on each node."""
     devices_per_node: int = Field(default=8, ge=1, le=1000, json_schema_extra=_without_default)
     """Number of GPUs (or CPU workers) on each node. One worker process runs on each GPU. The
     default is as many as the job and its spares need."""
     spare_devices: int = Field(default=0, ge=0, le=MOST_DEVICES)
     """Number of hot spare GPUs in the whole cluster. The last GPUs are the spares. Their workers
     stay idle until they replace a lost worker, preferably on the same node."""
-    tensor_across_nodes: bool = True
-    """Allow a GPU of another node to replace a lost member of a tensor-parallel group. Turn this
-    off if tensor parallelism needs the links inside a node. A whole group can always move to
-    another node."""
+    tensor_across_nodes: bool | None = None
+    """Allow a GPU of any node to replace a lost member of a tensor-parallel group. If null, this is
+    off on Megatron's loop and on for everstep's loop.
+
+    When it is off, the group takes a GPU of its own node or moves as a whole. On Megatron's loop,
+    any node of the same NVLink domain will do (docs/multi-node.md)."""
     placement: Literal["spread", "packed"] = "spread"
     """Order in which ranks are assigned to GPUs. `spread` places one replica after another, so the
     all-to-all of an expert-parallel group crosses nodes and each node holds little of the group.

@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+_ONCE_TRUE = "tensor_across_nodes"
+"""Earlier versions stored this setting's default as true, and it is null now. Both must pass for
+the same job, or its pods could not be upgraded one by one."""
+
 
 def differing(
     before: Mapping[str, Any], now: Mapping[str, Any], prefix: str = ""
@@ -20,5 +24,5 @@ def differing(
         old, new = before[key], now[key]
         if isinstance(old, dict) and isinstance(new, dict):
             yield from differing(old, new, f"{prefix}{key}.")
-        elif old != new:
+        elif old != new and not (key == _ONCE_TRUE and {old, new} == {True, None}):
             yield f"{prefix}{key}", (old, new)

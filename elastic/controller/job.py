@@ -274,6 +274,14 @@ class Job(ABC):
         """Do what is due in every phase."""
         return []
 
+    def pays(self, before: float, after: float, now: float) -> bool:
+        """Return whether raising the throughput from `before` to `after` is worth a pause."""
+        return True
+
+    def postpone_growth(self, newcomers: Sequence[Member], now: float) -> list[Effect]:
+        """Return the journal entry that says why these workers do not join yet, if they do not."""
+        return []
+
     def halt_if_diverged(self, now: float) -> list[Effect]:
         """End a running job whose model no longer learns."""
         return []

@@ -181,6 +181,12 @@ class MegatronConfig(Settings):
     """With `--use-tp-pp-dp-mapping`, the number of replicas in each block of consecutive ranks.
     Within a block, the ranks are ordered by pipeline stage. 0 means that all replicas form one
     block."""
+    neighbors: int = Field(default=0, ge=0, le=MOST_DEVICES)
+    """Number of consecutive ranks that DeepEP, HybridEP or Userbuffers take for NVLink neighbors,
+    or 0 if the script uses none of them. These ranks stay in one NVLink domain, even with
+    cluster.tensor_across_nodes. At the level `restarts`, you may set it yourself."""
+    neighbors_share_host: bool = False
+    """Whether the ranks of megatron.neighbors must even be on one node, as with DeepEP."""
     virtual_stages: int = Field(default=1, ge=1, le=LARGEST)
     """Number of virtual pipeline stages on each rank, from the script's flags."""
     microbatch_group: int = Field(default=0, ge=0, le=LARGEST)
@@ -195,6 +201,8 @@ class MegatronConfig(Settings):
     why_not_fewer: Text | None = None
     """Reason why the job cannot run on fewer replicas, or null if it can. `everstep megatron`
     derives it from the script's flags."""
+    why_exact_batch: Text | None = None
+    """Reason why train.batch_tolerance cannot apply to the script, or null if it can."""
     why_no_snapshots: Text | None = None
     """Reason why an in-memory snapshot cannot hold the job's state, or null if the script's flags
     show no obstacle."""

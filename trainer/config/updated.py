@@ -29,7 +29,10 @@ BY_FLAGS: Final = (
     "train.seq_length",
     "checkpoint.every_steps",
     "megatron.microbatch_group",
+    "megatron.neighbors",
+    "megatron.neighbors_share_host",
     "megatron.why_not_fewer",
+    "megatron.why_exact_batch",
     "megatron.guests",
 )
 """The settings that follow from the script's flags and that `everstep update` may change, because

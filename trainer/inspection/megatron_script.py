@@ -18,6 +18,7 @@ from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.config.script import Script
 from everstep.trainer.inspection.megatron_modules import add_grids, of_language_model
 from everstep.trainer.inspection.megatron_sizes import expert_layers, model_sizes
+from everstep.trainer.inspection.nvlink_neighbors import neighbor_settings
 from everstep.trainer.launch.megatron.command_form import variables_for_reading
 from everstep.trainer.launch.megatron.flags import Flags, without_hooks
 from everstep.trainer.megatron_loop.adapter import (
@@ -155,6 +156,7 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
         "context": context,
         "replicas_together": reading.ranks_together(args) // args.tensor_model_parallel_size,
         "adjacent_replicas": context if args.use_tp_pp_dp_mapping else None,
+        **neighbor_settings(args, os.environ),
         "virtual_stages": chunks,
         "microbatch_group": group if chunks else None,
         "why_not_fewer": why_not(args) or features.why_not_fewer() or None,

@@ -67,7 +67,7 @@ def job_shape(config: RunConfig) -> JobShape:
         optimizer_copies=config.train.optimizer_copies,
         left_out=merged(Range(step, step + 1) for step in config.data.leave_out),
         rules=PlacementRules(
-            tensor_across_nodes=config.cluster.tensor_across_nodes,
+            tensor_across_nodes=config.cluster.tensor_across_nodes is not False,
             least_gain=config.cluster.least_gain,
             device_memory_bytes=config.cluster.device_memory_bytes,
             element_bytes=element_bytes(config).resident,

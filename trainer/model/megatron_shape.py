@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import fields, replace
+from math import gcd
 
 from everstep.elastic.planning.job_shape import (
     GuestRules,
@@ -42,6 +43,7 @@ def shape_from_flags(config: RunConfig) -> JobShape:
     elif together > 1:
         why = f"its context-parallel, expert-parallel and optimizer groups span {together} replicas"
     why_no_guests = _why_no_guests(config)
+    neighbors, share_host = _neighbors(config)
     shape = megatron_shape(
         tensor=parallel.tensor,
         stages=parallel.pipeline,
@@ -50,7 +52,7 @@ def shape_from_flags(config: RunConfig) -> JobShape:
         micro_batch_size=train.micro_batch_size,
         steps=train.steps,
         rules=PlacementRules(
-            tensor_across_nodes=cluster.tensor_across_nodes,
+            tensor_across_nodes=bool(cluster.tensor_across_nodes),
             least_gain=cluster.least_gain,
             device_memory_bytes=cluster.device_memory_bytes,
         ),
@@ -59,6 +61,9 @@ def shape_from_flags(config: RunConfig) -> JobShape:
             fewest_replicas=fewest,
             why_not_fewer=why,
             adjacent_replicas=megatron.adjacent_replicas,
+            neighbors=neighbors,
+            neighbors_share_host=share_host,
+            why_exact_batch=megatron.why_exact_batch or "",
             context=megatron.context,
             microbatch_group=megatron.microbatch_group,
             guests=None if why_no_guests else _guest_rules(config),
@@ -73,8 +78,14 @@ def shape_from_flags(config: RunConfig) -> JobShape:
     )
     ramp_steps = sum(part.steps for part in train.batch_ramp)
     ramp = (ramp_steps, samples_before(train, ramp_steps))
-    # Megatron decides what skipped updates mean: with float16, a run begins with many.
-    return replace(shape, ramp=ramp, chunks=megatron.virtual_stages, max_skipped_updates=MOST_STEPS)
+    return replace(
+        shape,
+        ramp=ramp,
+        chunks=megatron.virtual_stages,
+        batch_tolerance=train.batch_tolerance,
+        # Megatron decides what skipped updates mean: with float16, a run begins with many.
+        max_skipped_updates=MOST_STEPS,
+    )
 
 
 def obstacles_of(config: RunConfig) -> Obstacles:
@@ -100,6 +111,18 @@ def obstacles_of(config: RunConfig) -> Obstacles:
 def module_grids(config: RunConfig) -> tuple[ModuleGrid, ...]:
     """Return the parallel layouts of the MIMO modules that run on their own GPUs."""
     return tuple(ModuleGrid(**module.model_dump()) for module in config.megatron.modules)
+
+
+def _neighbors(config: RunConfig) -> tuple[int, bool]:
+    """Return how many consecutive ranks must share an NVLink domain, and whether even a host."""
+    cluster, megatron = config.cluster, config.megatron
+    if megatron.why_no_hooks and not (megatron.neighbors or cluster.tensor_across_nodes):
+        # The command's groups are unknown, but the size of any that fits a node divides this.
+        ranks = gcd(cluster.devices_per_node, config.parallel.devices)
+        return (ranks, True) if ranks > 1 else (0, False)
+    # On smaller hosts, only a build of DeepEP for multi-node NVLink can run at all.
+    fits_host = megatron.neighbors <= cluster.devices_per_node
+    return megatron.neighbors, megatron.neighbors_share_host and fits_host
 
 
 def _shares_save(config: RunConfig) -> bool:

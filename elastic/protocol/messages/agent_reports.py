@@ -155,6 +155,8 @@ class AgentRecord(msgspec.Struct, frozen=True, tag="AgentRecord", array_like=Tru
     """The node's name for its operators: its Kubernetes node, or else its host name."""
     drains_since: float | None = None
     """The time on the job's clock from which the agent's drain timeout counts."""
+    fabric: str = ""
+    """The name of the node's NVLink domain, if that may include other nodes."""
 
 
 class Failed(msgspec.Struct, frozen=True, tag="Failed", array_like=True):

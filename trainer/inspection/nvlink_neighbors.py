@@ -1,0 +1,41 @@
+"""Finds the ranks that a script's communication libraries take for NVLink neighbors.
+
+NCCL works with any placement. These libraries instead compute a rank's neighbors from its number
+and map their memory, which fails if a spare has put one of them elsewhere.
+"""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Mapping
+from math import gcd, lcm
+from typing import Final
+
+DEEPEP_PEERS: Final = 8
+"""DeepEP's NUM_MAX_NVL_PEERS. So many ranks open each other's buffers through CUDA IPC."""
+_HYBRIDEP_VARIABLES: Final = "NUM_OF_HYBRID_EP_RANKS_PER_NVLINK_DOMAIN", "NVLINK_DOMAIN_SIZE"
+"""The variables that give HybridEP the size of a domain. Early versions read the second."""
+
+
+def neighbor_settings(args: Namespace, environment: Mapping[str, str]) -> dict[str, int | bool]:
+    """Return megatron.neighbors and megatron.neighbors_share_host, or nothing without neighbors."""
+    flags, tensor = vars(args), args.tensor_model_parallel_size
+    ranks, share_host = tensor if flags.get("tp_comm_overlap") else 1, False
+    if args.num_experts and flags.get("moe_token_dispatcher_type") == "flex":
+        # The dispatcher's group has consecutive ranks in each of Megatron's rank orders.
+        group = (args.expert_tensor_parallel_size or tensor) * args.expert_model_parallel_size
+        backend = flags.get("moe_flex_dispatcher_backend") or "deepep"
+        if backend == "deepep" or flags.get("moe_enable_deepep"):
+            group, share_host = min(group, DEEPEP_PEERS), True
+        elif backend == "hybridep":
+            group = _hybridep_neighbors(group, environment)
+        ranks = lcm(ranks, group)
+    return {"neighbors": ranks, "neighbors_share_host": share_host} if ranks > 1 else {}
+
+
+def _hybridep_neighbors(group: int, environment: Mapping[str, str]) -> int:
+    for name in _HYBRIDEP_VARIABLES:
+        if (size := environment.get(name, "").strip()).isdecimal() and int(size):
+            return group if group <= int(size) else gcd(group, int(size))
+    # HybridEP then counts the ranks that it can reach, and expects as many in every domain.
+    return group
