@@ -18,9 +18,10 @@ from __future__ import annotations
 import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from ctypes import byref, c_void_p, cast
+from contextlib import closing, suppress
+from ctypes import Structure, byref, c_uint8, c_uint32, c_void_p, cast, sizeof
 from typing import Any
+from uuid import UUID
 
 from everstep.health.events import DeviceId
 from everstep.health.kernel_lines import RECOVERY_ACTION_CHANGED, pci_address
@@ -65,6 +66,8 @@ RESET = 1
 """NVML's code for a GPU that needs a reset (NVML_GPU_RECOVERY_ACTION_GPU_RESET)."""
 UNHEALTHY = 2
 """NVML's code for an unhealthy NVLink fabric (NVML_GPU_FABRIC_HEALTH_SUMMARY_UNHEALTHY)."""
+REGISTERED = 3
+"""NVML's code for a GPU that has tried to join its fabric (NVML_GPU_FABRIC_STATE_COMPLETED)."""
 
 
 class Nvml:
@@ -98,10 +101,11 @@ class Nvml:
             raise ProbeAbsent("nvidia-ml-py is not installed. Install everstep[nvidia].") from None
         try:
             pynvml.nvmlInit()
+            count = pynvml.nvmlDeviceGetCount()
         except pynvml.NVMLError as error:
             raise ProbeAbsent(f"The NVIDIA driver does not respond: {error}.") from None
         found = {}
-        for index in range(pynvml.nvmlDeviceGetCount()):
+        for index in range(count):
             # A GPU that is already lost has no worker either.
             with suppress(pynvml.NVMLError):
                 handle = pynvml.nvmlDeviceGetHandleByIndex(index)
@@ -386,6 +390,47 @@ class NvmlEvents:
             api.nvmlEventSetFree(events)
             raise ProbeAbsent("No GPU supports NVML error events. XIDs come from the kernel log.")
         return events
+
+
+class _FabricInfo(Structure):
+    """nvmlGpuFabricInfo_v2_t. Older nvidia-ml-py declares its UUID as text, which garbles it."""
+
+    _fields_ = (
+        ("version", c_uint32),
+        ("cluster", c_uint8 * 16),
+        ("status", c_uint32),
+        ("clique", c_uint32),
+        ("state", c_uint8),
+        ("health", c_uint32),
+    )
+
+
+def nvlink_domain(gpu: str) -> str:
+    """Return the multi-node NVLink domain of the GPU with this UUID, or "" if it has none.
+
+    The name has the form of the node label nvidia.com/gpu.clique. Raises ProbeAbsent if NVML does
+    not answer, or if the GPU has not joined its fabric.
+    """
+    info = _FabricInfo(version=sizeof(_FabricInfo) | 2 << 24)
+    with closing(Nvml(DeviceNames(()))) as session:
+        api = session.api
+        if gpu not in session.names.listed:
+            raise ProbeAbsent(f"The NVIDIA driver does not list {gpu}.")
+        if not hasattr(api, "nvmlDeviceGetGpuFabricInfoV"):
+            raise ProbeAbsent("nvidia-ml-py is too old to read NVLink fabrics. Upgrade it.")
+        handle = session.handles[session.names.listed[gpu]]
+        try:
+            # A driver or a GPU without this call leaves all fields at zero.
+            session.optional("nvmlDeviceGetGpuFabricInfoV", handle, byref(info))
+        except api.NVMLError as error:
+            raise ProbeAbsent(f"NVML cannot read the NVLink fabric of {gpu}: {error}.") from None
+    if info.state and (info.state != REGISTERED or info.status):
+        raise ProbeAbsent(
+            f"{gpu} has not joined its NVLink fabric (state {info.state}, status {info.status}). "
+            "Check the fabric manager, and `Fabric` in the output of `nvidia-smi -q`."
+        )
+    # Every HGX board has the same UUID of zeros, although its NVLinks end at the host.
+    return f"{UUID(bytes=bytes(info.cluster))}.{info.clique}" if any(info.cluster) else ""
 
 
 def _value(api: Any, answer: Any) -> float:

@@ -8,6 +8,8 @@
  *   field.1.230.0 2            board 1 has 2 in field 230 of scope 0; a field without a line is not
  *                              supported
  *   value.1.margin 30          another reading of board 1
+ *   fabric.1 7 2 3 0           board 1 is in cluster 7 and clique 2, with state 3 and status 0
+ *   emulated 1                 boards have the UUIDs of the emulator's GPUs
  *   error.board.1 15           calls about board 1 return 15
  *   error.nvmlDeviceGetUUID 9  this call returns 9
  *   event.0 1 8 79             the first event: board 1, type 8, data 79; only XIDs have data
@@ -16,6 +18,7 @@
  */
 
 #include <stdarg.h>
+#include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -179,7 +182,8 @@ int nvmlDeviceGetHandleByIndex_v2(unsigned int index, void **device) {
 
 int nvmlDeviceGetUUID(void *device, char *uuid, unsigned int length) {
     BEGIN(device)
-    snprintf(uuid, length, "GPU-%ld", board_of(device));
+    const char *form = find(&script, "emulated") ? "GPU-00000000-0000-0000-0000-%012ld" : "GPU-%ld";
+    snprintf(uuid, length, form, board_of(device));
     return SUCCESS;
 }
 
@@ -230,6 +234,12 @@ int nvmlDeviceGetSramEccErrorStatus(void *device, SramErrors *errors) {
 
 int nvmlDeviceGetGpuFabricInfoV(void *device, FabricInfo *info) {
     BEGIN(device)
+    if (info->version == (offsetof(FabricInfo, health_summary) | 2 << 24)) {
+        const char *found = find(&script, "fabric.%ld", board_of(device));
+        if (found == NULL) return NOT_SUPPORTED;
+        sscanf(found, "%hhu %u %u %d", &info->cluster[15], &info->clique, &info->state, &info->status);
+        return SUCCESS;
+    }
     if (info->version != (sizeof *info | 3 << 24)) return VERSION_MISMATCH;
     unsigned int health;
     result = figure(&script, device, "fabric_health", &health);

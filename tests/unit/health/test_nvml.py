@@ -26,10 +26,11 @@ from benchmarks.lib.fake_nvml import (
 from everstep.health.events import DeviceId
 from everstep.health.probes.base import HardwareProbe, ProbeAbsent
 from everstep.health.probes.device_names import DeviceNames
-from everstep.health.probes.nvml import Nvml, NvmlEvents, NvmlReadings
+from everstep.health.probes.nvml import Nvml, NvmlEvents, NvmlReadings, nvlink_domain
 from everstep.health.probes.user_check import UserCheck
 from everstep.health.rules import Section
 from everstep.health.signals import HardwareSignal, Message, Reading
+from everstep.trainer.megatron_loop.nvlink import domain_of
 
 pynvml = pytest.importorskip("pynvml")
 FIRST, SECOND = DeviceId(0, 0), DeviceId(0, 1)
@@ -254,3 +255,39 @@ def test_the_check_of_nvidia_resiliency_ext_can_be_added(driver: FakeDriver) -> 
     assert read(check, 2) == []
     driver.write({f"field.1.{RECOVERY_ACTION}.0": 1})
     assert codes(read(check, 2)) == [("check_failed", None)] * 2
+
+
+@pytest.mark.parametrize(
+    ("answers", "domain"),
+    [
+        pytest.param(
+            {"fabric.1": "255 9 3 0"}, "00000000-0000-0000-0000-0000000000ff.9", id="rack"
+        ),
+        pytest.param({"fabric.1": "0 32766 3 0"}, "", id="HGX"),
+        pytest.param({"fabric.1": "0 0 0 0"}, "", id="no NVSwitch"),
+        pytest.param({"error.nvmlDeviceGetGpuFabricInfoV": 13}, "", id="old driver"),
+    ],
+)
+def test_nvlink_domain_is_the_cluster_uuid_and_clique(driver, answers, domain):
+    driver.write({"fabric.0": "1 1 3 0", **answers})
+    assert nvlink_domain("GPU-1") == domain
+
+
+@pytest.mark.parametrize(
+    ("answers", "reason"),
+    [
+        ({"fabric.1": "7 9 2 0"}, "has not joined its NVLink fabric (state 2, status 0)"),
+        ({"fabric.1": "7 9 3 999"}, "has not joined its NVLink fabric (state 3, status 999)"),
+        ({"error.nvmlDeviceGetGpuFabricInfoV": 999}, "cannot read the NVLink fabric"),
+        ({"error.nvmlDeviceGetCount_v2": 999}, "does not respond"),
+        ({"count": 1}, "does not list GPU-1"),
+        (None, "nvidia-ml-py is too old"),
+    ],
+)
+def test_worker_explains_an_unknown_nvlink_domain(driver, monkeypatch, capsys, answers, reason):
+    if answers is None:
+        monkeypatch.delattr(pynvml, "nvmlDeviceGetGpuFabricInfoV")
+    driver.write(answers or {})
+    assert domain_of("GPU-1") == "" and reason in capsys.readouterr().err
+    monkeypatch.setenv("EVERSTEP_NVLINK_DOMAIN", "rack 4")
+    assert domain_of("GPU-1") == "rack 4"

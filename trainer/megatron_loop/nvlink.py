@@ -1,0 +1,24 @@
+"""Finds the NVLink domain of a worker's GPU.
+
+The worker reports it together with its readiness, so the planner never sees a GPU without its
+domain. It asks after its test of the GPU, by when the GPU has had to join its fabric.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from everstep.health.probes.base import ProbeAbsent
+from everstep.health.probes.nvml import nvlink_domain
+
+VARIABLE = "EVERSTEP_NVLINK_DOMAIN"
+
+
+def domain_of(gpu: str) -> str:
+    """Return the name of a GPU's multi-node NVLink domain, or "". `gpu` is its UUID, if any."""
+    try:
+        return os.environ.get(VARIABLE) or (nvlink_domain(gpu) if gpu else "")
+    except ProbeAbsent as error:
+        print(f"{error} If NVLink connects this node to others, set {VARIABLE}.", file=sys.stderr)
+        return ""
