@@ -109,6 +109,9 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     deferred: int = 0
     """The microbatches by which a step falls short of the job's largest global batch. Their samples
     come first in the next step (train.batch_tolerance)."""
+    deferred_before: tuple[tuple[int, int], ...] = ()
+    """What replaces `deferred` in steps that must have the samples of their first attempt
+    (`elastic.protocol.deferral`)."""
 
     @property
     def digested(self) -> tuple[object, ...]:

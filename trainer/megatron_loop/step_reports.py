@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from functools import cached_property
+from functools import cached_property, partial
 
 import msgspec
 import torch
@@ -97,12 +97,14 @@ class StepReports:
         assignment, now = self._assignment, self._assignment.spec.clock.now()
         gpus, peak = gpus_of(assignment.config, assignment.plan), self._peak_flops
         self.peak_memory = peak_memory(self._device) or 0
+        first = logged.samples.start if assignment.config.train.batch_tolerance else None
+        metrics_with = partial(_metrics, logged, gpus, peak, first)
         done = StepDone(
             generation=assignment.plan.generation,
             member=assignment.spec.member,
             replica=assignment.place.replica,
             step=step,
-            step_metrics=_metrics(logged, {}, gpus, peak),
+            step_metrics=metrics_with({}),
             sharded_digest=None,
             replicated_digest=None,
             started_at=started_at,
@@ -121,7 +123,7 @@ class StepReports:
         self._valid_loss, self._valid_seconds, self.save_seconds = None, 0.0, 0.0
 
         def completed() -> StepDone:
-            metrics = _metrics(logged, copies.result(), gpus, peak) if copies else done.step_metrics
+            metrics = metrics_with(copies.result()) if copies else done.step_metrics
             return replace(done, step_metrics=metrics, own_seconds=own_seconds())
 
         self._waiting[step] = self._thread.submit(completed)
@@ -168,7 +170,7 @@ class StepReports:
 
 
 def _metrics(
-    logged: Logged, tensors: dict[str, Tensor], gpus: int, peak: float | None
+    logged: Logged, gpus: int, peak: float | None, first: int | None, tensors: dict[str, Tensor]
 ) -> StepMetrics:
     """Return a step's metrics. The loss is the first value that the loss function reports."""
     values = {name: float(tensor) for name, tensor in tensors.items() if tensor.numel() == 1}
@@ -187,6 +189,7 @@ def _metrics(
         learning_rate=logged.learning_rate if isinstance(logged.learning_rate, float) else None,
         samples=len(samples),
         metrics=tuple(losses[1:]),
+        first_sample=first,
         flops=logged.flops,
         gpus=gpus,
         peak_flops=peak,

@@ -18,13 +18,14 @@ class _Part:
     ramp: tuple[int, int]
     rules: MegatronRules
     scaling: ReplicaRange | None
+    batch_tolerance: float = 0.0
 
 
 def command_shape(shape: JobShape) -> bytes:
     """Encode the `JobShape` fields that follow from the Megatron command, for `Update.shape`."""
     rules = replace(rules_of(shape), update=None)
     batch = shape.global_batch_size, shape.micro_batch_size, shape.ramp
-    part = _Part(shape.steps, *batch, rules, shape.scaling)
+    part = _Part(shape.steps, *batch, rules, shape.scaling, shape.batch_tolerance)
     return msgspec.msgpack.encode(part)
 
 
@@ -51,4 +52,5 @@ def with_command(shape: JobShape, encoded: bytes) -> JobShape:
         ramp=part.ramp,
         megatron=rules,
         scaling=part.scaling or shape.scaling,
+        batch_tolerance=part.batch_tolerance,
     )

@@ -35,6 +35,8 @@ class Ready(msgspec.Struct, frozen=True, tag="Ready", array_like=True):
     member: Member
     accelerator: str = ""
     defect: str = ""
+    fabric: str = ""
+    """The name of the GPU's NVLink domain, if that may include other nodes."""
 
 
 class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
