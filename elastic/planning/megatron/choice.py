@@ -6,7 +6,7 @@ remaining workers may form *guests*, which are groups that run at a reduced TP d
 optimizer (`elastic.planning.megatron.guest_placement`). A guest runs if it fits into memory and
 adds at least `cluster.least_gain` of one replica's throughput (`elastic.planning.megatron.step`).
 Slightly fewer full-TP groups are tried too, since two large guests may help where one small guest
-does not.
+does not. The result depends on which GPUs are healthy, and not on the order in which they failed.
 
 A job with `MegatronRules.keeps_every_guest` uses as many GPUs as it can, regardless of the
 estimated throughput. It prefers more guests and fewer full-TP groups if that uses as many GPUs, but
@@ -36,7 +36,7 @@ from everstep.elastic.planning.megatron.guest_costs import (
     transfer_time,
     whole_memory_problem,
 )
-from everstep.elastic.planning.megatron.guest_placement import Allotment, Leftovers, Sharing
+from everstep.elastic.planning.megatron.guest_placement import Leftovers, Sharing
 from everstep.elastic.planning.megatron.step import Step, plan_step, running_step
 from everstep.elastic.planning.placement import Choice, Placement, Row
 from everstep.elastic.protocol.plan import Action, Alternative, NoPlan, Plan
@@ -68,14 +68,25 @@ class MegatronChoice(Choice):
         """The number of GPUs that get a rank."""
         return sum(map(len, self.placement.rows.values()))
 
+    @property
+    def whole(self) -> int:
+        """The number of replicas at full TP."""
+        return len(self.placement.rows) - sum(len(guest.replicas) for guest in self.guests)
+
+    @property
+    def guest_sizes(self) -> list[GuestSize]:
+        """The number of replicas and the TP degree of each guest."""
+        active = self.placement.active
+        return [GuestSize(len(it.replicas), len(active[it.replicas[0]])) for it in self.guests]
+
 
 @dataclass(frozen=True, slots=True)
 class _Option:
-    """A candidate placement: full-TP replicas, and reduced-TP replicas from the other workers."""
+    """A candidate: a number of full-TP replicas, and guests from the other workers."""
 
-    whole: Mapping[int, Row]
+    whole: int
     leftovers: Leftovers
-    guests: Sequence[Allotment]
+    guests: Sequence[GuestSize]
     step: Step
 
 
@@ -93,41 +104,24 @@ def choose_replicas(
     """
     if rules_of(shape).modules:
         return _choose_modules(shape, workers, preferred)
-    choice = _choose_from(shape, before, workers, preferred, refused)
-    # Which guests are found depends on where the search starts. A better choice that shows only
-    # from the new placement would restart all ranks a second time, so it is taken now.
-    while isinstance(choice, MegatronChoice) and rules_of(shape).guests and not refused:
-        rows = choice.placement.rows
-        if choice.gpus in (shape.workers, len(workers)) or rows == before:
-            break
-        again = _choose_from(shape, rows, workers, preferred, refused)
-        present = choice.gpus, choice.throughput, bool(choice.guests)
-        if isinstance(again, NoPlan) or not _gains_enough(shape, again, *present):
-            break
-        before, choice = rows, again
-    return choice
-
-
-def _choose_from(
-    shape: JobShape, before: Mapping[int, Row], workers: Workers, preferred: Devices, refused: str
-) -> MegatronChoice | NoPlan:
-    """Return the best of the choices that keep most ranks where they were `before`."""
     rules = rules_of(shape)
     why_no_guests = rules.why_no_guests or refused
     has_guests = rules.guests is not None and not why_no_guests
     regrouping = Regrouping(shape, before, workers, preferred, intact_first=has_guests)
-    whole = regrouping.place_most()
-    if whole is None:
+    whole = regrouping.most * regrouping.locality.together
+    if whole < fewest_replicas(shape):
         return _no_plan(shape, fewest_replicas(shape), len(workers))
-    if len(whole) == shape.replicas:
-        step = plan_step(shape, len(whole))
-        return MegatronChoice(_placement(shape, whole), (), guests=(), throughput=1.0, step=step)
+    if whole == shape.replicas:
+        placement = _placement(shape, regrouping.place(regrouping.most))
+        return MegatronChoice(
+            placement, (), guests=(), throughput=1.0, step=plan_step(shape, whole)
+        )
     lack = shortage(shape, shape.replicas, len(workers))
-    if problem := whole_memory_problem(shape, len(whole)):
-        return NoPlan(f"{lack}; it cannot run with {len(whole)} replicas: {problem}")
+    if problem := whole_memory_problem(shape, whole):
+        return NoPlan(f"{lack}; it cannot run with {whole} replicas: {problem}")
 
-    leftovers = Leftovers(shape, *regrouping.left_by(whole))
-    dropping = _Option(whole, leftovers, (), plan_step(shape, len(whole)))
+    leftovers = Leftovers(regrouping, regrouping.most)
+    dropping = _Option(whole, leftovers, (), plan_step(shape, whole))
     options = list(_options(shape, regrouping, dropping)) if has_guests else []
     preferred_first = [*options, dropping] if rules.keeps_every_guest else [dropping, *options]
     best = max(preferred_first, key=lambda option: _worth(shape, option))
@@ -135,14 +129,14 @@ def _choose_from(
     if best.guests:
         why = "megatron.damaged_replicas is guest" if rules.keeps_every_guest else "it is slower"
         alternatives.append(Alternative(Action.DROP_REPLICA, dropping.step.throughput, why))
-    elif (has_guests or why_no_guests) and leftovers.can_make(GuestSize(rules.context, 1)):
+    elif (has_guests or why_no_guests) and leftovers.possible([GuestSize(rules.context, 1)]):
         remark = why_no_guests or _why_no_guest(shape, dropping)
         fastest = max((option.step.throughput for option in options), default=0.0)
         alternatives.append(Alternative(Action.REDUCE_TP, fastest, remark))
-    counts = zip(best.guests, best.step.microbatches, strict=True)
-    guests = (Guest(guest.replicas, count) for guest, count in counts)
+    rows, replicas = best.leftovers.place(best.guests)
+    guests = map(Guest, replicas, best.step.microbatches)
     return MegatronChoice(
-        _placement(shape, {**best.whole, **best.leftovers.place(best.guests, before)}),
+        _placement(shape, rows),
         tuple(alternatives),
         remark,
         guests=tuple(sorted(guests, key=lambda guest: guest.replicas)),
@@ -156,22 +150,12 @@ def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -
     if rules_of(shape).modules:
         preference = partial(module_choice.preference, shape)
         return preference(choice.placement.rows) > preference(present.rows)
+    if rules_of(shape).keeps_every_guest and (choice.guests or present.guests):
+        return choice.gpus > len(present.placement)
     # The speed of guests may have been calibrated since the plan was made.
-    throughput = running_step(shape, present).throughput
-    return _gains_enough(shape, choice, len(present.placement), throughput, bool(present.guests))
-
-
-def _gains_enough(
-    shape: JobShape, choice: MegatronChoice, gpus: int, throughput: float, has_guests: bool
-) -> bool:
-    """Return whether `choice` is clearly better than a placement with these properties."""
-    if rules_of(shape).keeps_every_guest and (choice.guests or has_guests):
-        return choice.gpus > gpus
-    gain = choice.throughput - throughput
-    if choice.guests:
-        return gain > shape.rules.least_gain / shape.replicas
+    gain = choice.throughput - running_step(shape, present).throughput
     # The throughput of a job without guests depends on no estimate.
-    return gain > 0 or (gain == 0 and has_guests)
+    return gain > (shape.rules.least_gain / shape.replicas if choice.guests else 0)
 
 
 def _choose_modules(
@@ -191,31 +175,29 @@ def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iter
     """Yield the candidate placements that have reduced-TP replicas. Earlier ones win ties."""
     rules = rules_of(shape)
     together = rules.replicas_together
-    most, fewest = len(dropping.whole) // together, fewest_replicas(shape) // together
+    most, fewest = regrouping.most, fewest_replicas(shape) // together
     counts: Sequence[int] = range(most, fewest - 1, -1)[:COUNTS_TRIED]
+    sharings = [Sharing.EVENLY, Sharing.BEST_FIRST]
     if rules.keeps_every_guest:
+        sharings = list(Sharing)
         counts = [n for n in reversed(counts) if n >= min(most, regrouping.intact)]
     fitting = [size for size in allowed_sizes(shape) if not guest_memory_problem(shape, size)]
     for count in counts if fitting else ():
-        whole = dropping.whole if count == most else regrouping.place(count)
-        if whole is None:
-            continue
-        leftovers = Leftovers(shape, *regrouping.left_by(whole))
-        groups = [g for g in range(shape.replicas // together) if g * together not in whole]
-        sizes, seen = best_first(shape, len(whole), fitting), set[tuple[GuestSize, ...]]()
-        for sharing in Sharing:
-            guests = leftovers.allot(groups, sizes, sharing)
-            for some in _affordable(shape, len(whole), guests):
-                if (own := tuple(guest.size for guest in some)) not in seen:
+        whole, leftovers = count * together, Leftovers(regrouping, count)
+        sizes, seen = best_first(shape, whole, fitting), set[tuple[GuestSize, ...]]()
+        for sharing in sharings:
+            guests = leftovers.allot(sizes, sharing)
+            for some in _affordable(shape, whole, guests):
+                if (own := tuple(some)) not in seen:
                     seen.add(own)
-                    step = plan_step(shape, len(whole), own)
+                    step = plan_step(shape, whole, own)
                     if all(step.microbatches):
                         yield _Option(whole, leftovers, some, step)
 
 
 def _affordable(
-    shape: JobShape, whole: int, guests: Sequence[Allotment]
-) -> Iterator[Sequence[Allotment]]:
+    shape: JobShape, whole: int, guests: Sequence[GuestSize]
+) -> Iterator[Sequence[GuestSize]]:
     """Yield the sets of reduced-TP replicas to try: the first of `guests`, the first two, etc.
 
     A set is skipped if the full-TP replicas lack the memory to exchange weights and gradients with
@@ -233,7 +215,7 @@ def _affordable(
 
 def _worth(shape: JobShape, option: _Option) -> float:
     if rules_of(shape).keeps_every_guest:
-        return len(option.whole) * shape.tensor + sum(guest.size.ranks for guest in option.guests)
+        return option.whole * shape.tensor + sum(guest.ranks for guest in option.guests)
     price = shape.rules.least_gain / shape.replicas
     return round(option.step.throughput - price * len(option.guests), 12)
 
@@ -274,9 +256,9 @@ def best_first(shape: JobShape, whole: int, sizes: Collection[GuestSize]) -> lis
 
 def _why_no_guest(shape: JobShape, dropping: _Option) -> str:
     """Explain why the unused workers form no reduced-TP replica, although the job allows that."""
-    guests, whole = rules_of(shape).guests, len(dropping.whole)
+    guests, whole = rules_of(shape).guests, dropping.whole
     assert guests is not None
-    sizes = list(filter(dropping.leftovers.can_make, _sizes(shape, range(1, shape.tensor + 1))))
+    sizes = dropping.leftovers.possible(_sizes(shape, range(1, shape.tensor + 1)))
     allowed = [size for size in sizes if size.degree in guests.degrees]
     reasons = []
     if sizes[0].degree not in guests.degrees:

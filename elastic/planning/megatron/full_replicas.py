@@ -1,24 +1,30 @@
 """The choice of the replicas that run at full TP on Megatron's loop, and of their ranks. Pure.
 
-Ranks stay on their GPUs, and free workers take over the lost ranks (`elastic.planning.placement`).
-Replicas run in groups of `MegatronRules.replicas_together`. If there are too few workers, fewer
-groups stay at full TP, and the survivors of the other groups become spares.
+Replicas run in groups of `MegatronRules.replicas_together`. Every plan restarts all ranks, so any
+worker may take any rank, and the number of groups follows from the healthy GPUs of each NVLink
+domain alone. That packs failures into the fewest groups, whose survivors complete the others.
+
+Ranks stay on their GPUs where they can, because their snapshots are on those nodes. If a domain has
+too few GPUs for a block of ranks (`elastic.planning.megatron.locality`), the whole block moves.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
-from itertools import chain
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, groupby, product, repeat, starmap
 from operator import attrgetter, itemgetter
+from typing import TypeVar
 
 from everstep.elastic.planning.job_shape import JobShape, MegatronRules
-from everstep.elastic.planning.memory import MemoryFit
-from everstep.elastic.planning.placement import Row, available_workers, place_workers
+from everstep.elastic.planning.megatron.domains import Anywhere, Block, Domains, capacity, per_node
+from everstep.elastic.planning.megatron.locality import Locality
+from everstep.elastic.planning.placement import Row
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 
+T = TypeVar("T")
 Workers = Mapping[DeviceId, Member]
 Devices = Mapping[Coordinate, DeviceId]
 
@@ -37,13 +43,14 @@ def fewest_replicas(shape: JobShape) -> int:
 
 
 class Regrouping:
-    """A search for the replicas that can run at the full TP degree with the available workers.
+    """The groups of replicas that the available workers can run at the full TP degree.
 
-    Replicas are chosen in groups that must run together, such as an expert-parallel group. The
-    search prefers the groups that ran under the latest plan (`before`), starting with those that
-    lost the fewest workers. With `intact_first`, it equally prefers groups that were not running
-    but have all their workers. The attribute `intact` counts the groups that have all their
-    workers.
+    `most` is their largest number, and `intact` counts those that have all their workers. The
+    groups that ran under the latest plan (`before`) are preferred, starting with those that lost
+    the least. With `intact_first`, so are intact groups that were not running.
+
+    `gpus` counts the `workers` of each domain. `survivors` has the workers that each replica's
+    ranks would like to keep, by pipeline stage and TP rank.
     """
 
     def __init__(
@@ -54,159 +61,113 @@ class Regrouping:
         preferred: Devices,
         intact_first: bool,
     ) -> None:
-        self._shape, self._workers, self._preferred = shape, workers, preferred
-        self._together = together = rules_of(shape).replicas_together
-        self._rows = dict(_survivors(shape, before, workers, preferred))
-        placed = map(itemgetter(1), chain.from_iterable(self._rows.values()))
-        self._spares = set(workers.values()).difference(placed)
-        present, ran = Counter[int](), Counter[int]()
-        for replica, row in self._rows.items():
-            present[replica // together] += len(row)
-            ran[replica // together] += len(before.get(replica, ()))
-        size = together * shape.tensor * shape.stages
-        self.intact = sum(count == size for count in present.values())
+        self.shape, self.before, nodes = shape, before, per_node(workers)
+        self.locality = locality = Locality(shape, preferred, nodes)
+        if locality.on_host > 1:
+            workers = _in_whole_runs(workers, locality.on_host)
+            nodes = per_node(workers)
+        self.workers, self.gpus = set(workers.values()), locality.domains.count(nodes)
+        self.survivors = list(_survivors(shape, before, workers, preferred))
+        self._together = together = locality.together
+        self.group_size = size = together * shape.tensor * shape.stages
+        groups = range(shape.replicas // together)
+        self.most = min(len(groups), capacity(self.gpus, locality.required) // size)
+        missing = [sum(self.survivors[r].count(None) for r in self.replicas(g)) for g in groups]
+        self.intact = missing.count(0)
 
-        def order(group: int) -> tuple[bool, int, int]:
-            runs = ran[group] > 0 or (intact_first and present[group] == size)
-            return not runs, -present[group], -ran[group]
+        def order(group: int) -> tuple[bool, int, int, int]:
+            ran = sum(len(before.get(replica, ())) for replica in self.replicas(group))
+            runs = ran > 0 or (intact_first and not missing[group])
+            blocks = self._blocks(group, locality.required) if missing[group] else ()
+            return not runs, sum(not all(block) for block in blocks), missing[group], -ran
 
-        self._groups = sorted(range(shape.replicas // together), key=order)
+        self.groups = sorted(groups, key=order)
 
-    def place_most(self) -> Mapping[int, Row] | None:
-        """Assign workers to as many groups of replicas at full TP as possible.
+    def replicas(self, group: int) -> range:
+        """Return the replicas of a group."""
+        return range(group * self._together, (group + 1) * self._together)
 
-        Returns None if that is fewer groups than the job needs.
-        """
-        most = self._most_tensor_groups() // (self._together * self._shape.stages)
-        fewest = fewest_replicas(self._shape) // self._together
-        counts = range(min(most, len(self._groups)), fewest - 1, -1)
-        return next(filter(None, map(self.place, counts)), None)
+    def place(self, count: int, reserved: Counter[int] | None = None) -> dict[int, Row]:
+        """Assign workers to the first `count` groups, and leave each domain its `reserved` GPUs."""
+        locality, groups = self.locality, sorted(self.groups[:count])
+        domains, gpus = locality.domains, self.gpus - reserved if reserved else self.gpus
+        size = locality.best_size(gpus, count * self.group_size)
+        ordered = locality.ordered(size)
+        if size == 1:
+            # Nothing binds a rank, but a TP group still looks on its own nodes first.
+            domains, gpus, size = Anywhere(), Counter({0: gpus.total()}), self.shape.tensor
+        blocks = [block for group in groups for block in self._blocks(group, size)]
+        chosen = domains.settle(blocks, gpus)
+        assert chosen is not None
+        if locality.on_host > 1:
+            blocks = [_intact_runs(block, locality.on_host) for block in blocks]
+        members = list(chain.from_iterable(domains.fill(blocks, chosen, self.workers)))
+        if ordered > 1:
+            members = list(chain.from_iterable(map(sorted, runs_of(members, ordered))))
+        return dict(chain.from_iterable(map(self._rows, groups, runs_of(members, self.group_size))))
 
-    def place(self, count: int) -> Mapping[int, Row] | None:
-        """Assign workers to `count` groups of replicas at full TP.
+    def _blocks(self, group: int, size: int) -> list[Block]:
+        """Cut a group's survivors into blocks, in the order of Megatron's ranks in each stage."""
+        rows = (runs_of(self.survivors[r], self.shape.tensor) for r in self.replicas(group))
+        tensor_groups = chain.from_iterable(zip(*rows, strict=True))
+        return runs_of(list(chain.from_iterable(tensor_groups)), size)
 
-        Returns None if the placement rules leave a rank without a worker.
-        """
-        shape, together, preferred = self._shape, self._together, self._preferred
-        kept = {g * together + offset for g in self._groups[:count] for offset in range(together)}
-        size = shape.tensor * shape.stages
-        # Nearly all replicas of a large job are complete, so their workers need no inspection.
-        rows = {
-            replica: self._rows[replica] for replica in kept if len(self._rows[replica]) == size
-        }
-        others = [
-            assignment
-            for replica, row in self._rows.items()
-            if replica not in rows
-            for assignment in row
-        ]
-        loose = self._spares.union(member for _, member in others)
-        staying = {place: member for place, member in others if place.replica in kept}
-        if not shape.rules.tensor_across_nodes:
-            # A TP group that must leave its node must not return to its preferred GPUs there.
-            staying, preferred = _without_stranded_groups(shape, staying, loose), {}
-        for replica in kept - rows.keys():
-            rows[replica] = tuple(
-                assignment for assignment in self._rows[replica] if assignment[0] in staying
-            )
-        free = sorted(loose.difference(staying.values()))
-        available = available_workers(shape, rows, {}, free, preferred)
-        degrees = {replica: shape.tensor * (replica in kept) for replica in available.incomplete}
-        unlimited = MemoryFit((), 0)
-        placement = place_workers(shape, unlimited, available, degrees)
-        return placement.rows if placement else None
+    def _rows(self, group: int, members: Sequence[Member]) -> Iterator[tuple[int, Row]]:
+        """Divide a group's workers, which are in the order of `_blocks`, among its replicas."""
+        tensor_groups = runs_of(members, self.shape.tensor)
+        for offset, replica in enumerate(self.replicas(group)):
+            own = list(chain.from_iterable(tensor_groups[offset :: self._together]))
+            row = self.before.get(replica, ())
+            if own != list(map(itemgetter(1), row)):
+                row = tuple(map(Assignment, _places(self.shape, replica), own))
+            yield replica, row
 
-    def left_by(self, whole: Mapping[int, Row]) -> tuple[set[Member], list[Assignment]]:
-        """Return the workers that the full-TP replicas (`whole`) do not use.
 
-        The second result has the unused workers that remain from the other replicas, each with its
-        position (replica, pipeline stage, TP rank).
-        """
-        changed = [replica for replica, row in self._rows.items() if whole.get(replica) != row]
-        free = self._spares.union(m for replica in changed for _, m in self._rows[replica])
-        free.difference_update(m for replica in changed for _, m in whole.get(replica, ()))
-        others = (assignment for r in changed if r not in whole for assignment in self._rows[r])
-        return free, [assignment for assignment in others if assignment.member in free]
+def runs_of(items: Sequence[T], size: int) -> list[Sequence[T]]:
+    """Cut a sequence into pieces of `size` items."""
+    return [items[start : start + size] for start in range(0, len(items), size)]
 
-    def _most_tensor_groups(self) -> int:
-        """Return an upper bound on the number of full TP groups that the workers can form.
 
-        A tight bound saves a large job many failed placement attempts.
-        """
-        shape = self._shape
-        if not shape.rules.tensor_across_nodes:
-            spots = {(p[:2], m.device.node) for row in self._rows.values() for p, m in row}
-            # A tensor-parallel group that began on several nodes may stay on them.
-            if len(spots) == len(dict(spots)):
-                nodes = Counter(device.node for device in self._workers)
-                return sum(count // shape.tensor for count in nodes.values())
-        return len(self._workers) // shape.tensor
+def _places(shape: JobShape, replica: int) -> Iterator[Coordinate]:
+    return starmap(Coordinate, product((replica,), range(shape.stages), range(shape.tensor)))
 
 
 def _survivors(
     shape: JobShape, before: Mapping[int, Row], workers: Workers, preferred: Devices
-) -> Iterator[tuple[int, Row]]:
-    """Yield each replica's index with the workers that are still available on its previous GPUs.
+) -> Iterator[Block]:
+    """Yield for each replica the workers that are available on its ranks' previous GPUs.
 
-    A rank that was vacant gets the worker on its default GPU, unless another rank uses that GPU.
+    A rank that was vacant gets the worker on its preferred GPU, unless another rank uses that GPU.
     """
-    ready = set(workers.values())
     # A job may have a hundred thousand ranks, so the loops over all of them run in C.
-    taken = set(map(attrgetter("member.device"), chain.from_iterable(before.values())))
+    device_of = attrgetter("member.device")
+    unused = dict(workers)
+    kept = {
+        r: list(map(unused.pop, map(device_of, row), repeat(None))) for r, row in before.items()
+    }
     for replica in range(shape.replicas):
-        row = before.get(replica, ())
-        is_complete = len(row) == shape.tensor * shape.stages
-        if not (is_complete and ready.issuperset(map(itemgetter(1), row))):
-            devices = {place: member.device for place, member in row}
-            vacant = (
-                ()
-                if is_complete
-                else list(_vacant_preferred_devices(shape, replica, devices, preferred))
-            )
-            devices |= {place: device for place, device in vacant if device not in taken}
-            row = tuple(
-                sorted(Assignment(p, workers[d]) for p, d in devices.items() if d in workers)
-            )
-        yield replica, row
+        members = kept.get(replica, [])
+        if len(members) < shape.tensor * shape.stages:
+            own = dict(zip(map(itemgetter(0), before.get(replica, ())), members, strict=True))
+            members = [
+                own.get(place, unused.get(home) if (home := preferred.get(place)) else None)
+                for place in _places(shape, replica)
+            ]
+        yield members
 
 
-def _vacant_preferred_devices(
-    shape: JobShape, replica: int, devices: Devices, preferred: Devices
-) -> Iterator[tuple[Coordinate, DeviceId]]:
-    """Yield each vacant rank of a replica, with the GPU that the rank has when nothing has failed.
-
-    `devices` has the GPUs of the ranks that are filled. If TP groups must not span nodes, a group
-    that has moved to another node is skipped.
-    """
-    for stage in range(shape.stages):
-        places = [Coordinate(replica, stage, slot) for slot in range(shape.tensor)]
-        own = {place: preferred[place] for place in places if place in preferred}
-        nodes = {devices[place].node for place in places if place in devices}
-        if shape.rules.tensor_across_nodes or nodes <= {home.node for home in own.values()}:
-            yield from ((place, home) for place, home in own.items() if place not in devices)
+def _in_whole_runs(workers: Workers, size: int) -> Workers:
+    """Leave out each node's last workers, so that it has a multiple of `size`."""
+    nodes = (list(devices) for _, devices in groupby(sorted(workers), attrgetter("node")))
+    return {d: workers[d] for devices in nodes for d in devices[: len(devices) // size * size]}
 
 
-def _without_stranded_groups(
-    shape: JobShape, staying: Mapping[Coordinate, Member], workers: Iterable[Member]
-) -> dict[Coordinate, Member]:
-    """Unassign the workers of TP groups whose node has too few free GPUs to complete them.
-
-    Such a group can then move to another node as a whole.
-    """
-    free = Counter(member.device.node for member in workers)
-    groups: defaultdict[tuple[int, int], dict[Coordinate, Member]] = defaultdict(dict)
-    for place, member in staying.items():
-        groups[place.replica, place.stage][place] = member
-        free[member.device.node] -= 1
-    result: dict[Coordinate, Member] = {}
-    for group in sorted(groups.values(), key=len):
-        node, missing = min(group.values()).device.node, shape.tensor - len(group)
-        if missing <= free[node]:
-            free[node] -= missing
-            result |= group
-        else:
-            free[node] += len(group)
-    return result
+def _intact_runs(block: Block, size: int) -> Block:
+    """Vacate each run of `size` ranks that lacks a worker or spans nodes."""
+    runs = (
+        run if Domains().home(run)[1] == size else [None] * size for run in runs_of(block, size)
+    )
+    return list(chain.from_iterable(runs))
 
 
 def shortage(shape: JobShape, replicas: int, usable: int) -> str:
@@ -215,4 +176,10 @@ def shortage(shape: JobShape, replicas: int, usable: int) -> str:
     text = f"the job needs {needed} GPU{'s' * (needed != 1)} and has {usable}"
     if usable < needed:
         return text
-    return f"{text}, but cluster.tensor_across_nodes keeps each tensor-parallel group on one node"
+    rules = rules_of(shape)
+    where = "in one NVLink domain" if rules.fabrics else "on one node"
+    if rules.neighbors > 1 and (rules.neighbors >= shape.tensor or shape.rules.tensor_across_nodes):
+        who = "the command" if rules.only_restarts else "DeepEP, HybridEP or --tp-comm-overlap"
+        where = "on one node" if rules.neighbors_share_host else where
+        return f"{text}, but {who} needs each {rules.neighbors} consecutive ranks {where}"
+    return f"{text}, but cluster.tensor_across_nodes keeps each tensor-parallel group {where}"

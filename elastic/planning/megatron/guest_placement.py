@@ -1,22 +1,25 @@
-"""The forming of reduced-TP replicas from the workers that full-TP replicas do not use. Pure.
+"""The forming of reduced-TP replicas from the workers that full-TP replicas do not need. Pure.
 
 A group of replicas that cannot run at full TP may continue at a reduced TP degree, and is then
-called a *guest*. Guests hold no state, so any worker can take any position, but workers stay where
-they are if they can. A TP group takes its workers from one *pool*, which is the whole cluster, or
-one node if `cluster.tensor_across_nodes` is off. `allot` only counts workers, so that many choices
-can be compared. `place` assigns the workers for one choice.
+called a *guest*. Its TP groups stay inside an NVLink domain if those of the full replicas must. It
+has no neighbors to keep, because it runs without DeepEP and Userbuffers.
+
+`Leftovers.allot` only counts the healthy GPUs of each domain. So many choices can be compared, and
+the order of the failures does not matter. `Leftovers.place` then assigns the workers for one
+choice, and moves ranks of full replicas only if the guests do not fit around them.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from enum import Enum, auto
-from itertools import product
+from functools import cached_property
+from itertools import chain, groupby, product, starmap
+from operator import itemgetter
 
-from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.domains import Anywhere, Block, capacity, per_node
+from everstep.elastic.planning.megatron.full_replicas import Regrouping, rules_of
 from everstep.elastic.planning.megatron.guest_costs import GuestSize
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.protocol.topology import Assignment, Member
@@ -24,154 +27,192 @@ from everstep.ntp.layout.groups import Coordinate
 
 
 class Sharing(Enum):
-    """The strategies for dividing the free workers among several groups of reduced-TP replicas."""
+    """The strategies for dividing the free workers among several guests."""
 
     IN_PLACE = auto()
-    """Each reduced-TP guest replica leaves as many workers for the later guests as have survived in
-    those guests' own replicas."""
+    """Each guest leaves the later ones as many workers as have survived in their own replicas. Only
+    this strategy depends on where the ranks were."""
     EVENLY = auto()
-    """The workers are divided evenly among the fewest reduced-TP guest replicas that can take them
-    all."""
+    """The workers are divided evenly among the fewest guests that can take them all."""
     BEST_FIRST = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class Allotment:
-    """A reservation of workers for a group of reduced-TP replicas, before ranks are assigned.
+class _Stock:
+    """The GPUs that guests can get. `domains` counts the domains that have each number of GPUs.
 
-    `pools` says where each replica and pipeline stage gets its workers: from a certain node, or
-    from the whole cluster.
+    Full replicas use a domain's GPUs in blocks of `block`. Guests get the remainders, and may break
+    up `surplus` blocks in whichever domains suit them.
     """
 
-    size: GuestSize
-    replicas: tuple[int, ...]
-    pools: Mapping[tuple[int, int], int]
+    def __init__(self, domains: Mapping[int, int], block: int, surplus: int) -> None:
+        self._domains, self._block, self._surplus = Counter(domains), block, surplus
+
+    def copy(self) -> _Stock:
+        return _Stock(self._domains, self._block, self._surplus)
+
+    def take(self, degree: int, wanted: int) -> list[tuple[int, int]]:
+        """Take GPUs for up to `wanted` TP groups.
+
+        Each item of the result has the GPUs that some domain had, and the TP groups that it gave.
+        """
+        domains, block, taken = self._domains, self._block, list[tuple[int, int]]()
+        while wanted:
+            if fitting := [(gpus % block, gpus) for gpus in domains if gpus % block >= degree]:
+                remainder, gpus = min(fitting)
+            elif self._surplus:
+                # The largest remainder is the closest to giving one more TP group.
+                remainder, gpus = max((n % block + block, n) for n in domains if n >= block)
+                self._surplus -= 1
+            else:
+                break
+            groups = min(wanted, remainder // degree)
+            domains[gpus - groups * degree] += 1
+            domains[gpus] -= 1
+            if not domains[gpus]:
+                del domains[gpus]
+            taken.append((gpus, groups))
+            wanted -= groups
+        return taken
 
 
 class Leftovers:
-    """The workers that the full-TP replicas leave unused, and that can form reduced-TP replicas.
+    """The workers that are left for guests if `count` groups of replicas run at full TP."""
 
-    `free` has all of these workers. `survivors` has the positions of those that remain from
-    replicas that cannot run at full TP.
-    """
+    def __init__(self, regrouping: Regrouping, count: int) -> None:
+        self._regrouping, self._count, self._shape = regrouping, count, regrouping.shape
+        self._together = rules_of(self._shape).replicas_together
+        locality, gpus, used = regrouping.locality, regrouping.gpus, count * regrouping.group_size
+        self._left = gpus.total() - used
+        if locality.binds_tensor:
+            self._domains, block = locality.domains, locality.required
+            surplus = (capacity(gpus, block) - used) // block
+            self._stock = _Stock(Counter(gpus.values()), block, surplus)
+        else:
+            # All that is left is one remainder.
+            self._domains, self._stock = Anywhere(), _Stock({self._left: 1}, self._left + 1, 0)
 
-    def __init__(
-        self, shape: JobShape, free: Collection[Member], survivors: Collection[Assignment]
-    ) -> None:
-        self._shape, self._free = shape, free
-        self._pools = Counter(map(self._pool, free))
-        self._rows: defaultdict[int, list[Assignment]] = defaultdict(list)
-        for assignment in sorted(survivors):
-            self._rows[assignment.coordinate.replica].append(assignment)
+    def possible(self, sizes: Iterable[GuestSize]) -> list[GuestSize]:
+        """Return those of the `sizes` for which there are enough workers, each on its own."""
+        return list(self._possible(sizes, self._stock))
 
-    def can_make(self, size: GuestSize) -> bool:
-        """Return whether the workers suffice for a group of reduced-TP replicas of this size."""
-        return self._is_possible(size, Counter(self._pools.values()))
-
-    def allot(
-        self, groups: Collection[int], sizes: Sequence[GuestSize], sharing: Sharing
-    ) -> list[Allotment]:
-        """Reserve workers so that each group of replicas in `groups` runs at a reduced TP degree.
-
-        `sizes` lists the allowed (replica count, TP degree) pairs. Each group gets the first pair
-        for which there are enough workers.
-        """
-        shape, pools, result = self._shape, self._pools.copy(), list[Allotment]()
-        own = {g: sum(len(self._rows[r]) for r in self._replicas(g)) for g in groups}
-        reserved = sum(count // shape.stages for count in own.values())
-        for group in sorted(groups, key=lambda group: (-own[group], group)):
-            reserved -= own[group] // shape.stages
-            if not (ranks := pools.total() // shape.stages):
+    def allot(self, sizes: Sequence[GuestSize], sharing: Sharing) -> list[GuestSize]:
+        """Form as many guests as possible, each of the first size for which workers are left."""
+        shape, stock, guests = self._shape, self._stock.copy(), list[GuestSize]()
+        left = self._left // shape.stages
+        for index in range(len(self._regrouping.groups) - self._count):
+            if not (ranks := left):
                 break
             if sharing is Sharing.IN_PLACE:
-                ranks -= reserved
+                ranks -= sum(own // shape.stages for _, own in self._groups[index + 1 :])
             elif sharing is Sharing.EVENLY:
-                guests = -(-ranks // (shape.tensor * rules_of(shape).replicas_together))
-                ranks = -(-ranks // guests)
-            counts = Counter(pools.values())
-            possible = (s for s in sizes if s.ranks <= ranks and self._is_possible(s, counts))
-            if (size := next(possible, None)) is not None:
-                result.append(self._take(group, size, pools))
+                fewest = -(-left // (shape.tensor * self._together))
+                ranks = -(-left // fewest)
+            if size := next(self._possible((s for s in sizes if s.ranks <= ranks), stock), None):
+                stock.take(size.degree, size.replicas * shape.stages)
+                guests.append(size)
+                left -= size.ranks
+            elif sharing is not Sharing.IN_PLACE:
+                break
+        return guests
+
+    def place(self, guests: Sequence[GuestSize]) -> tuple[dict[int, Row], list[tuple[int, ...]]]:
+        """Assign workers to the full replicas, and to the first `guests` that `allot` formed.
+
+        Returns the workers of all replicas, and the replicas of each guest.
+        """
+        if not guests:
+            return self._whole, []
+        replicas, stages = self._replicas(guests), range(self._shape.stages)
+        places = [
+            [Coordinate(replica, stage, slot) for slot in slots]
+            for size, own in zip(guests, replicas, strict=True)
+            for replica in own
+            for stage, slots in product(stages, [self._slots(replica, size.degree)])
+        ]
+        whole, free, domains = self._whole, self._free, self._domains
+        blocks = self._blocks(places, free)
+        room = domains.count(per_node(member.device for member in free))
+        if (chosen := domains.settle(blocks, room)) is None:
+            chosen, reserved = self._as_allotted(guests, room), Counter[int]()
+            for domain, block in zip(chosen, blocks, strict=True):
+                reserved[domain] += len(block)
+            whole = self._regrouping.place(self._count, reserved)
+            free = self._left_by(whole)
+            blocks = self._blocks(places, free)
+        placed = map(Assignment, chain(*places), chain(*domains.fill(blocks, chosen, free)))
+        rows = groupby(placed, lambda assignment: assignment.coordinate.replica)
+        return whole | {replica: tuple(row) for replica, row in rows}, replicas
+
+    def _possible(self, sizes: Iterable[GuestSize], stock: _Stock) -> Iterator[GuestSize]:
+        stages, most = self._shape.stages, dict[int, int]()
+        for size in sizes:
+            if size.degree not in most:
+                taken = stock.copy().take(size.degree, self._together * stages)
+                most[size.degree] = sum(groups for _, groups in taken) // stages
+            if size.replicas <= most[size.degree]:
+                yield size
+
+    @cached_property
+    def _whole(self) -> dict[int, Row]:
+        """The workers of the full replicas, if these need not make room for guests."""
+        return self._regrouping.place(self._count)
+
+    @cached_property
+    def _free(self) -> Set[Member]:
+        return self._left_by(self._whole)
+
+    def _left_by(self, whole: Mapping[int, Row]) -> Set[Member]:
+        return self._regrouping.workers.difference(map(itemgetter(1), chain(*whole.values())))
+
+    def _own(self, replica: int) -> int:
+        """Count the survivors of a replica that no full replica has taken."""
+        return sum(member in self._free for member in self._regrouping.survivors[replica])
+
+    @cached_property
+    def _groups(self) -> list[tuple[range, int]]:
+        """The replicas and the number of survivors of each group that may become a guest."""
+        regrouping = self._regrouping
+        groups = map(regrouping.replicas, sorted(regrouping.groups[self._count :]))
+        counted = ((group, sum(map(self._own, group))) for group in groups)
+        return sorted(counted, key=itemgetter(1), reverse=True)
+
+    def _replicas(self, guests: Sequence[GuestSize]) -> list[tuple[int, ...]]:
+        """Choose each guest's replicas. The largest guest gets those with the most survivors."""
+        before, result = self._regrouping.before, list[tuple[int, ...]]([()] * len(guests))
+        largest_first = sorted(range(len(guests)), key=lambda index: -guests[index].ranks)
+        for index, (group, _) in zip(largest_first, self._groups, strict=False):
+            fullest = sorted(group, key=lambda r: (-self._own(r), r not in before))
+            result[index] = tuple(sorted(fullest[: guests[index].replicas]))
         return result
 
-    def place(self, guests: Sequence[Allotment], before: Mapping[int, Row]) -> dict[int, Row]:
-        """Assign workers to the reduced-TP replicas in `guests`. `before` is the last placement."""
-        pools = {
-            Coordinate(replica, stage, slot): guest.pools[replica, stage]
-            for guest in guests
-            for replica in guest.replicas
-            for stage, slot in product(
-                range(self._shape.stages), self._slots(replica, guest.size.degree, before)
-            )
-        }
-        survivors = (assignment for row in self._rows.values() for assignment in row)
-        placed = {place: m for place, m in survivors if pools.get(place) == self._pool(m)}
-        placed |= dict(self._fill(pools, placed))
-        rows: defaultdict[int, list[Assignment]] = defaultdict(list)
-        for place in pools:
-            rows[place.replica].append(Assignment(place, placed[place]))
-        return {replica: tuple(row) for replica, row in rows.items()}
+    def _slots(self, replica: int, degree: int) -> list[int]:
+        """Choose a replica's `degree` TP ranks: those with most survivors, then those that ran."""
+        tensor, survivors = self._shape.tensor, self._regrouping.survivors[replica]
+        present = Counter(n % tensor for n, member in enumerate(survivors) if member in self._free)
+        active = {place.slot for place, _ in self._regrouping.before.get(replica, ())}
+        return sorted(sorted(range(tensor), key=lambda s: (-present[s], s not in active))[:degree])
 
-    def _pool(self, member: Member) -> int:
-        return 0 if self._shape.rules.tensor_across_nodes else member.device.node
+    def _blocks(self, places: Sequence[Sequence[Coordinate]], free: Set[Member]) -> list[Block]:
+        """Return the `free` survivors of the TP groups that have these `places`."""
 
-    def _replicas(self, group: int) -> range:
-        together = rules_of(self._shape).replicas_together
-        return range(group * together, (group + 1) * together)
+        def survivor(replica: int, stage: int, slot: int) -> Member | None:
+            member = self._regrouping.survivors[replica][stage * self._shape.tensor + slot]
+            return member if member in free else None
 
-    def _is_possible(self, size: GuestSize, pools: Mapping[int, int]) -> bool:
-        """Return whether the free workers suffice for a group of reduced-TP replicas of this size.
+        return [list(starmap(survivor, group)) for group in places]
 
-        Each TP group must take all its workers from one pool, which is a node or the whole cluster.
-        `pools` maps a number of free workers to the number of pools that have that many.
+    def _as_allotted(self, guests: Sequence[GuestSize], room: Counter[int]) -> list[int]:
+        """Return a domain for each TP group of the `guests`, by repeating what `allot` counted.
+
+        Among domains with equally many GPUs, the one where full replicas leave most `room` is used.
         """
-        groups = sum(workers // size.degree * count for workers, count in pools.items())
-        return groups >= size.replicas * self._shape.stages
-
-    def _take(self, group: int, size: GuestSize, pools: Counter[int]) -> Allotment:
-        """Reserve workers for one group of reduced-TP replicas, such as an expert-parallel group.
-
-        `pools` counts the free workers per node, or in the whole cluster, and is updated. If only
-        some replicas of the group can run, those with the most surviving workers are chosen.
-        """
-        fullest = sorted(self._replicas(group), key=lambda replica: -len(self._rows[replica]))
-        replicas = tuple(sorted(fullest[: size.replicas]))
-        taken: dict[tuple[int, int], int] = {}
-        for (replica, stage, _), member in (
-            assignment for r in replicas for assignment in self._rows[r]
-        ):
-            if (replica, stage) not in taken and pools[self._pool(member)] >= size.degree:
-                taken[replica, stage] = self._pool(member)
-                pools[self._pool(member)] -= size.degree
-        for moving in product(replicas, range(self._shape.stages)):
-            if moving not in taken:
-                _, taken[moving] = min((n, pool) for pool, n in pools.items() if n >= size.degree)
-                pools[taken[moving]] -= size.degree
-        return Allotment(size, replicas, taken)
-
-    def _slots(self, replica: int, degree: int, before: Mapping[int, Row]) -> list[int]:
-        """Choose the `degree` TP ranks of a replica that have the most surviving workers.
-
-        Ties go to the TP ranks that are active in the placement `before`.
-        """
-        present = Counter(place.slot for place, _ in self._rows[replica])
-        active = {place.slot for place, _ in before.get(replica, ())}
-        ranked = sorted(range(self._shape.tensor), key=lambda s: (-present[s], s not in active))
-        return sorted(ranked[:degree])
-
-    def _fill(
-        self, pools: Mapping[Coordinate, int], placed: Mapping[Coordinate, Member]
-    ) -> Iterator[tuple[Coordinate, Member]]:
-        """Assign an idle worker to each vacant rank, preferably on its TP group's node."""
-        idle: defaultdict[int, list[Member]] = defaultdict(list)
-        for member in sorted(set(self._free).difference(placed.values()), reverse=True):
-            idle[member.device.node].append(member)
-        nodes = {place[:2]: member.device.node for place, member in placed.items()}
-        vacant = [place for place in pools if place not in placed]
-        # Groups whose own node has a worker come first, so that no other group takes it.
-        for place in sorted(vacant, key=lambda place: not idle.get(nodes.get(place[:2], -1))):
-            if not self._shape.rules.tensor_across_nodes:
-                nodes[place[:2]] = pools[place]
-            elif not idle.get(nodes.get(place[:2], -1)):
-                nodes[place[:2]] = max(idle, key=lambda node: (len(idle[node]), -node))
-            yield place, idle[nodes[place[:2]]].pop()
+        alike: defaultdict[int, list[int]] = defaultdict(list)
+        for domain in sorted(self._regrouping.gpus, key=lambda domain: (room[domain], domain)):
+            alike[self._regrouping.gpus[domain]].append(domain)
+        stock, chosen = self._stock.copy(), list[int]()
+        for size in guests:
+            for gpus, groups in stock.take(size.degree, size.replicas * self._shape.stages):
+                domain = alike[gpus].pop()
+                alike[gpus - groups * size.degree].append(domain)
+                chosen += [domain] * groups
+        return chosen

@@ -12,23 +12,24 @@ placement.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from itertools import chain, product
-from math import gcd
+from math import gcd, lcm
 from typing import Final
 
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.domains import Anywhere, Domains, per_node
 from everstep.elastic.planning.megatron.full_replicas import (
     Devices,
     Workers,
     fewest_replicas,
     rules_of,
+    runs_of,
 )
+from everstep.elastic.planning.megatron.locality import Hardware
 from everstep.elastic.planning.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
 from everstep.elastic.planning.placement import Row
-from everstep.elastic.protocol.topology import Assignment
-from everstep.health.events import DeviceId
+from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.groups import Coordinate
 
 MOST_PASSES: Final = 2
@@ -53,21 +54,21 @@ def place_modules(
     workers.
     """
     modules = rules_of(shape).modules
-    at_home = {place.replica: device for place, device in preferred.items() if device in workers}
+    at_home = {at.replica: workers[device] for at, device in preferred.items() if device in workers}
     own = {module: sum(rank in at_home for rank in module.ranks) for module in modules}
     # These GPUs form full replicas of their own module, so no other module gets them.
     reserved = {
         module: count - count % module.size(module.together) for module, count in own.items()
     }
+    seating = _Seating(shape, workers, preferred)
     for kept in reserved, dict.fromkeys(modules, 0):
         for counts in _best_first(shape):
             if sum(max(module.size(counts[module]), kept[module]) for module in modules) > len(
                 workers
             ):
                 continue
-            if devices := _devices(shape, counts, at_home, workers):
-                places = ((Coordinate(rank, 0, 0), devices[rank]) for rank in sorted(devices))
-                return {at.replica: (Assignment(at, workers[device]),) for at, device in places}
+            if members := seating.place(counts, at_home):
+                return {r: (Assignment(Coordinate(r, 0, 0), members[r]),) for r in sorted(members)}
     return None
 
 
@@ -148,54 +149,53 @@ def _best_first(shape: JobShape) -> Iterator[Counts]:
                 yield counts
 
 
-def _devices(
-    shape: JobShape, counts: Counts, at_home: Mapping[int, DeviceId], usable: Collection[DeviceId]
-) -> dict[int, DeviceId] | None:
-    """Assign a GPU to each rank that is kept, using its preferred GPU if that is available.
+class _Seating:
+    """Places the modules' TP groups and neighbors, each inside an NVLink domain if it can.
 
-    Returns None if a TP group would span several nodes and the job forbids that.
+    They may span domains only if the job allows it, or would not fit otherwise even without a
+    failure (`elastic.planning.megatron.locality`).
     """
-    groups = [
-        group for module in counts for group in _tensor_groups(module, counts[module], at_home)
-    ]
-    devices = {rank: at_home[rank] for group in groups for rank in group if rank in at_home}
-    free: defaultdict[int, list[DeviceId]] = defaultdict(list)
-    for device in sorted(set(usable).difference(devices.values())):
-        free[device.node].append(device)
-    damaged = [group for group in groups if not all(rank in devices for rank in group)]
-    for group in sorted(damaged, key=len, reverse=True):
-        staying = [devices.pop(rank) for rank in group if rank in devices]
-        for device in reversed(staying):
-            free[device.node].insert(0, device)
-        nodes = [*(device.node for device in staying[:1]), *sorted(free)]
-        if roomy := [node for node in nodes if len(free[node]) >= len(group)]:
-            taken = free[roomy[0]][: len(group)]
-        elif shape.rules.tensor_across_nodes:
-            taken = [*dict.fromkeys(chain(staying, *map(free.__getitem__, nodes)))][: len(group)]
-        else:
-            return None
-        devices |= {rank: at_home[rank] for rank in group if at_home.get(rank) in taken}
-        vacant = [rank for rank in group if rank not in devices]
-        devices.update(
-            zip(vacant, (device for device in taken if device not in staying), strict=True)
-        )
-        for device in taken:
-            free[device.node].remove(device)
-    return devices
 
+    def __init__(self, shape: JobShape, workers: Workers, preferred: Devices) -> None:
+        rules, hardware = rules_of(shape), Hardware(shape, preferred)
+        self._shape, self._workers, self._nodes = shape, workers, per_node(workers)
+        language = _language_first(shape)[0]
+        neighbors = gcd(rules.neighbors or 1, language.width * language.together)
+        self._sizes = {module: module.tensor for module in rules.modules}
+        self._sizes[language] = lcm(language.tensor, neighbors)
+        largest = max(self._sizes.values())
+        fills_host = neighbors > 1 and language.tensor == hardware.node_size
+        needs_host = (rules.neighbors_share_host or fills_host) and largest <= hardware.node_size
+        self._domains = domains = Domains(() if needs_host else rules.fabrics)
+        self._is_free = shape.rules.tensor_across_nodes and not rules.neighbors
+        full = [[None] * size for module, size in self._sizes.items() for _ in module.ranks[::size]]
+        self._fits = bool(domains.settle(full, hardware.gpus(domains, self._nodes, largest)))
 
-def _tensor_groups(
-    module: ModuleGrid, count: int, present: Collection[int]
-) -> Iterator[Sequence[int]]:
-    """Pick a module's `count` replicas that lost the fewest GPUs, and yield their TP groups."""
-    units = [
-        [
-            rank
-            for replica in range(first, first + module.together)
-            for rank in module.ranks_of(replica)
+    def place(self, counts: Counts, at_home: Mapping[int, Member]) -> Mapping[int, Member] | None:
+        """Assign a worker to each rank that is kept, or return None if the domains forbid it."""
+        ranks = [
+            run
+            for module, count in counts.items()
+            for run in runs_of(_kept_ranks(module, count, at_home), self._sizes[module])
         ]
-        for first in range(0, module.replicas, module.together)
+        blocks = [list(map(at_home.get, run)) for run in ranks]
+        attempts = [] if self._is_free and all(map(all, blocks)) else [self._domains]
+        if self._is_free or not self._fits:
+            attempts.append(Anywhere())
+        for domains in attempts:
+            if chosen := domains.settle(blocks, domains.count(self._nodes)):
+                filled = domains.fill(blocks, chosen, self._workers.values())
+                if rules_of(self._shape).neighbors:
+                    filled = list(map(sorted, filled))
+                return dict(zip(chain(*ranks), chain(*filled), strict=True))
+        return None
+
+
+def _kept_ranks(module: ModuleGrid, count: int, present: Collection[int]) -> list[int]:
+    """Pick a module's `count` replicas that lost the fewest GPUs, and return their ranks."""
+    units = [
+        [rank for replica in replicas for rank in module.ranks_of(replica)]
+        for replicas in runs_of(range(module.replicas), module.together)
     ]
     units.sort(key=lambda ranks: sum(rank not in present for rank in ranks))
-    for ranks in units[: count // module.together]:
-        yield from (ranks[at : at + module.tensor] for at in range(0, len(ranks), module.tensor))
+    return sorted(chain.from_iterable(units[: count // module.together]))

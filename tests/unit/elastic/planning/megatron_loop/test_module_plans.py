@@ -67,7 +67,9 @@ def test_a_replica_with_pipeline_stages_is_dropped_in_each_of_them():
     assert cluster.ranks() == [0, 1, 2, 5, 6, 7, 8, 11, 12]
 
 
-@pytest.mark.parametrize(("spares", "ranks"), [(1, [0, 1, 4, 5]), (2, [0, 1, 6, 7, 4, 5])])
+@pytest.mark.parametrize(
+    ("spares", "ranks"), [(0, [0, 1, 4, 5]), (1, [3, 6, 0, 1, 4, 5]), (2, [0, 1, 6, 7, 4, 5])]
+)
 def test_a_tensor_parallel_group_that_must_stay_on_one_node_moves_as_a_whole(spares, ranks):
     cluster = Cluster(job(across_nodes=False), per_node=2, spares=spares)
     cluster.plan(2)
