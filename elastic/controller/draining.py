@@ -61,6 +61,8 @@ class Draining:
         wanted = job.planner.newcomers(situation, plan)
         if not wanted:
             return waits
+        if postponed := job.postpone_growth(wanted, now):
+            return waits + postponed
         names = ", ".join(str(member.device) for member in wanted)
         return [*waits, *job.announce(f"{names} can join the job", False, now)]
 
@@ -69,7 +71,9 @@ class Draining:
         job, scaling, size = self._job, self._job.scaling, self._job.shape.replicas
         effects: list[Effect] = []
         if job.may_resize:
-            if (target := scaling.target(job.planner, now)) != size:
+            target = scaling.target(job.planner, now)
+            is_optional = target > size and not scaling.is_requested
+            if target != size and (not is_optional or job.pays(size, target, now)):
                 return job.announce(scaling.describe(size, target), False, now)
             scaling.pack_if_due(job.shape, now)
             if scaling.vacated:

@@ -150,6 +150,11 @@ class Scaling:
         if self._is_pending(shape.replicas) and not self.is_settling(shape.replicas):
             self._pack(shape, now)
 
+    @property
+    def is_requested(self) -> bool:
+        """Whether somebody has asked for a size, so that the job does not choose its own."""
+        return bool(self._state.wanted)
+
     def is_settling(self, size: int) -> bool:
         """Return whether a change to this size only awaits a committed step."""
         return self._is_pending(size) and self._packed_for == (self._state.request, size)

@@ -254,7 +254,7 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
             recorded.save_requests.get(tier),
             recorded.finalizes.get(tier),
             event.journaled,
-            [failed.failure.at for failed in recorded.failures],
+            _interruptions(event.journaled),
             now,
         )
     for record in recorded.nodes:
@@ -367,6 +367,13 @@ def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effe
 def _announce_lost(job: Job, lost: Iterable[Member], now: float) -> list[Effect]:
     names = ", ".join(str(member.device) for member in lost)
     return job.announce(f"{names} failed while the job had no leader", True, now)
+
+
+def _interruptions(journaled: Journaled) -> list[float]:
+    """Return the times at which failures stopped the job, however many workers each one ended."""
+    planned = {entry.generation for entry in journaled.of(PlanEntry)}
+    stops = journaled.of(QuiesceEntry)
+    return [stop.at for stop in stops if stop.urgent and stop.generation - 1 in planned]
 
 
 def _missing_plan_entries(

@@ -14,6 +14,8 @@ import itertools
 from functools import lru_cache
 from typing import NamedTuple
 
+from everstep.ntp.layout.micro_batches import is_valid_group
+
 
 class Interleaving(NamedTuple):
     """The microbatch groups that a pipeline may use."""
@@ -47,7 +49,7 @@ class Interleaving(NamedTuple):
 @lru_cache(maxsize=4096)
 def _group_for(interleaving: Interleaving, count: int) -> int:
     stages, own, largest = interleaving
-    groups = [own]
+    groups = [max(own, stages)]
     if largest:
         groups += [*reversed(range(stages, own)), *range(own + 1, min(largest, count) + 1)]
-    return next((group for group in groups if group <= count and not 0 < count % group < stages), 0)
+    return next((group for group in groups if is_valid_group(group, count, stages)), 0)

@@ -40,6 +40,7 @@ from everstep.elastic.protocol.journal.job import (
     WorkersReadyEntry,
 )
 from everstep.elastic.protocol.journal.recovery import (
+    GrowthPostponedEntry,
     GuestsRefusedEntry,
     PhaseDoneEntry,
     PlanEntry,
@@ -291,6 +292,8 @@ class JobStats:
             case WaitingForDevicesEntry():
                 self.waits_until = at + entry.seconds
                 self.reason = f"The job is waiting for GPUs: {entry.reason}"
+            case GrowthPostponedEntry() if self.plan is not None:
+                self.reason = f"{self.plan.reason}; {entry}"
             case PodTroubleEntry():
                 self.pods[entry.node] = entry.reason
             case QuarantinedEntry():

@@ -28,12 +28,17 @@ def micro_batch_sizes(samples: int, most: int, stages: int, chunks: int) -> list
     return [min(size, samples - start) for start in range(0, samples, size or 1)]
 
 
+def is_valid_group(size: int, count: int, stages: int) -> bool:
+    """Return whether the interleaved schedule runs `count` microbatches in groups of `size`."""
+    return stages <= size <= count and not 0 < count % size < stages
+
+
 def group_size(count: int, stages: int) -> int:
     """Return the smallest microbatch group size for the interleaved pipeline schedule.
 
     Every group must have at least `stages` microbatches.
     """
-    allowed = (size for size in range(stages, count + 1) if not 0 < count % size < stages)
+    allowed = (size for size in range(stages, count + 1) if is_valid_group(size, count, stages))
     return next(allowed, stages)
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import journals
 from builders import devices_of, failed, limits, step_done
 from journals import fields_of
+from msgspec.structs import replace
 
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.checkpoint.manifest import CheckpointId
@@ -138,7 +139,9 @@ class MegatronStage:
                 self._recorder.record(self.now, effect)
                 self._recorder.write()
             elif isinstance(effect, JournalEntry):
-                self._journaled.add(ENTRY_DECODER.decode(encode_entry(effect)))
+                self._journaled.add(
+                    ENTRY_DECODER.decode(encode_entry(replace(effect, at=self.now)))
+                )
         if FindSnapshots() in effects and self.on_disk is not None:
             self._keep(self.controller.handle(SnapshotsFound(self.on_disk), self.now))
 

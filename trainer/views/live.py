@@ -71,6 +71,7 @@ from everstep.elastic.protocol.journal.job import (
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice, LauncherNotice
 from everstep.elastic.protocol.journal.recovery import (
     DisksAwaitedEntry,
+    GrowthPostponedEntry,
     GuestsRefusedEntry,
     PlanEntry,
     PlannedGuest,
@@ -522,6 +523,8 @@ def _sentence(entry: JournalEntry, loop: str) -> str | None:
         case ReplacementAwaitedEntry():
             devices = ", ".join(entry.devices)
             return f"The job is waiting up to {entry.seconds:.0f} s for new workers on {devices}"
+        case GrowthPostponedEntry():
+            return str(entry)
         case ScaleRequestedEntry():
             return size_asked(entry.wanted, entry.reason)
         case ScaledEntry():

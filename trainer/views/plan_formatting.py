@@ -101,12 +101,16 @@ def loss_outcome(shape: JobShape, outcome: Outcome | NoPlan, saves: bool) -> str
         speed = f"at {outcome.throughput:.0%} of its throughput or more"
         return f"the job continues with {outcome.modules} and the same global batch, {speed}"
     replicas = f"the job continues with {outcome.whole} of {shape.replicas} replicas"
-    speed = f"and the same global batch, at {outcome.throughput:.0%} of its throughput"
+    batch, full = "the same global batch", shape.global_batch_size
+    if outcome.deferred_samples:
+        batch = f"{full - outcome.deferred_samples} of {full} samples in a step"
+    speed = f"and {batch}, at {outcome.throughput:.0%} of its throughput"
+    hint = outcome.tolerance_hint and f". Setting {outcome.tolerance_hint}"
     if not outcome.guests:
         why = outcome.why_no_guest and f". Reduced TP is not used: {outcome.why_no_guest}"
-        return f"{replicas} {speed}{why}"
+        return f"{replicas} {speed}{why}{hint}"
     guests = ", ".join(_guests(size, count) for size, count in Counter(outcome.guests).items())
-    return f"{replicas} at full TP, {guests} {speed} ({outcome.dropping:.0%} without guests)"
+    return f"{replicas} at full TP, {guests} {speed} ({outcome.dropping:.0%} without guests){hint}"
 
 
 def _guests(size: GuestSize, count: int) -> str:

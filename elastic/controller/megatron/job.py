@@ -6,8 +6,7 @@ This loop adds the following to the phases that every `Job` has:
   report. The wait for an agent that does not answer lasts health.lease_seconds, or longer if
   committed steps would be lost without it (`snapshot_search`).
 - **A new plan restarts all ranks**, so the job first waits for workers that are starting
-  (`replacements`). The job grows only if steps become shorter, a reduced-TP replica returns to full
-  TP, or scaling was requested.
+  (`replacements`). It grows only if that is worth the pause (`pauses`), or was requested.
 - **With too few GPUs**, the agents write the snapshot to disk. The job waits for GPUs for
   cluster.return_timeout_seconds, and then ends. It can resume from that snapshot.
 - **Nodes that are told to stop** get no more ranks, and may force a save (`terminations`).
@@ -38,6 +37,7 @@ from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.guest_calibration import GuestCalibration
 from everstep.elastic.controller.megatron.guest_refusal import GuestRefusal
 from everstep.elastic.controller.megatron.journal_entries import plan_entry, restored_entry
+from everstep.elastic.controller.megatron.pauses import Pauses
 from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.megatron.replacements import Replacements
 from everstep.elastic.controller.megatron.saves import CorruptSteps, MegatronSaves
@@ -125,6 +125,7 @@ class MegatronJob(Job):
         self._replacements = Replacements(self)
         self._refusal = GuestRefusal(rules.why_no_guests)
         self._calibration = GuestCalibration(self, self._set_guest_slowdown)
+        self._pauses = Pauses(self)
         self._has_loaded = any(plan.resume_step > rules.first_step for plan in self.plans.values())
         self._restart_for: str | None = None
         """The reason why the latest plan's ranks have stopped, if no worker failed."""
@@ -152,7 +153,8 @@ class MegatronJob(Job):
         return self.placed
 
     def record_step(self, done: StepDone, is_timed: bool) -> None:
-        """Record the step's time, which shows how fast the guests are."""
+        """Record the step's time, which shows how long a restart took and how fast guests are."""
+        self._pauses.record_step(done)
         if is_timed:
             self._calibration.record(done)
 
@@ -282,6 +284,7 @@ class MegatronJob(Job):
         The reports are read from the workers' statuses and from the journal.
         """
         self.saves.recall(journaled)
+        self._pauses.recall(journaled)
         self._states.corrupt = CorruptSteps(journaled)
         self._errors.recall(journaled, self.plans.keys())
         if not self.plans:
@@ -521,6 +524,7 @@ class MegatronJob(Job):
         self._pending_rerun_is_open = self.pending_reruns.open is not None
         result = self._publish(self._calibration.hand_to(plan), now)
         self.saves.discard_steps(plan.generation, plan.resume_step)
+        self._pauses.record_plan(plan.generation, now)
         self._states.committed_before = committed
         self._restart_for = self._states.rollback = None
         self._replacements = Replacements(self)
@@ -647,8 +651,16 @@ class MegatronJob(Job):
     # Changes while the job trains.
 
     def running_checks(self) -> Sequence[Check]:
-        """Return the check of whether the guests are as fast as estimated."""
-        return (self._calibration.calibrate,)
+        """Return the checks of the guests' speed, and of whether waiting GPUs now pay."""
+        return self._calibration.calibrate, self._pauses.reconsider
+
+    def pays(self, before: float, after: float, now: float) -> bool:
+        """Weigh a gain in throughput against the measured pause and the failure rate."""
+        return self._pauses.pays(before, after, now)
+
+    def postpone_growth(self, newcomers: Sequence[Member], now: float) -> list[Effect]:
+        """Leave these workers to the next recovery, unless they are worth a pause."""
+        return self._pauses.postpone_growth(newcomers, now)
 
     def _set_guest_slowdown(self, slowdown: float) -> None:
         rules = dataclasses.replace(rules_of(self.shape), guest_slowdown=slowdown)

@@ -10,6 +10,7 @@ from everstep.elastic.planning.megatron.choice import choose_replicas
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.guest_costs import GuestSize
 from everstep.elastic.planning.megatron.module_choice import describe_modules
+from everstep.elastic.planning.megatron.step import tolerance_hint
 from everstep.elastic.protocol.plan import Action, NoPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -30,6 +31,10 @@ class Outcome:
     do."""
     modules: str = ""
     """A description of the modules of a MIMO model, if each has its own GPUs."""
+    deferred_samples: int = 0
+    """The samples by which each step falls short of the global batch."""
+    tolerance_hint: str = ""
+    """What a larger train.batch_tolerance would gain, if anything."""
 
 
 def single_losses(shape: JobShape, devices: Sequence[DeviceId]) -> dict[str, DeviceId]:
@@ -57,16 +62,15 @@ def outcome_of_loss(
     after = choose_replicas(shape, first.placement.rows, left, preferred)
     if isinstance(after, NoPlan):
         return after
-    active = after.placement.active
-    sizes = [
-        GuestSize(len(guest.replicas), len(active[guest.replicas[0]])) for guest in after.guests
-    ]
+    whole, sizes, step = after.whole, after.guest_sizes, after.step
     dropping = (e.throughput for e in after.alternatives if e.action is Action.DROP_REPLICA)
     return Outcome(
-        whole=len(active) - sum(size.replicas for size in sizes),
+        whole=whole,
         guests=tuple(sorted(sizes, reverse=True)),
         throughput=after.throughput,
         dropping=next(dropping, after.throughput),
         why_no_guest=after.remark,
-        modules=describe_modules(shape, active),
+        modules=describe_modules(shape, after.placement.active),
+        deferred_samples=step.deferred * shape.micro_batch_size if step else 0,
+        tolerance_hint=tolerance_hint(shape, whole, sizes) if step else "",
     )

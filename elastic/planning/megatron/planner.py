@@ -30,9 +30,14 @@ from everstep.elastic.planning.megatron.choice import (
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.guest_costs import whole_memory_problem
 from everstep.elastic.planning.megatron.module_choice import describe_modules
-from everstep.elastic.planning.megatron.step import slowed_time, split_samples
+from everstep.elastic.planning.megatron.step import (
+    running_step,
+    slowed_time,
+    split_samples,
+    tolerance_hint,
+)
 from everstep.elastic.planning.placement import Choice, Row, layout_of
-from everstep.elastic.planning.planner import Planner, SizeRules, Slowness
+from everstep.elastic.planning.planner import Planner, SizeRules, Slowness, idle_workers
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
@@ -208,6 +213,14 @@ class MegatronPlanner(Planner):
         """Estimate the time per sample. Slow GPUs do not change the split of the batch."""
         return slowed_time(self.shape, rows, slowness)
 
+    def throughputs(self, situation: Situation, present: Plan) -> tuple[float, float]:
+        """Return the throughput of the running plan, and that of a plan with the idle workers."""
+        shape = self.shape
+        # The speed of guests may have been calibrated since the plan was made.
+        before = (present if rules_of(shape).modules else running_step(shape, present)).throughput
+        choice = self._choose_now(situation, present, idle_workers(situation, present), ())
+        return before, before if isinstance(choice, NoPlan) else choice.throughput
+
     def _choose_now(
         self,
         situation: Situation,
@@ -370,13 +383,13 @@ def _batch(shape: JobShape, choice: MegatronChoice) -> str:
     if step.group:
         text += f" in groups of {step.group}"
     if step.dummies:
-        whole = len(choice.placement.rows) - sum(len(guest.replicas) for guest in choice.guests)
-        slots = step.whole_microbatches * whole // rules_of(shape).context
+        slots = step.whole_microbatches * choice.whole // rules_of(shape).context
         text += f" ({step.dummies} of {slots} are dummy microbatches)"
     if step.deferred:
         samples = shape.global_batch_size - step.deferred * shape.micro_batch_size
         text += f", so a step has {samples} of {shape.global_batch_size} samples"
-    return text
+    hint = tolerance_hint(shape, choice.whole, choice.guest_sizes)
+    return f"{text}; {hint}" if hint else text
 
 
 def _microbatches(count: int) -> str:

@@ -2,8 +2,8 @@
 
 All full-TP replicas run the same number of microbatches, and those with fewer real ones add dummy
 microbatches. So reduced-TP replicas (guests) shorten a step only if they take enough for every
-full-TP replica to run one microbatch less. With train.batch_tolerance, the job can instead defer the
-last few microbatches to the next step.
+full-TP replica to run one microbatch less. With train.batch_tolerance, the job can instead defer
+the last few microbatches to the next step.
 
 A pipeline with `m` microbatches takes `m + (stages - 1) / chunks`. A reduced-TP replica takes that
 time multiplied by its relative microbatch time, plus the time of its transfers
@@ -12,9 +12,10 @@ time multiplied by its relative microbatch time, plus the time of its transfers
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
@@ -35,6 +36,8 @@ from everstep.health.events import DeviceId
 
 BISECTIONS = 40
 """The number of bisection steps, enough to separate the times of any two microbatch counts."""
+LARGEST_TOLERANCE = 0.5
+"""The largest value that train.batch_tolerance accepts."""
 ROUNDING = 1e-9
 """A fraction of a microbatch that is larger than any floating-point error."""
 
@@ -117,6 +120,20 @@ def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> 
     counts = [runner.most(time) for runner in runners]
     tolerant = _timed(shape, world, runners, counts, total - smaller)
     return tolerant if tolerant.throughput > exact.throughput + ROUNDING else exact
+
+
+def tolerance_hint(shape: JobShape, whole: int, guests: Sequence[GuestSize]) -> str:
+    """Say what a larger train.batch_tolerance would gain with these replicas, if anything."""
+    present = plan_step(shape, whole, guests).throughput
+    step = plan_step(replace(shape, batch_tolerance=LARGEST_TOLERANCE), whole, guests)
+    if round(step.throughput, 3) <= round(present, 3):
+        return ""
+    tolerance = math.ceil(100 * step.deferred / _total(shape)) / 100
+    samples = shape.global_batch_size - step.deferred * shape.micro_batch_size
+    return (
+        f"train.batch_tolerance={tolerance:g} would raise the throughput from {present:.1%} to "
+        f"{step.throughput:.1%}, with {samples} of {shape.global_batch_size} samples in a step"
+    )
 
 
 def running_step(shape: JobShape, plan: Plan) -> Step:

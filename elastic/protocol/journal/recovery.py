@@ -6,6 +6,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
+from everstep.health.formatting import duration
 
 
 class QuiesceEntry(JournalEntry, frozen=True, kw_only=True, tag="quiesce"):
@@ -279,6 +280,31 @@ class ReplacementAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="repl
     """Some of the GPUs on which workers are starting."""
     seconds: float
     """The longest time that the controller waits for the starting workers."""
+
+
+class GrowthPostponedEntry(JournalEntry, frozen=True, kw_only=True, tag="growth_postponed"):
+    """GPUs are ready to join a job on Megatron's loop, but gain less than a pause would cost.
+
+    They join with the next recovery, or as soon as a pause pays.
+    """
+
+    generation: int
+    """The generation that keeps running."""
+    devices: Sequence[str]
+    """Some of the GPUs that wait."""
+    gain: float
+    """The throughput that they would add, as a fraction of the present one."""
+    pause_seconds: float
+    """The measured time from a plan to its first step, as the median of the last five."""
+    seconds_between_failures: float
+    """The expected time until the next failure."""
+
+    def __str__(self) -> str:
+        return (
+            f"{', '.join(self.devices)} will join with the next recovery, which is expected in "
+            f"{duration(self.seconds_between_failures)}. Until then, {self.gain:.2%} more "
+            f"throughput would not make up for a pause of {duration(self.pause_seconds)}"
+        )
 
 
 class WaitingForDevicesEntry(JournalEntry, frozen=True, kw_only=True, tag="waiting_for_devices"):

@@ -87,9 +87,9 @@ class GuestOracle(MegatronOracle):
                 *(guest, degree),
             )
 
-    def computed(self, step: int, samples: list[int]) -> None:
+    def computed(self, plan: Plan, step: int, samples: list[int]) -> None:
         """A whole rank has the gradients of these samples."""
-        is_right = sorted(samples) == list(range(self._shape.global_batch_size))
+        is_right = sorted(samples) == list(range(sum(plan.batch_split)))
         self._clock.check(is_right, "step %d has the samples %s", step, sorted(samples))
 
     def step_begins(self, plan: Plan, step: int) -> None:

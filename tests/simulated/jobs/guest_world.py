@@ -38,6 +38,7 @@ class GuestWorld(MegatronWorld):
 
     def __init__(self, seed: int, *, sets_clocks: bool = True) -> None:
         self.only_guests_fail = seed % 3 == 0
+        self._tolerance = 0.25 if seed % 5 == 4 else 0.0
         self.has_refused = False
         self._guest_links: dict[int, GuestLinks] = {}
         super().__init__(seed, sets_clocks=sets_clocks)
@@ -56,6 +57,7 @@ class GuestWorld(MegatronWorld):
             megatron=replace(shape.megatron, guests=guests, fewest_replicas=together),
             global_batch_size=shape.global_batch_size * rng.choice((1, 4, 8)),
             steps=shape.steps + 3,
+            batch_tolerance=self._tolerance,
         )
 
     def draw_devices(self) -> tuple[DeviceId, ...]:

@@ -162,8 +162,9 @@ class MegatronOracle(Oracle):
 
     def _check_plan(self, plan: Plan) -> None:
         shape, check, rules = self._shape, self._clock.check, self._shape.megatron
-        check(sum(plan.batch_split) == shape.global_batch_size, "the batch is %s", plan.batch_split)
-        whole = plan.full_tp_replicas
+        whole, missing = plan.full_tp_replicas, shape.global_batch_size - sum(plan.batch_split)
+        allowed = shape.batch_tolerance * shape.global_batch_size * (len(whole) < shape.replicas)
+        check(0 <= missing <= allowed, "the batch is %s", plan.batch_split)
         groups = {replica // rules.replicas_together for replica in whole}
         check(
             rules.fewest_replicas <= len(whole) == len(groups) * rules.replicas_together

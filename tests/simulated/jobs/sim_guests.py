@@ -89,7 +89,8 @@ class _Linked(SimRank):
     def _give_gradients(self, step: int) -> None:
         shape = self._world.shape
         replica, context = self.place.replica, shape.megatron.context
-        samples = samples_of(self.plan, replica, context, shape.global_batch_size)
+        batch = shape.global_batch_size - self.plan.snapshots.deferred
+        samples = samples_of(self.plan, replica, context, batch)
         words = ((replica // context, sample) for sample in samples)
         self._guest_links.link.give(("gradients", step), self.member, words)
 
@@ -133,7 +134,7 @@ class WholeRank(_Linked):
         yield from super()._compute(step)
         self._give_gradients(step)
         words = yield from self._wait(("gradients", step), self._guest_links.link)
-        self._world.oracle.computed(step, [sample for _, sample in words])
+        self._world.oracle.computed(self.plan, step, [sample for _, sample in words])
 
     def _report(self, committed: int, *, is_saved: bool = False) -> None:
         self._committed += [each for each in self._unreported if each.step <= committed]

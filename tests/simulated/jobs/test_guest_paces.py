@@ -49,7 +49,9 @@ class PacedWorld(GuestWorld):
     def draw_shape(self):
         shape = super().draw_shape()
         rules = replace(shape.megatron, guests=GuestRules(tuple(range(1, shape.tensor + 1))))
-        return replace(shape, megatron=rules, steps=STEPS, global_batch_size=48)
+        return replace(
+            shape, megatron=rules, steps=STEPS, global_batch_size=48, batch_tolerance=0.0
+        )
 
     def draw_devices(self):
         return super().draw_devices()[: self.shape.workers]

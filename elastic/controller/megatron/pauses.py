@@ -1,0 +1,94 @@
+"""Weighs a faster layout against the pause that a restart of all ranks takes. This module is pure.
+
+On thousands of GPUs, a repaired node may add a tenth of a percent, while taking it back stops
+everybody for minutes. The next recovery takes it back for free, so it joins earlier only if that
+pays (`elastic.planning.megatron.payoff`).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from statistics import median
+
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.controller.job import Job
+from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.payoff import pays
+from everstep.elastic.planning.megatron.planner import MegatronPlanner
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import GrowthPostponedEntry, PlanEntry, ResumedEntry
+from everstep.elastic.protocol.messages import StepDone
+from everstep.elastic.protocol.topology import Member
+
+RECENT_PAUSES = 5
+"""The number of measured pauses whose median predicts the next one."""
+
+
+class Pauses:
+    """The measured cost of restarting the ranks, and the growth that is not yet worth it.
+
+    A pause is measured from a plan to the end of its first step, since that step compiles kernels
+    and connects NCCL. Waits for failures to be detected or for GPUs to return are no part of it.
+    """
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._seconds: deque[float] = deque(maxlen=RECENT_PAUSES)
+        self._planned_at: dict[int, float] = {}
+        """The time of the newest plan by its generation, until its first step is reported."""
+        self._postponed: tuple[float, float] | None = None
+        """The throughput without and with the GPUs that wait."""
+
+    @property
+    def seconds(self) -> float:
+        """The expected length of a pause, or 0 before the job's first step."""
+        return median(self._seconds) if self._seconds else 0.0
+
+    def record_plan(self, generation: int, at: float) -> None:
+        """Begin measuring the pause of a new plan."""
+        self._planned_at, self._postponed = {generation: at}, None
+
+    def record_step(self, done: StepDone | ResumedEntry) -> None:
+        """End the measurement, if this is the first step of the newest plan."""
+        if (planned_at := self._planned_at.pop(done.generation, None)) is not None:
+            self._seconds.append(max(0.0, done.at - planned_at))
+
+    def recall(self, journaled: Journaled) -> None:
+        """Restore the measurements of earlier leaders."""
+        first_steps = {entry.generation: entry for entry in journaled.of(ResumedEntry)}
+        for plan in journaled.of(PlanEntry):
+            self.record_plan(plan.generation, plan.at)
+            if plan.generation in first_steps:
+                self.record_step(first_steps[plan.generation])
+
+    def pays(self, before: float, after: float, now: float) -> bool:
+        """Return whether raising the throughput from `before` to `after` is worth a pause."""
+        return pays(before, after, self.seconds, self._job.saves.between_failures(now))
+
+    def postpone_growth(self, newcomers: Sequence[Member], now: float) -> list[Effect]:
+        """Return the journal entry that makes these workers wait, unless they are worth a pause."""
+        job, plan = self._job, self._job.plan
+        if plan is None or rules_of(job.shape).keeps_every_guest:
+            return []
+        situation = job.situation(now).with_degraded()
+        before, after = MegatronPlanner(job.shape).throughputs(situation, plan)
+        if self.pays(before, after, now):
+            return []
+        self._postponed = before, after
+        entry = GrowthPostponedEntry(
+            generation=plan.generation,
+            devices=list(few(str(member.device) for member in newcomers)),
+            gain=round(after / before - 1, 6),
+            pause_seconds=round(self.seconds, 1),
+            seconds_between_failures=round(job.saves.between_failures(now), 1),
+        )
+        return [entry]
+
+    def reconsider(self, now: float) -> list[Effect]:
+        """Have the waiting GPUs considered again, once failures are rare enough for them to pay."""
+        if self._postponed is not None and self.pays(*self._postponed, now):
+            self._postponed = None
+            self._job.members.changes += 1
+        return []
