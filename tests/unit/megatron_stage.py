@@ -37,6 +37,7 @@ from everstep.elastic.planning.job_shape import (
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER, encode_entry
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.recovery import ResumedEntry
 from everstep.elastic.protocol.keys import agent_key, key_of
 from everstep.elastic.protocol.messages import (
     AgentRecord,
@@ -257,6 +258,9 @@ class MegatronStage:
         for place, member in sorted(plan.placement, key=lambda a: plan.megatron_rank(a[0])):
             done = step_done(plan.generation, member, step, self.now, replica=place.replica)
             self.report(member.device.node, done)
+        resumed = ResumedEntry(at=self.now, generation=plan.generation, step=step)
+        if self._recorder is None and resumed not in self._journaled:
+            self._journaled.add(resumed)
 
     def finalize(self, step: int) -> None:
         first = self.ranks[0]

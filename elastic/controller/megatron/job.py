@@ -541,7 +541,7 @@ class MegatronJob(Job):
 
     def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
         """Return the journal entry for `plan`."""
-        return plan_entry(plan, before, self.shape.sizes, lost_steps)
+        return plan_entry(plan, before, self.shape, lost_steps)
 
     def _restored_entry(self, plan: Plan) -> JournalEntry:
         return restored_entry(plan)

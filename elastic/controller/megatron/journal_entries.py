@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.controller import journal_entries
+from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.journal.recovery import PlanEntry, RestoredEntry
 from everstep.elastic.protocol.plan import Plan
-from everstep.ntp.layout.atoms import AtomSizes
 
 
-def plan_entry(
-    plan: Plan, before: Plan | None, sizes: Sequence[AtomSizes], lost_steps: int
-) -> PlanEntry:
+def plan_entry(plan: Plan, before: Plan | None, shape: JobShape, lost_steps: int) -> PlanEntry:
     """Return the entry for a plan, with its guests and the state that its ranks load."""
     snapshots = plan.snapshots
     assert snapshots is not None
-    entry = journal_entries.plan_entry(plan, before, sizes, lost_steps)
+    entry = journal_entries.plan_entry(plan, before, shape.sizes, lost_steps)
     return replace(
         entry,
         state_source=plan.state_source,
@@ -29,6 +25,7 @@ def plan_entry(
         saves_first=snapshots.saves_first,
         guests=journal_entries.guests_of(plan),
         why_no_guests=snapshots.why_no_guests or None,
+        deferred_samples=snapshots.deferred * shape.micro_batch_size,
     )
 
 

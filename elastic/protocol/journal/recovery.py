@@ -124,6 +124,9 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     """On Megatron's loop, the reason why replicas that lost a GPU must be dropped, or null."""
     has_warning: bool | UnsetType = UNSET
     """True if `reason` contains a warning that a worker may run out of memory."""
+    deferred_samples: int | UnsetType = UNSET
+    """On Megatron's loop, the samples by which a step falls short of the largest global batch
+    (train.batch_tolerance)."""
 
 
 class GroupsNotKeptEntry(JournalEntry, frozen=True, kw_only=True, tag="groups_not_kept"):
