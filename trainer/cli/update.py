@@ -34,8 +34,8 @@ def update(
             help="Change a setting. On everstep's loop, you can change data.path, data.blend, "
             "model.rotary_base, train.seq_length, train.global_batch_size, the settings of the "
             "learning-rate schedule, and the train.stages that have not begun. On Megatron's loop, "
-            "you can change script.path, parallel.min_replicas, megatron.damaged_replicas and "
-            "megatron.network_gbps.",
+            "you can change script.path, parallel.min_replicas, megatron.damaged_replicas, "
+            "megatron.network_gbps and train.batch_tolerance.",
         ),
     ] = None,
     file: Annotated[

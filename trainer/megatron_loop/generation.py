@@ -19,6 +19,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 import torch
 
 from everstep.elastic.faults.in_worker import InjectedFault
+from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.trainer.megatron_loop.adapter import features, hooks, library
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
@@ -26,6 +27,7 @@ from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperpa
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import GuestUnfit, describe, is_lost_peer
+from everstep.trainer.megatron_loop.global_batch import divide_global_batch
 from everstep.trainer.megatron_loop.guest import GuestRank
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck, GuestExchange
 from everstep.trainer.megatron_loop.guest_rendezvous import GuestRendezvous
@@ -33,7 +35,7 @@ from everstep.trainer.megatron_loop.reruns import Reruns
 from everstep.trainer.megatron_loop.steps import Steps
 from everstep.trainer.megatron_loop.votes import Votes
 from everstep.trainer.megatron_loop.watch import Watch
-from everstep.trainer.megatron_loop.worlds import World, divide_global_batch
+from everstep.trainer.megatron_loop.worlds import World
 from everstep.trainer.script.tracebacks import is_device_error
 
 
@@ -101,7 +103,7 @@ class _InFullReplica(Generation):
         if assignment.plan.guests:
             rendezvous = self._meet_guests()
             guests = GuestExchange(assignment, link, rendezvous, divide_global_batch(assignment))
-        elif not assignment.has_all_replicas:
+        elif not (assignment.has_all_replicas and Deferral.of(assignment.snapshots).is_exact):
             divide_global_batch(assignment)
         hooks.attach(Phases(assignment.spec.token))
         votes = Votes(self._world.store, assignment.rank, assignment.world_size)

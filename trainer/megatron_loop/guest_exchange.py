@@ -191,7 +191,7 @@ class GuestExchange(GuestCheck):
                 raise GuestUnfit(why)
         replicas = self._replicas()
         self._sums.add_losses(
-            reports, len(replicas.microbatch_range(full_count)), full_count * replicas.full
+            reports, len(replicas.microbatch_range(full_count)), replicas.total_count(full_count)
         )
 
     def steps_reported(self, steps: Sequence[StepDone]) -> None:

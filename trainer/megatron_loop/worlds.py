@@ -6,8 +6,6 @@ The replicas at full TP share one world, and each reduced-TP guest has its own.
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
-from fractions import Fraction
 from multiprocessing.connection import Connection
 
 import torch
@@ -15,16 +13,9 @@ import torch.distributed as dist
 from setproctitle import setproctitle
 
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.trainer.megatron_loop.adapter import features, hooks
-from everstep.trainer.megatron_loop.adapter.bridge import fewer_replicas as bridge_fewer_replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import world as fewer_replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Guests, Replicas
-from everstep.trainer.megatron_loop.adapter.mimo import fewer_replicas as mimo_fewer_replicas
-from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.signed_store import SignedStore
 from everstep.trainer.megatron_loop.variables import FOREVER, store_address, store_key
-from everstep.trainer.model.megatron_shape import module_grids
 
 
 class World:
@@ -57,34 +48,6 @@ def host_store(assignment: Assignment, worker: Connection) -> None:
     rendezvous = RendezvousStore(assignment.plan.rendezvous, FOREVER.total_seconds(), spec.token)
     rendezvous.set(store_key(assignment), f"{spec.host}:{store.port}")
     worker.poll(None)
-
-
-def divide_global_batch(assignment: Assignment) -> Callable[[], Replicas]:
-    """Make Megatron split the same global batch among the replicas that are running now.
-
-    The number of data-parallel replicas may have changed since the job started.
-    """
-    config, guests, own = assignment.config, assignment.plan.guests, assignment.guest
-    if why := features.why_not_fewer(is_mimo=bool(config.megatron.modules)):
-        # The job file was written with another Megatron than this node has.
-        raise RuntimeError(
-            f"The job cannot change its number of replicas, because {why}. Generate the job file "
-            "again in the job's environment, with `everstep megatron --dry-run`."
-        )
-    if config.megatron.bridge:
-        return bridge_fewer_replicas.attach(config.parallel.devices)
-    if modules := module_grids(config):
-        return mimo_fewer_replicas.attach(modules, assignment.plan.rows)
-    # Colocated MIMO modules have grids that span all ranks.
-    hooks.attach(SmallerGrids({range(config.parallel.devices): range(len(assignment.world))}))
-    context = config.megatron.context
-    shares = [(len(guest.replicas) // context, guest.microbatches) for guest in guests]
-    planned = config.train.global_batch_size // config.train.micro_batch_size
-    return fewer_replicas.attach(
-        config.parallel.devices,
-        Guests(tuple(shares), planned, guests.index(own) if own else None),
-        Fraction(assignment.degree, config.parallel.tensor),
-    )
 
 
 def serve_store(host: str) -> dist.TCPStore:

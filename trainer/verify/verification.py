@@ -170,7 +170,9 @@ class _Jobs:
         path = self._node.folder / f"faults-{self._node.number}.yaml"
         path.write_text(json.dumps([fault]))
         settings = "faults.allowed=true", f"megatron.damaged_replicas={choice}"
-        return [f"--faults={path}", *(f"--set={setting}" for setting in settings)]
+        # A smaller batch would have no counterpart under torchrun.
+        exact = "train.batch_tolerance=0"
+        return [f"--faults={path}", *(f"--set={setting}" for setting in (*settings, exact))]
 
     def _everstep(self, title: str, orders: Orders, *options: str) -> Run:
         line = self._command.under_everstep(orders.scratch, f"--run-dir={orders.run_dir}", *options)

@@ -18,6 +18,7 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.megatron.planner import State, newest_state
 from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
 from everstep.elastic.protocol.messages import RecoveryChecked
 from everstep.elastic.protocol.plan import Plan
@@ -108,6 +109,8 @@ class RecoveryChecks:
             for it in loadable
             if it.holders and it.snapshot and it.snapshot.generation == origin.generation
             if it.step >= committed and it.step + 1 in known
+            # A repeated step gets its batch from the latest plan.
+            if _deferral(origin).at(it.step + 1) == _deferral(before).at(it.step + 1)
         )
         if earlier is None:
             return Check(kind), state
@@ -119,13 +122,23 @@ class RecoveryChecks:
         return Check(kind) if kind and (is_trial or not self._is_settled(kind)) else None
 
     def hand_to(self, plan: Plan, check: Check | None) -> Plan:
-        """Add a check and the verdicts so far to a plan."""
+        """Add a check, the verdicts so far and the batches of repeated steps to a plan."""
         snapshots = replace(_of(plan), check=check, verdicts=tuple(self._verdicts.values()))
+        snapshots = replace(snapshots, deferred_before=self._repeating(plan, check).before)
         plan = replace(plan, snapshots=snapshots)
         if check is None or check.known is None:
             return plan
         why = f"step {check.known.step} is repeated to check the recovery"
         return replace(plan, reason=f"{plan.reason}; {why}")
+
+    def _repeating(self, plan: Plan, check: Check | None) -> Deferral:
+        """Return what `plan` defers if a step that it checks or reruns keeps its samples."""
+        before, own = self._job.plan, _deferral(plan)
+        if before is None or _of(before).command != self._command:
+            return own
+        rerun = self._job.pending_reruns.open or before.pending_rerun
+        last = max((it.step for it in (check.known if check else None, rerun) if it), default=-1)
+        return own.repeating(_deferral(before), plan.resume_step, last)
 
     def _layout_of(self, plan: Plan) -> RecoveryKind | None:
         if plan.guests:
@@ -168,6 +181,10 @@ class RecoveryChecks:
 def _of(plan: Plan) -> SnapshotPlan:
     assert plan.snapshots is not None
     return plan.snapshots
+
+
+def _deferral(plan: Plan) -> Deferral:
+    return Deferral.of(_of(plan))
 
 
 def _ranks(plan: Plan) -> tuple[int, int]:

@@ -17,6 +17,7 @@ from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
     DUMMY_MICROBATCHES,
     FEWER_REPLICAS,
+    SMALLER_BATCHES,
 )
 from everstep.trainer.megatron_loop.adapter.fsdp.feature import FSDP_SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
@@ -30,7 +31,7 @@ from everstep.trainer.megatron_loop.adapter.steps import order
 REMEDY: Final = "All nodes need the same Megatron"
 _IN_LEVELS: Final = (
     *(SNAPSHOTS, FSDP_SNAPSHOTS, DUMMY_MICROBATCHES, FEWER_REPLICAS, REDUCED_TP),
-    *(MIMO, MIMO_FEWER_REPLICAS, bridge.BRIDGE_FEWER_REPLICAS),
+    *(MIMO, MIMO_FEWER_REPLICAS, bridge.BRIDGE_FEWER_REPLICAS, SMALLER_BATCHES),
 )
 """The features that need no note, because a job that misses them says so with its level."""
 
@@ -51,6 +52,8 @@ def in_order() -> tuple[Feature, ...]:
         steps.STEPS,
         # The library's own hooks update the counters that those of STEPS report.
         *loop,
+        # This corrects Megatron's counters before any of those hooks reads them.
+        SMALLER_BATCHES,
         steps.SAVE_ERRORS,
         SNAPSHOTS,
         FSDP_SNAPSHOTS,
@@ -93,6 +96,11 @@ def why_not_fewer(*, is_mimo: bool = False) -> str:
     own = bridge.BRIDGE_FEWER_REPLICAS if isinstance(library.current(), Bridge) else FEWER_REPLICAS
     needed = DUMMY_MICROBATCHES, own, *[MIMO_FEWER_REPLICAS] * is_mimo
     return _why_off(needed, "0.19" if is_mimo else "0.16")
+
+
+def why_exact_batch() -> str:
+    """Return what Megatron lacks to take a smaller batch on fewer replicas, or ""."""
+    return _why_off([SMALLER_BATCHES], "0.16")
 
 
 def why_no_guests() -> str:

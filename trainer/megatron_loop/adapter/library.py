@@ -23,6 +23,8 @@ class Library:
         name: f"megatron.training.checkpointing:{name}" for name in IN_CHECKPOINTING
     }
     """The locations of the loop's functions that are not globals of the module `LOOP`."""
+    LOGGED_MICROBATCHES: ClassVar[str] = "get_num_microbatches"
+    """The name through which `training_log` gets the number of microbatches."""
 
     def locate(self, name: str) -> str:
         """Return ``module:name`` for a function of the loop, given its name in Megatron-LM."""
@@ -56,6 +58,11 @@ class Library:
     def first_iteration(self) -> int:
         """Return the number of iterations that are complete when the loop begins."""
         return int(self.counters().iteration)
+
+    def current_step(self) -> int:
+        """Return the number of the step that is running, or before the loop that of its first."""
+        # Up to 0.20, the counters are `args`, whose `iteration` stays as it was loaded.
+        return int(getattr(self.counters(), "curr_iteration", self.first_iteration()))
 
     def is_saving(self) -> bool:
         """Return whether an asynchronous save is in progress. All ranks get the same answer."""

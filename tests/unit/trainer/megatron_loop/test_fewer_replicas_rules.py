@@ -5,7 +5,7 @@ from itertools import count, product
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Guests, Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Guests, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
 
 
@@ -48,7 +48,9 @@ def test_guests_and_whole_replicas_take_each_microbatch_once(full_count):
     worlds = [(None, 3), *((number, size) for number, (size, _) in enumerate(shares))]
     own = []
     for guest, size in worlds:
-        replicas = [Replicas(6, size, n, guests=Guests(shares, 48, guest)) for n in range(size)]
+        replicas = [
+            Replicas(6, size, n, plan=BatchPlan(Guests(shares, 48, guest))) for n in range(size)
+        ]
         taken = [dealt(each, [full_count]) for each in replicas]
         assert set(map(len, taken)) == {replicas[0].padded_count(full_count)} != {0}
         own += [some[: it.own_count(full_count)] for it, some in zip(replicas, taken, strict=True)]

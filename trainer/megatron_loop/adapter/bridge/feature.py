@@ -85,15 +85,17 @@ BRIDGE_FEWER_REPLICAS: Final = Feature(
             "(dp_group, data_parallel_size)": FullJob.count_flops,
             f"{_DATA}.loaders:build_pretraining_data_loader(data_parallel_size, "
             "global_batch_size, micro_batch_size, dataloader_type)": FullJob.build_loader,
+            f"{_DATA}.loaders:build_train_valid_test_data_loaders": FullJob.build_loaders,
             f"{_DATA}.batch_utils:prepare_finetuning_batch(num_microbatches)": FullJob.split_batch,
             f"{_TRAINING}.eval:prepare_finetuning_batch(num_microbatches)": FullJob.split_batch,
             f"{_TRAINING}.train:_num_batches_read_on_skip(cfg)": FullJob.batches_to_skip,
         },
         Padding: {f"{_TRAINING}.eval:get_forward_backward_func": Padding.schedule},
     },
-    uses=in_module(
-        f"{_DATA}.samplers",
-        "MegatronPretrainingBatchSampler._global_batch_size_on_this_data_parallel_rank",
+    uses=(
+        Bridge.LOGGED_MICROBATCHES,
+        f"{_DATA}.samplers:MegatronPretrainingBatchSampler."
+        "_global_batch_size_on_this_data_parallel_rank",
     ),
 )
 

@@ -9,34 +9,36 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from copy import copy
 from dataclasses import replace
+from functools import partial
 from itertools import chain, islice, repeat
 from types import SimpleNamespace
 from typing import Any
 
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.library import bridge
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 Batches = Iterator[list[int]]
 
 
-def attach(full_world_size: int) -> Callable[[], Replicas]:
+def attach(full_world_size: int, plan: BatchPlan) -> Callable[[], Replicas]:
     """Make the script train on its actual WORLD_SIZE as it would on `full_world_size` ranks.
 
     Returns a function that tells which microbatches this rank runs. Call that function only after
     Bridge has created its process groups.
     """
-    hooks.attach(FullJob(full_world_size), Padding(_replicas))
-    return _replicas
+    replicas = partial(_replicas, plan)
+    hooks.attach(FullJob(full_world_size, replicas), Padding(replicas))
+    return replicas
 
 
 class FullJob:
     """The hooks with which Bridge counts and reads samples as it would on `world_size` ranks."""
 
-    def __init__(self, world_size: int) -> None:
-        self._world_size = world_size
+    def __init__(self, world_size: int, replicas: Callable[[], Replicas]) -> None:
+        self._world_size, self._replicas = world_size, replicas
 
     def data_parallel_size(self, call: Call) -> Any:
         call.arguments["world_size"] = self._world_size
@@ -63,7 +65,7 @@ class FullJob:
         """
         if call.arguments.get("with_context_parallel"):
             return call()
-        return SimpleNamespace(size=lambda: _replicas().full, real=call())
+        return SimpleNamespace(size=lambda: self._replicas().full, real=call())
 
     def count_flops(self, call: Call) -> Any:
         """Count FLOPs from the tokens that the ranks computed, without dummy microbatches."""
@@ -71,22 +73,23 @@ class FullJob:
 
         group = call.arguments["dp_group"].real
         call.arguments.update(dp_group=group, data_parallel_size=group.size())
-        stats, replicas, count = call(), _replicas(), get_num_microbatches()
-        real = count * replicas.full / (replicas.padded_count(count) * replicas.remaining)
+        stats, replicas, count = call(), self._replicas(), get_num_microbatches()
+        replicas = replace(replicas, step=replicas.step - 1)  # Bridge has already counted it.
+        real = replicas.total_count(count) / (replicas.padded_count(count) * replicas.remaining)
         return replace(stats, **{name: round(n * real) for name, n in vars(stats).items() if n})
 
     def split_batch(self, call: Call) -> Any:
         given = call.arguments
-        given["num_microbatches"] = _replicas().padded_count(given["num_microbatches"])
+        given["num_microbatches"] = self._replicas().padded_count(given["num_microbatches"])
         return call()
 
     def batches_to_skip(self, call: Call) -> Any:
         count = call()
         is_whole = call.arguments["cfg"].dataset.dataloader_type == "batch"
-        return count if is_whole or not count else _replicas().padded_count(count)
+        return count if is_whole or not count else self._replicas().padded_count(count)
 
     def build_loader(self, call: Call) -> Any:
-        given, replicas = call.arguments, _replicas()
+        given, replicas = call.arguments, self._replicas().evaluating
         given["data_parallel_size"] = replicas.full
         if (loader := call()) is not None:
             count = given["global_batch_size"] // (given["micro_batch_size"] * replicas.full)
@@ -95,8 +98,15 @@ class FullJob:
             vars(loader)["batch_sampler"] = dealt
         return loader
 
+    def build_loaders(self, call: Call) -> Any:
+        """Let the training loader defer samples. `build_loader` cannot tell which one that is."""
+        train, *_ = loaders = call()
+        if isinstance(sampler := getattr(train, "batch_sampler", None), DealtSampler):
+            sampler.replicas = self._replicas()
+        return loaders
 
-def _replicas() -> Replicas:
+
+def _replicas(plan: BatchPlan) -> Replicas:
     from megatron.core import parallel_state as grid
 
     config = bridge().state.cfg
@@ -104,7 +114,8 @@ def _replicas() -> Replicas:
     if stages > 1 and config.model.virtual_pipeline_model_parallel_size:
         interleaved = config.model.microbatch_group_size_per_vp_stage or stages
     remaining, own = grid.get_data_parallel_world_size(), grid.get_data_parallel_rank()
-    return Replicas(config.data_parallel_size, remaining, own, stages, interleaved)
+    step = bridge().current_step()
+    return Replicas(config.data_parallel_size, remaining, own, stages, interleaved, plan, step)
 
 
 class DealtSampler:
@@ -115,24 +126,24 @@ class DealtSampler:
     """
 
     def __init__(self, sampler: Any, kind: str, replicas: Replicas, count: int) -> None:
-        self._sampler, self._kind, self._replicas, self._count = sampler, kind, replicas, count
+        self._sampler, self._kind, self.replicas, self._count = sampler, kind, replicas, count
 
     def __len__(self) -> int:
         return len(self._sampler)
 
     def __iter__(self) -> Batches:
         # `deal` asks the loaders in turn, so one iterator can stand for all of them.
-        loaders = [self._microbatches()] * self._replicas.full
-        dealt = self._replicas.deal(loaders, repeat(self._count))
+        loaders = [self._microbatches()] * self.replicas.full
+        dealt = self.replicas.deal(loaders, repeat(self._count))
         if self._kind != "batch":
             return dealt
         # This kind of loader collates a replica's whole local batch, and splits it afterwards.
-        padded = self._replicas.padded_count(self._count)
+        padded = self.replicas.padded_count(self._count)
         return (list(chain.from_iterable(islice(dealt, padded))) for _ in repeat(None))
 
     def _microbatches(self) -> Batches:
         """Yield the first microbatch of each original replica, then the second, etc."""
-        full, size = self._replicas.full, self._sampler.micro_batch_size
+        full, size = self.replicas.full, self._sampler.micro_batch_size
         if self._kind == "cyclic" and self._sampler.data_sharding:
             shards = (self._batches(data_parallel_rank=replica) for replica in range(full))
             yield from chain.from_iterable(zip(*shards, strict=True))

@@ -21,13 +21,18 @@ class Bridge(library.Library):
         ),
         "train": "megatron.bridge.training.pretrain:train",
         "evaluate": "megatron.bridge.training.eval:evaluate",
+        "num_floating_point_operations": (
+            "megatron.bridge.training.utils.flop_utils:num_floating_point_operations"
+        ),
     } | {
         name: f"megatron.bridge.training.checkpointing:{name}"
         for name in ("save_checkpoint", *library.IN_CHECKPOINTING)
     }
+    LOGGED_MICROBATCHES: ClassVar[str] = (
+        "megatron.bridge.training.utils.train_utils:get_num_microbatches"
+    )
 
     def __init__(self) -> None:
-
         self.state: Any = None
         self._arguments: Namespace | None = None
 

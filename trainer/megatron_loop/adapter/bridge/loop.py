@@ -116,7 +116,11 @@ class BridgeLoop(TrainingLoop):
         """Log the last step. Later hooks call this, as Bridge counts FLOPs after `train_step`."""
         if self._uncounted is not None:
             (step, logged, before), self._uncounted = self._uncounted, None
-            flops = self._bridge.counters().floating_point_operations_so_far - before
+            counters, length = self._bridge.counters(), self._bridge.state.cfg.model.seq_length
+            # The step may have deferred some of its batch.
+            if samples := range(logged.samples.start, counters.consumed_train_samples):
+                logged = logged._replace(samples=samples, tokens=len(samples) * length)
+            flops = counters.floating_point_operations_so_far - before
             self._listener.step_logged(step, logged._replace(flops=float(flops) or None))
 
     def log_step_first(self, call: Call) -> Any:

@@ -1,16 +1,21 @@
-"""Assigns the samples of an unchanged global batch to fewer replicas. This module does no I/O.
+"""Assigns the samples of a global batch to fewer replicas. This module does no I/O.
 
 The *full job* is the job at its original size, which the script's flags describe. Each of its
 replicas draws one microbatch at a time. The remaining replicas divide those microbatches among
 themselves without splitting any, so that all per-microbatch computations stay the same. Reduced-TP
-guest replicas run the last microbatches of a step.
+guest replicas run the last microbatches of a step. With train.batch_tolerance, a step may end early,
+and the next one begins with the microbatches that it has left.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from itertools import chain, islice
 from typing import NamedTuple, TypeVar
+
+from everstep.elastic.protocol.deferral import Deferral
+from everstep.elastic.protocol.interleaving import Interleaving
 
 Microbatch = TypeVar("Microbatch")
 
@@ -32,9 +37,23 @@ class Guests:
         The replicas that have all their GPUs share the first range. Each reduced-TP replica gets
         its own range after that.
         """
-        taken = [size * (count * microbatches // self.planned) for size, count in self.shares]
+        # A repeated step may be larger than planned, but a guest has no memory for a larger group.
+        shared = min(microbatches, self.planned)
+        taken = [size * (count * shared // self.planned) for size, count in self.shares]
         first = microbatches - sum(taken[self.own or 0 :])
         return range(first) if self.own is None else range(first, first + taken[self.own])
+
+
+@dataclass(frozen=True, slots=True)
+class BatchPlan:
+    """What the controller's plan says about the microbatches of this rank's steps."""
+
+    guests: Guests = Guests()
+    largest_group: int = 0
+    """The limit for an interleaved pipeline's microbatch group, or 0 to keep the script's."""
+    deferral: Deferral = field(default_factory=Deferral)
+    largest_batch: int = 0
+    """The microbatches of the job's largest global batch. Smaller ones of a ramp defer nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,18 +72,29 @@ class Replicas:
     """The data-parallel rank of this process."""
     stages: int = 1
     interleaved: int = 0
-    """The number of microbatches that a virtual pipeline stage runs in a row, or 0 without virtual
-    stages."""
-    guests: Guests = Guests()
+    """The script's microbatch group size per virtual stage, or 0 without virtual stages."""
+    plan: BatchPlan = BatchPlan()
+    step: int = 0
+    """The number of the training step, counted from 0."""
 
     @property
     def evaluating(self) -> Replicas:
-        """The division of microbatches in an evaluation, which reduced-TP replicas skip."""
-        return replace(self, guests=Guests())
+        """The division in an evaluation, which guests skip and which defers nothing."""
+        return replace(self, plan=BatchPlan(largest_group=self.plan.largest_group))
+
+    @property
+    def interleaving(self) -> Interleaving:
+        """The microbatch groups that this replica's pipeline may use."""
+        return Interleaving(self.stages, self.interleaved, self.plan.largest_group)
+
+    def total_count(self, full_count: int) -> int:
+        """Return the number of real microbatches that all replicas, guests included, run."""
+        total, plan = full_count * self.full, self.plan
+        return total - plan.deferral.at(self.step) if total == plan.largest_batch else total
 
     def microbatch_range(self, full_count: int) -> range:
         """Return the range of a step's microbatches that this rank and its DP peers run."""
-        return self.guests.microbatch_range(full_count * self.full)
+        return self.plan.guests.microbatch_range(self.total_count(full_count))
 
     def own_count(self, full_count: int) -> int:
         """Return the number of real microbatches that this replica runs in a step."""
@@ -76,34 +106,27 @@ class Replicas:
         Replicas take part in each other's collectives, so a replica with fewer real microbatches
         runs dummy microbatches after them.
         """
-        needed = max(
-            1, self.interleaved, -(-len(self.microbatch_range(full_count)) // self.remaining)
-        )
-        # Megatron's interleaved schedule refuses a last group that is shorter than the pipeline.
-        if self.interleaved and 0 < (last := needed % self.interleaved) < self.stages:
-            return needed + self.stages - last
-        return needed
+        needed = -(-len(self.microbatch_range(full_count)) // self.remaining)
+        return self.interleaving.padded(max(1, needed))
 
     def deal(
         self, loaders: Sequence[Iterator[Microbatch]], full_counts: Iterable[int]
     ) -> Iterator[Microbatch]:
-        """Yield this replica's microbatches, step by step, padded with dummy microbatches.
+        """Yield this replica's microbatches from `step` on, padded with dummy microbatches.
 
         `loaders` has one data loader for each replica of the job at its original size. A dummy
         microbatch is a copy of a real one from the same step, so it causes no numerical overflow
         that the step would not have anyway.
         """
-        for full_count in full_counts:
-            try:
-                step = [next(loader) for _ in range(full_count) for loader in loaders]
-            except StopIteration:
+        in_order = chain.from_iterable(zip(*loaders, strict=False))
+        for step, full_count in enumerate(full_counts, self.step):
+            then = replace(self, step=step)
+            batch = list(islice(in_order, then.total_count(full_count)))
+            if len(batch) < then.total_count(full_count):
                 return
-            own = [
-                step[index]
-                for index in self.microbatch_range(full_count)[self.own :: self.remaining]
-            ]
+            own = [batch[n] for n in then.microbatch_range(full_count)[self.own :: self.remaining]]
             yield from own
-            yield from (own or step)[-1:] * (self.padded_count(full_count) - len(own))
+            yield from (own or batch)[-1:] * (then.padded_count(full_count) - len(own))
 
 
 class Shuffled(NamedTuple):

@@ -1,4 +1,4 @@
-"""Makes Megatron's data loaders divide an unchanged global batch among fewer replicas."""
+"""Makes Megatron's data loaders divide the global batch among fewer replicas."""
 
 from __future__ import annotations
 
@@ -58,6 +58,11 @@ class DealtSampler:
         from megatron.training.datasets import data_samplers
 
         if type(sampler) is data_samplers.MegatronPretrainingRandomSampler:
+            if not replicas.plan.deferral.is_exact:
+                raise ValueError(
+                    "The script builds a cyclic data loader, which cannot resume after a smaller "
+                    "batch. Set train.batch_tolerance to 0."
+                )
             self._samples = partial(self._cyclic, sampler.data_sharding)
         elif type(sampler) is data_samplers.MegatronPretrainingSampler:
             self._samples = partial(self._single)
@@ -104,7 +109,8 @@ def _replace_sampler(loader: Any, replicas: Replicas, step_counts: StepCounts) -
 def _training_counts(order: SampleOrder) -> Iterator[int]:
     """Yield each training step's number of microbatches per replica, at the job's original size.
 
-    A loader reads ahead of training, so it follows its own copy of the batch size schedule.
+    A loader reads ahead of training, so it follows its own copy of the batch size schedule. Deferred
+    samples do not affect that, because only the schedule's last size defers any.
     """
     from megatron.core import num_microbatches_calculator
 

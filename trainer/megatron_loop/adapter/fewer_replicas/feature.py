@@ -7,6 +7,7 @@ from typing import Final
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import padding
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.smaller_batches import SmallerBatches
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import BATCH_PARALLEL_SIZE, World
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import in_module
@@ -94,4 +95,22 @@ FEWER_REPLICAS: Final = Feature(
             "MegatronPretrainingSampler",
         ),
     ),
+)
+
+SMALLER_BATCHES: Final = Feature(
+    "smaller batches",
+    without="train.batch_tolerance has no effect.",
+    hooks={
+        SmallerBatches: {
+            "train_step": SmallerBatches.train_step,
+            "megatron.core.optimizer_param_scheduler:OptimizerParamScheduler.step(increment)": (
+                SmallerBatches.advance_schedule
+            ),
+            "num_floating_point_operations(batch_size)?": SmallerBatches.count_flops,
+            "training_log": SmallerBatches.log,
+            "save_checkpoint_and_time": SmallerBatches.after_step,
+            "checkpoint_and_decide_exit": SmallerBatches.after_step,
+        }
+    },
+    uses=("megatron.core.num_microbatches_calculator:get_micro_batch_size",),
 )

@@ -1,4 +1,4 @@
-"""Finds the flags with which a job cannot run on fewer data-parallel replicas."""
+"""Finds the flags with which a job cannot run on fewer replicas, or take a smaller batch."""
 
 from __future__ import annotations
 
@@ -32,6 +32,15 @@ _FLAGS = {
     "ckpt_pg_tensors_cache_path": _RANKS,
 }
 
+# The arguments that forbid train.batch_tolerance.
+_EXACT_BATCH = {
+    "phase_transition_iterations": "finds its place in the data by counting iterations",
+    "override_ckpt_iteration": "finds its place in the data by counting iterations",
+    "iterations_to_skip": "would skip other samples; remove it once the job is past them",
+    "fine_grained_activation_offloading": "plans its buffers for a fixed number of microbatches",
+    "freeze_all_layers": "runs its steps like evaluations, which have whole batches",
+}
+
 # The types in which the precision-aware optimizer scales its state, before and after validation.
 _SCALED = {"fp16": "fp16", "torch.float16": "fp16", "fp8": "fp8", "torch.uint8": "fp8"}
 
@@ -42,6 +51,13 @@ def why_not(args: Namespace) -> str:
     `args` are Megatron's validated arguments.
     """
     return next(_obstacles(vars(args)), "")
+
+
+def why_exact_batch(args: Namespace) -> str:
+    """Return the reason why no step may defer samples to the next, or "" if steps may."""
+    if (kind := getattr(args, "dataloader_type", None) or "single") != "single":
+        return f"--dataloader-type {kind} cannot resume at every sample, as `single` can"
+    return next(given_flags(vars(args), _EXACT_BATCH), "")
 
 
 def given_flags(args: dict[str, Any], reasons: dict[str, str]) -> Iterator[str]:

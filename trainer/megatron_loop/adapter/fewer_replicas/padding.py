@@ -1,19 +1,20 @@
-"""Runs an unchanged global batch on fewer replicas, padded with zero-weight dummy microbatches.
+"""Runs the global batch on fewer replicas, padded with zero-weight dummy microbatches.
 
 A real microbatch is weighted exactly as at the job's original size, so its backward pass has the
 same values, rounding and overflows. Megatron then averages over the remaining replicas instead of
 the original number of replicas. The gradient and the logged losses are corrected by the ratio of
-these two numbers.
+these two numbers, and for the microbatches that the step defers.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from typing import Any
+from unittest.mock import patch
 
 import torch
 
@@ -45,7 +46,9 @@ class _Step:
 
     @property
     def ratio(self) -> float:
-        return self.replicas.remaining / self.replicas.full
+        """The factor that turns Megatron's gradient into a mean over the step's microbatches."""
+        assumed = self.replicas.remaining * self.full_count
+        return assumed / self.replicas.total_count(self.full_count)
 
     @property
     def logged_ratio(self) -> float:
@@ -111,9 +114,10 @@ class Padding:
             replicas, full_count, [*chunks], self._audit if is_first else None
         )
         named["forward_step_func"] = partial(_forward, step, named["forward_step_func"])
-        named["num_microbatches"] = replicas.padded_count(full_count)
+        named["num_microbatches"] = count = replicas.padded_count(full_count)
         try:
-            results = schedule(**named)
+            with _grouped(chunks[0], replicas.interleaving.group_for(count)):
+                results = schedule(**named)
         finally:
             self._step = None
         if is_first:
@@ -135,6 +139,15 @@ class Padding:
         found.real = step.replicas.own_count(full_count)
         found.padded = step.replicas.padded_count(full_count)
         found.ran = [*step.started.values(), *[0] * (chunks - len(step.started))]
+
+
+def _grouped(chunk: Any, group: int) -> AbstractContextManager[object]:
+    """Set the microbatch group for one call of the schedule, so that no checkpoint stores it."""
+    from megatron.core.utils import get_model_config
+
+    if not group:
+        return nullcontext()
+    return patch.object(get_model_config(chunk), "microbatch_group_size_per_vp_stage", group)
 
 
 def _forward(

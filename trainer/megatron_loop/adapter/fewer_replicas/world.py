@@ -5,8 +5,8 @@ A job that has grown beyond its initial size runs on more replicas in the same w
 Process groups, optimizer shards and checkpoints follow the actual world size. All code that counts
 samples sees the data-parallel size of the *full job*, which the script's flags describe. Batch
 sizes, the learning rate schedule and all counters are therefore those of the full job. The data
-loaders (data.py) and the schedule (padding.py) make up the
-difference.
+loaders (data.py) and the schedule (padding.py) make up the difference. If a step defers samples,
+smaller_batches.py corrects the counters.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Guests, Replicas
+from everstep.trainer.megatron_loop.adapter import hooks, library
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
@@ -34,7 +34,7 @@ versions have only the first."""
 
 
 def attach(
-    full_world_size: int, guests: Guests | None = None, degree: Fraction = Fraction(1)
+    full_world_size: int, plan: BatchPlan | None = None, degree: Fraction = Fraction(1)
 ) -> Callable[[], Replicas]:
     """Make the script train on its actual WORLD_SIZE as it would on `full_world_size` ranks.
 
@@ -47,7 +47,7 @@ def attach(
     from megatron.core import parallel_state
     from megatron.training import training
 
-    world = World(full_world_size, int(os.environ["WORLD_SIZE"]), guests or Guests(), degree)
+    world = World(full_world_size, int(os.environ["WORLD_SIZE"]), plan or BatchPlan(), degree)
     padding = Padding(world.replicas, counts_batches=True)
     hooks.attach(world, Loaders(world.replicas, world.evaluation_count), padding)
     hooks.replace(training, "mpu", _FullParallelState(parallel_state, world))
@@ -58,13 +58,12 @@ def attach(
 class World:
     """The job's original world size (`full`) and this process's actual one (`real`).
 
-    `guests` says how many microbatches the reduced-TP replicas run. `degree` is this replica's TP
-    degree as a fraction of the original TP degree.
+    `degree` is this replica's TP degree as a fraction of the original TP degree.
     """
 
     full: int
     real: int
-    guests: Guests
+    plan: BatchPlan
     degree: Fraction
 
     def widen(self, replicas: int) -> int:
@@ -112,8 +111,8 @@ class World:
         stages, interleaved = parallel_state.get_pipeline_model_parallel_world_size(), 0
         if stages > 1 and parallel_state.get_virtual_pipeline_model_parallel_world_size():
             interleaved = model.microbatch_group_size_per_vp_stage or stages
-        own = parallel_state.get_data_parallel_rank()
-        return Replicas(self.widen(remaining), remaining, own, stages, interleaved, self.guests)
+        own, step = parallel_state.get_data_parallel_rank(), library.current().current_step()
+        return Replicas(self.widen(remaining), remaining, own, stages, interleaved, self.plan, step)
 
     def evaluation_count(self) -> int:
         from megatron.training import get_args, global_vars

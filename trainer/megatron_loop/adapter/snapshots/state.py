@@ -194,7 +194,10 @@ class TrainingState:
 
     def load_progress(self, values: dict[str, Any]) -> None:
         """Restore the counters from a snapshot, before the data loaders are built."""
-        from megatron.core.num_microbatches_calculator import update_num_microbatches
+        from megatron.core.num_microbatches_calculator import (
+            get_current_global_batch_size,
+            update_num_microbatches,
+        )
 
         counted = values["counters"]
         vars(counters()).update(counted)
@@ -206,6 +209,9 @@ class TrainingState:
         # Megatron must find the batch size of the last step: if the next is larger, it saves.
         before_last_step = max(0, counted["consumed_train_samples"] - values["batch size"])
         update_num_microbatches(consumed_samples=before_last_step)
+        if get_current_global_batch_size() < values["batch size"]:
+            # That step has deferred samples, so it began later.
+            update_num_microbatches(consumed_samples=counted["consumed_train_samples"])
         self._random = values["random"]
         self.loaders.load(values["loaders"])
 
