@@ -65,6 +65,14 @@ def settings_of_other_loop(config: RunConfig) -> Iterator[str]:
             yield f"{name}: {problem} {scope.advice}".rstrip()
 
 
+def ignored_tolerance(config: RunConfig) -> str:
+    """Return a warning if the job has a batch tolerance that its script rules out, or ""."""
+    why = config.megatron.why_not_fewer or config.megatron.why_exact_batch
+    if not (why and config.train.batch_tolerance):
+        return ""
+    return f"WARNING: train.batch_tolerance has no effect, because {why}."
+
+
 def lost_hooks(why: str) -> str:
     """Return the error for a job file that was written for a higher level than `restarts`."""
     return (
@@ -78,6 +86,10 @@ def disagreements(config: RunConfig, of_flags: RunConfig) -> Iterator[str]:
     if (why := of_flags.megatron.why_no_hooks) and not config.megatron.why_no_hooks:
         yield lost_hooks(why)
         return
+    # Older job files lack this reason, which matters only with a tolerance.
+    why = of_flags.megatron.why_exact_batch
+    if why and config.train.batch_tolerance and not config.megatron.why_exact_batch:
+        yield f"train.batch_tolerance: Set it to 0, because {why}."
     for name, source in FROM_FLAGS.items():
         section, setting = name.split(".")
         given, meant = (getattr(job, section).model_dump()[setting] for job in (config, of_flags))

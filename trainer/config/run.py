@@ -228,11 +228,15 @@ class TrainConfig(Settings):
     Samples keep their order, none is skipped or repeated, and the learning-rate schedule counts
     samples. The job still ends after train.steps, so its total number of samples can fall short by
     up to this fraction, and it then stops that much before the end of the schedule. No samples are
-    deferred during train.batch_ramp. If the job lost GPUs during the ramp, deferring begins after
-    the ramp, once everstep has rebalanced the batch from measured step times. A rollback that skips
-    data skips whole steps, so it may skip up to one extra batch. With a value above 0, the
-    controller's plans and steps.jsonl get the field `first_sample`, and checkpoints get
-    `next_sample`."""
+    deferred during train.batch_ramp. With a value above 0, steps.jsonl gets the field
+    `first_sample`.
+
+    On Megatron's loop, a step defers whole microbatches, and `everstep update` can change this
+    setting. Some flags rule it out (megatron.why_exact_batch).
+
+    On everstep's loop, a job that lost GPUs during the ramp begins to defer once the batch has been
+    rebalanced from measured step times. A rollback that skips data skips whole steps, so it may
+    skip up to one extra batch. Plans also get `first_sample`, and checkpoints `next_sample`."""
     micro_batch_size: int = Field(ge=1, le=MOST_SAMPLES)
     """Number of samples in one forward pass of a replica. A replica's last microbatch may be
     smaller."""

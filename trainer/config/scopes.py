@@ -184,6 +184,7 @@ _OTHERS: Final = {
     "model.peak_flops": Scope(Kind.BOTH),
     "model.*": Scope(Kind.EVERSTEP, "With Megatron, the script builds the model."),
     "data.*": Scope(Kind.EVERSTEP, "With Megatron, the script builds the data sets."),
+    "train.batch_tolerance": Scope(Kind.BOTH),
     "train.*": Scope(Kind.EVERSTEP),
     "checkpoint.every_seconds": Scope(Kind.BOTH),
     "checkpoint.grace_seconds": Scope(Kind.BOTH),

@@ -18,6 +18,7 @@ BY_USER: Final = (
     "parallel.min_replicas",
     "megatron.damaged_replicas",
     "megatron.network_gbps",
+    "train.batch_tolerance",
 )
 """The settings that `update --set` accepts. Controllers and agents read all others only at start.
 """

@@ -30,7 +30,7 @@ from everstep.trainer.megatron_loop.adapter import (
     reading,
 )
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_exact_batch, why_not
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
@@ -160,6 +160,7 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
         "virtual_stages": chunks,
         "microbatch_group": group if chunks else None,
         "why_not_fewer": why_not(args) or features.why_not_fewer() or None,
+        "why_exact_batch": why_exact_batch(args) or features.why_exact_batch() or None,
         "why_no_snapshots": why_no_snapshots(args) or unreadable or None,
         "sign_of_trouble": audit.why_not_at_start(args, script.path) or None,
         "state_bytes": _state_bytes(args) or None,

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.trainer.config.file import load_settings, overridden
+from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Form, Script
 from everstep.trainer.launch.job_code import final_code
@@ -98,8 +99,9 @@ class Launch(Command):
         settings["cluster"] = {name: count for name, count in cluster.items() if count}
         config = self._loaded(settings)
         check_against_flags(config, script, flags)
-        missing = [f"On this machine, {flags.missing}."] if flags.missing else []
-        return ScriptJob(config, [*flags.notes, *missing], flags)
+        missing = flags.missing and f"On this machine, {flags.missing}."
+        notes = filter(None, (*flags.notes, missing, ignored_tolerance(config)))
+        return ScriptJob(config, list(notes), flags)
 
     def _flags(self, script: Script) -> Flags:
         if self._why_unread:

@@ -21,6 +21,7 @@ import torch
 from everstep.elastic.faults.in_worker import InjectedFault
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.worker.link import AgentLink, Received
+from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.megatron_loop.adapter import features, hooks, library
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
@@ -99,6 +100,9 @@ class _InFullReplica(Generation):
     def _attach(self) -> None:
         assignment, link, watch = self._assignment, self._link, self._watch
         self._check_same_features()
+        # A job file or an update may have set it without the launcher's notes.
+        if assignment.rank == 0 and (warning := ignored_tolerance(assignment.config)):
+            print(warning)
         guests = GuestCheck(assignment, link)
         if assignment.plan.guests:
             rendezvous = self._meet_guests()

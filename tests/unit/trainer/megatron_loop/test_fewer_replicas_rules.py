@@ -1,12 +1,14 @@
 """The microbatches that each of fewer replicas runs, and the jobs that cannot run on fewer."""
 
 from argparse import Namespace
-from itertools import count, product
+from functools import partial
+from itertools import count, islice, product
 
 import pytest
 
+from everstep.elastic.protocol.deferral import Deferral
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Guests, Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_exact_batch, why_not
 
 
 def dealt(replicas, full_counts):
@@ -56,6 +58,44 @@ def test_guests_and_whole_replicas_take_each_microbatch_once(full_count):
         own += [some[: it.own_count(full_count)] for it, some in zip(replicas, taken, strict=True)]
     assert sorted(each for some in own for each in some) == list(range(6 * full_count))
     assert list(map(len, own[3:])) == [3 * full_count // 8] * 2 + [6 * full_count // 8]
+
+
+def test_a_larger_group_replaces_padding_also_in_evaluations():
+    replicas = Replicas(64, 63, 0, stages=8, interleaved=8, plan=BatchPlan(largest_group=13))
+    for each in replicas, replicas.evaluating:
+        assert (each.padded_count(24), each.interleaving.group_for(25)) == (25, 13)
+    # The 17 microbatches of a smaller batch need no more memory than that.
+    assert (replicas.padded_count(16), replicas.interleaving.group_for(17)) == (17, 9)
+
+
+def test_steps_that_defer_take_each_microbatch_once_and_in_order():
+    """Step 5 belongs to a ramp, and steps 6 and 7 repeat a larger and a smaller batch."""
+    deferral, full_counts = Deferral(1, ((6, 0), (7, 4))), [2, 4, 4, 4, 4]
+    steps = [[] for _ in full_counts]
+    for guest, size, own in (None, 2, 0), (None, 2, 1), (0, 1, 0):
+        plan = BatchPlan(Guests(((1, 3),), 11, guest), 0, deferral, largest_batch=12)
+        replicas = partial(Replicas, 3, size, own, plan=plan)
+        taken = iter(dealt(replicas(step=5), full_counts))
+        for index, full_count in enumerate(full_counts):
+            then = replicas(step=5 + index)
+            padded = list(islice(taken, then.padded_count(full_count)))
+            steps[index] += padded[: then.own_count(full_count)]
+        assert then.evaluating.total_count(4) == 12
+    assert list(map(len, steps)) == [6, 12, 8, 11, 11]
+    assert [each for step in steps for each in sorted(step)] == list(range(48))
+
+
+def test_steps_before_a_repeated_one_keep_their_batches_too():
+    earlier = Deferral(2, ((3, 5), (6, 0)))
+    assert list(map(Deferral(1).repeating(earlier, 5, 8).at, range(5, 10))) == [0, 0, 2, 2, 1]
+    assert Deferral().repeating(earlier, 5, 6).is_exact
+    assert Deferral().repeating(earlier, 9, 8).is_exact
+
+
+def test_flags_that_need_whole_batches_are_named():
+    assert why_exact_batch(Namespace(dataloader_type="single", iterations_to_skip=[])) == ""
+    assert "--dataloader-type cyclic" in why_exact_batch(Namespace(dataloader_type="cyclic"))
+    assert "--phase-transition" in why_exact_batch(Namespace(phase_transition_iterations=[9]))
 
 
 def test_a_last_step_without_enough_data_is_not_begun():

@@ -3,8 +3,8 @@
 The *full job* is the job at its original size, which the script's flags describe. Each of its
 replicas draws one microbatch at a time. The remaining replicas divide those microbatches among
 themselves without splitting any, so that all per-microbatch computations stay the same. Reduced-TP
-guest replicas run the last microbatches of a step. With train.batch_tolerance, a step may end early,
-and the next one begins with the microbatches that it has left.
+guest replicas run the last microbatches of a step. With train.batch_tolerance, a step may end
+early, and the next one begins with the microbatches that it has left.
 """
 
 from __future__ import annotations

@@ -109,8 +109,8 @@ def _replace_sampler(loader: Any, replicas: Replicas, step_counts: StepCounts) -
 def _training_counts(order: SampleOrder) -> Iterator[int]:
     """Yield each training step's number of microbatches per replica, at the job's original size.
 
-    A loader reads ahead of training, so it follows its own copy of the batch size schedule. Deferred
-    samples do not affect that, because only the schedule's last size defers any.
+    A loader reads ahead of training, so it follows its own copy of the batch size schedule.
+    Deferred samples do not affect that, because only the schedule's last size defers any.
     """
     from megatron.core import num_microbatches_calculator
 

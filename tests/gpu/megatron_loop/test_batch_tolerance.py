@@ -1,0 +1,157 @@
+"""With train.batch_tolerance, a job trains as stock Megatron would with the same batch sizes."""
+
+import json
+import re
+from functools import partial
+from itertools import accumulate, groupby
+from pathlib import Path
+
+import pytest
+
+from tests.gpu.megatron_loop import guests
+from tests.gpu.megatron_loop.bridge_jobs import EXACT, STOCK, run_recipe
+from tests.gpu.megatron_loop.disturbances import wait_for_growth
+from tests.gpu.megatron_loop.jobs import kill, run_job
+from tests.gpu.megatron_loop.test_any_version import installed
+from tests.gpu.megatron_loop.test_fewer_replicas import EXPERTS, SCRIPT, SHARDED, logged, samples
+from tests.gpu.stock_megatron.oracle import run_stock
+
+BY_SAMPLES = re.sub(r"--(train-iters|lr-warmup-iters|global-batch-size) \d+", "", guests.FLAGS)
+FLAGS = f"{BY_SAMPLES} {SHARDED} --lr-warmup-samples 20 --samples 400"
+SAVES = "--save saved --load saved --save-interval 100"
+OPTIONS = {"script": SCRIPT, "transformer_engine": True}
+TOLERANCE = ["train.batch_tolerance=0.12"]
+FIRST_FOR_VALIDATION = 10**6
+
+
+def sizes(job):
+    return [line["samples"] for line in job.run.steps]
+
+
+def stretches(job):
+    """The batch size and the last iteration of each series of equal batches."""
+    for size, lines in groupby(job.run.steps, lambda line: line["samples"]):
+        yield size, [*lines][-1]["step"] + 1
+
+
+def trained_on(run):
+    """The samples that the script has read for training, by Megatron's consumed samples."""
+    read = {}
+    for (consumed, _), microbatches in samples(run).items():
+        if numbers := {n for each in microbatches for n in each if n < FIRST_FOR_VALIDATION}:
+            read[consumed] = numbers
+    return read
+
+
+def check_steps(job, runs):
+    steps = [step for run in runs for step in run.steps.values()]
+    for line, step in zip(job.run.steps, steps, strict=True):
+        assert line["loss"] == pytest.approx(step.losses["lm loss"], abs=1e-5), line
+        assert line["grad_norm"] == pytest.approx(step.grad_norm, rel=1e-4), line
+        assert line["learning_rate"] == step.next_learning_rate, line
+        assert line["tokens"] == 16 * line["samples"]
+    assert sum(line["flops"] for line in job.run.steps) == pytest.approx(runs[-1].ranks[0].flops)
+    assert [line["first_sample"] for line in job.run.steps] == [0, *accumulate(sizes(job))][:-1]
+    assert {it["outcome"] for it in job.entries("recovery_checked")} <= {"verified", "postponed"}
+    assert not job.entries("script_error")
+    assert {*map(int, re.findall(r"global batch size: +(\d+) \|", job.run.output))} == {*sizes(job)}
+
+
+def check_like_stock(job, *flags, **options):
+    """Megatron never lets a batch shrink, so one replica resumes with each of the job's sizes.
+
+    Returns what Megatron has logged.
+    """
+    runs, log = [], {}
+    for size, last in stretches(job):
+        more = f"{SAVES} --global-batch-size {size} --exit-interval {last}"
+        runs.append(run_stock(job.folder / "stock", *flags, more, **OPTIONS, **options))
+        log |= logged(runs[-1])
+    check_steps(job, runs)
+    return log
+
+
+def test_a_job_shrinks_grows_and_moves_to_torchrun_with_each_sample_once(tmp_path):
+    """3 replicas have 3 microbatches each, and 2 run 4 instead of 5."""
+    flags = FLAGS, EXPERTS, "--micro-batch-size 2 --train-samples 216 --global-batch-size 18", SAVES
+    job = run_job(
+        tmp_path,
+        *flags,
+        "--exit-interval 10",
+        gpus=3,
+        settings=TOLERANCE,
+        faults=[kill(2, "backward", 1, heal_at_step=3)],
+        patches=[partial(wait_for_growth, 7), forget_abandoned_samples],
+        **OPTIONS,
+    )
+    assert job.run.summary["outcome"] == "saved", job.run.output
+    assert [size for size, _ in stretches(job)] == [18, 16, 18]
+    assert sum(sizes(job)) % 18
+    log = check_like_stock(job, *flags)
+    smaller = sizes(job).index(16) + 2
+    line = re.findall(rf"iteration +{smaller}/.*", job.run.output)[-1]
+    for name in "load_balancing_loss", "z_loss":
+        value = float(re.search(rf"\| {name}: (\S+)", line)[1])
+        assert value == pytest.approx(log[f"iteration {smaller}/", name], abs=1e-5)
+
+    assert list(run_stock(tmp_path, *flags, ranks=3, **OPTIONS).steps) == [11, 12]
+    read = [number for _, step in sorted(trained_on(job).items()) for number in sorted(step)]
+    assert read == list(range(sum(sizes(job)) + 2 * 18))
+
+
+def forget_abandoned_samples():
+    """A patch: new ranks delete the records of the steps that they will do again."""
+    from everstep.trainer.megatron_loop.adapter.snapshots.state import counters
+    from everstep.trainer.megatron_loop.steps import Steps
+
+    built = Steps.model_built
+
+    def forgetting(steps, state):
+        built(steps, state)
+        consumed = counters().consumed_train_samples
+        for file in Path().glob("samples-*.jsonl") if steps._assignment.rank == 0 else ():
+            lines = file.read_text().splitlines(keepends=True)
+            file.write_text("".join(line for line in lines if json.loads(line)[0][0] < consumed))
+
+    Steps.model_built = forgetting
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("loss", ["--mean-loss", "--calculate-per-token-loss"])
+def test_a_guest_takes_its_share_of_a_smaller_batch(tmp_path, loss):
+    flags = FLAGS, loss, "--tensor-model-parallel-size 2 --train-samples 50 --global-batch-size 10"
+    faults = [kill(2, "backward", 1)]
+    job = guests.run_with_guests(tmp_path, *flags, gpus=4, settings=TOLERANCE, faults=faults)
+    assert guests.degrees(job) == [[2, 2], [2, 1]], job.run.output
+    assert sizes(job) == [10, 10, 9, 9, 9]
+    check_like_stock(job, *flags, ranks=2, checkout=installed())
+
+
+@pytest.mark.chaos
+def test_deferring_begins_after_a_ramp_and_survives_a_failure_there(tmp_path):
+    """The last ranks must not take the first smaller batch for a step of the ramp, and exit."""
+    flags = FLAGS, "--train-samples 54 --num-workers 1"
+    ramp = "--step-batch-size-schedule 0:3,144:9"
+    run = partial(run_job, tmp_path, *flags, ramp, SAVES, gpus=3, settings=TOLERANCE, **OPTIONS)
+    first = run(faults=[kill(1, "backward", 1)])
+    assert (first.run.summary["outcome"], sizes(first)) == ("saved", [3, 3, 3]), first.run.output
+    job = run(faults=[kill(3, "backward", 1), kill(4, "backward", heal_at_step=0)])
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert sizes(job) == [3, 3, 3, 8, 8, 8, 8, 8]
+
+
+@pytest.mark.chaos
+def test_a_bridge_recipe_takes_smaller_batches(tmp_path):
+    given = f"""{EXACT} train.train_iters=None train.train_samples=54 scheduler.lr_warmup_iters=0
+    scheduler.lr_warmup_samples=20 train.global_batch_size=9"""
+    job = run_recipe(tmp_path, given, gpus=3, settings=TOLERANCE, faults=[kill(2, "backward", 1)])
+    assert sizes(job) == [9, 9, 8, 8, 8, 8], job.run.output
+    more = (f"train.global_batch_size={n} train.exit_interval={last}" for n, last in stretches(job))
+    check_steps(job, [run_stock(tmp_path / "stock", given, each, **STOCK) for each in more])
+
+
+@pytest.mark.chaos
+def test_the_dry_run_warns_of_a_tolerance_that_the_flags_rule_out(tmp_path):
+    flags = guests.FLAGS, "--dataloader-type cyclic"
+    run = run_job(tmp_path, *flags, settings=TOLERANCE, options="--dry-run", **OPTIONS).run
+    assert "batch_tolerance has no effect, because --dataloader-type cyclic" in run.output

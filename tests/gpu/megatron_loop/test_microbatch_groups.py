@@ -1,0 +1,80 @@
+"""An interleaved pipeline that has lost GPUs runs microbatches in no multiple of its stages."""
+
+import json
+import re
+from functools import partial
+
+import pytest
+
+from tests.gpu.megatron_loop.guests import FLAGS, check_like_stock, degrees, run_with_guests
+from tests.gpu.megatron_loop.jobs import kill, run_job
+from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT, SHARDED, VIRTUAL
+
+JOB = f"{FLAGS} {VIRTUAL} {SHARDED} --train-iters 3 --eval-interval 3"
+OPTIONS = {"script": SCRIPT, "transformer_engine": True}
+
+
+def record_schedules(folder):
+    """A patch: ranks write down the microbatches and the group of each schedule that they run."""
+    from everstep.trainer.megatron_loop.generation import Generation
+
+    activate = Generation.activate
+
+    def activating(generation):
+        from megatron.core.pipeline_parallel import schedules
+
+        table, plan = schedules.get_schedule_table, generation._assignment.plan
+
+        def recording(microbatches, chunks, group):
+            with (folder / f"schedules-{plan.generation}").open("a") as file:
+                file.write(f"{[microbatches, group]}\n")
+            return table(microbatches, chunks, group)
+
+        schedules.get_schedule_table = recording
+        activate(generation)
+
+    Generation.activate = activating
+
+
+def last_schedules(job):
+    lines = max(job.folder.glob("schedules-*")).read_text().splitlines()
+    return {tuple(json.loads(line)) for line in lines}
+
+
+def test_two_stages_run_three_microbatches_and_save_the_scripts_group(stock, tmp_path):
+    flags = JOB, "--global-batch-size 6"
+    job = run_job(
+        tmp_path,
+        *flags,
+        "--save saved --save-interval 3",
+        gpus=6,
+        faults=[kill(1, "backward", 2)],
+        patches=[partial(record_schedules, tmp_path)],
+        **OPTIONS,
+    )
+    check_like_stock(job, stock(*flags, ranks=6, **OPTIONS), stages=2)
+    assert last_schedules(job) == {(3, 3)}
+    saved = (tmp_path / "saved/iter_0000003/run_config.yaml").read_text()
+    assert set(re.findall(r"microbatch_group_size_per_vp_stage: (\w+)", saved)) == {"2"}
+
+
+@pytest.mark.chaos
+def test_a_guest_and_the_full_replica_each_have_their_own_group(stock, tmp_path):
+    flags = JOB, "--tensor-model-parallel-size 2 --sequence-parallel --global-batch-size 16"
+    patches, faults = [partial(record_schedules, tmp_path)], [kill(1, "backward", 1)]
+    job = run_with_guests(tmp_path, *flags, gpus=8, faults=faults, patches=patches)
+    assert degrees(job) == [[2, 2], [2, 1]], job.run.output
+    check_like_stock(job, stock(*flags, ranks=8, **OPTIONS), stages=2)
+    # The full replica evaluates alone.
+    assert last_schedules(job) == {(11, 3), (5, 3), (16, 2)}
+
+
+@pytest.mark.chaos
+def test_the_group_follows_a_batch_ramp(stock, tmp_path):
+    flags = f"""{JOB.replace("--global-batch-size 8", "")} --pipeline-model-parallel-size 3
+    --num-layers 6 --step-batch-size-schedule 0:9,288:27 --samples 99 --eval-global-batch-size 18
+    --overlap-p2p-communication-warmup-flush"""
+    patches, faults = [partial(record_schedules, tmp_path)], [kill(1, "backward", 2)]
+    job = run_job(tmp_path, flags, gpus=9, faults=faults, patches=patches, **OPTIONS)
+    check_like_stock(job, stock(flags, ranks=9, **OPTIONS), stages=3)
+    assert last_schedules(job) == {(5, 5), (14, 5), (9, 3)}
