@@ -14,6 +14,8 @@ from tests.gpu.megatron_loop.disturbances import wait_for_growth
 from tests.gpu.megatron_loop.jobs import kill, run_job
 from tests.gpu.megatron_loop.test_any_version import installed
 from tests.gpu.megatron_loop.test_fewer_replicas import EXPERTS, SCRIPT, SHARDED, logged, samples
+from tests.gpu.megatron_loop.test_reruns_from_memory import anomalies, wrong
+from tests.gpu.megatron_loop.test_updates import run_with, update
 from tests.gpu.stock_megatron.oracle import run_stock
 
 BY_SAMPLES = re.sub(r"--(train-iters|lr-warmup-iters|global-batch-size) \d+", "", guests.FLAGS)
@@ -138,6 +140,36 @@ def test_deferring_begins_after_a_ramp_and_survives_a_failure_there(tmp_path):
     job = run(faults=[kill(3, "backward", 1), kill(4, "backward", heal_at_step=0)])
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert sizes(job) == [3, 3, 3, 8, 8, 8, 8, 8]
+
+
+@pytest.mark.chaos
+def test_a_rerun_on_all_replicas_keeps_the_smaller_batch_of_its_first_attempt(tmp_path):
+    flags = FLAGS, "--train-samples 81 --global-batch-size 9"
+    job = run_job(
+        tmp_path,
+        *flags,
+        gpus=3,
+        settings=TOLERANCE,
+        faults=[kill(2, "backward", 1, heal_at_step=3), wrong(6)],
+        patches=[partial(wait_for_growth, 6)],
+        **OPTIONS,
+    )
+    assert [each[:3] for each in anomalies(job)] == [(6, "transient", "redo")], job.run.output
+    assert (guests.degrees(job)[-1], job.entries("plan")[-1]["resume_step"]) == ([1, 1, 1], 6)
+    assert list(stretches(job)) == [(9, 2), (8, 7), (9, 9)]
+    check_like_stock(job, *flags)
+
+
+@pytest.mark.chaos
+def test_an_update_gives_a_shrunk_job_a_tolerance(tmp_path):
+    flags = guests.FLAGS, "--train-iters 12 --global-batch-size 9 --lr-warmup-iters 0"
+    allow = partial(update, tmp_path, f"--keep-code --set {TOLERANCE[0]}")
+    job, said = run_with(allow, tmp_path, *flags, gpus=3, faults=[kill(0, "backward", 1)])
+    assert said.exit_code == 0, said.output
+    assert [size for size, _ in stretches(job)] == [9, 8]
+    # The decay follows the samples with --train-iters too.
+    rates = [0.01 * (1 - consumed / 108) for consumed in accumulate(sizes(job))]
+    assert [line["learning_rate"] for line in job.run.steps] == pytest.approx(rates)
 
 
 @pytest.mark.chaos

@@ -4,12 +4,14 @@ All tests also run with a new leader before every event.
 """
 
 import math
+from dataclasses import replace
 
 import pytest
 from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.planning.job_shape import GuestRules
 from everstep.elastic.planning.megatron.verdicts import Evidence, judge
+from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.messages import RecoveryChecked
 from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.protocol.snapshots import SnapshotId
@@ -83,6 +85,18 @@ def test_only_the_first_recovery_of_a_kind_repeats_a_step(stage):
     repeat(stage)
     assert outcomes(stage) == ["same_layout verified", "reduced_tp verified"]
     assert not any(plan["lost_steps"] for plan in stage.entries("plan"))
+
+
+@pytest.mark.parametrize("successors", [False, True])
+def test_a_repeated_step_keeps_its_batch_in_every_attempt(successors):
+    stage = MegatronStage(replace(shape_of(batch=9), batch_tolerance=0.12), successors=successors)
+    train(stage, 4)
+    lose_gpu(stage)
+    for norm in 2 * NORM, NORM:
+        deferral = Deferral.of(stage.plan.snapshots)
+        assert (stage.plan.resume_step, deferral.at(6), deferral.at(7)) == (6, 0, 1)
+        repeat(stage, norm)
+    assert outcomes(stage) == ["fewer_replicas retried", "fewer_replicas verified"]
 
 
 def test_a_committed_step_is_not_given_up_for_a_check(stage):
