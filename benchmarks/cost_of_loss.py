@@ -1,6 +1,6 @@
 """Estimate the throughput that large jobs keep after losing GPUs, and check those estimates.
 
-    python -m benchmarks.cost_of_loss [--seeds 8] [--parts forecast megatron real]
+    python -m benchmarks.cost_of_loss [--seeds 8] [--parts forecast megatron planning real]
 
 In the part *forecast*, GPUs fail at random and are not replaced. The planner recovers, and then
 consolidates the failures. Its last plan is simulated pass by pass
@@ -8,8 +8,8 @@ consolidates the failures. Its last plan is simulated pass by pass
 node holds one TP group of 8. A microbatch is one sequence of 8,192 tokens, and the vocabulary is so
 small that the output layer is negligible.
 
-The part *megatron* covers the same jobs and DeepSeek-V3 on Megatron's loop, with reduced and with
-dropped replicas (`benchmarks.lib.megatron_losses`).
+The part *megatron* covers the published layouts of configs/ on Megatron's loop, with reduced and
+with dropped replicas, and *planning* times their plans (`benchmarks.lib.megatron_losses`).
 
 In the part *real*, a pipeline of CPU workers loses one worker and then another. All workers share
 the cores, so each layer sleeps in proportion to its weights (`benchmarks.lib.waiting_devices`).
@@ -65,12 +65,6 @@ class Job(NamedTuple):
             }
         )
 
-    def on_megatrons_loop(self) -> megatron_losses.MegatronJob:
-        """Return the same job for the part *megatron*."""
-        model = megatron_losses.llama(self.layers, self.hidden, self.ffn)
-        grid = 8, self.stages, self.replicas
-        return megatron_losses.MegatronJob(self.name, *grid, self.samples, 8192, model)
-
 
 JOBS = (
     Job("70B, 8,192 GPUs", 80, 8192, 28672, 8, 128, 32),
@@ -97,17 +91,15 @@ def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description="Estimate the throughput after losing GPUs.")
     parser.add_argument("--seeds", type=int, default=8, help="Random draws per row (default: 8).")
-    parts = ("forecast", "megatron", "real")
+    parts = ("forecast", "megatron", "planning", "real")
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     options = parser.parse_args()
     for job in JOBS if "forecast" in options.parts else ():
         Console().print(_forecasts(job, options.seeds))
-    if "megatron" in options.parts:
-        for megatron_job in (
-            *(job.on_megatrons_loop() for job in JOBS),
-            megatron_losses.DEEPSEEK_V3,
-        ):
-            Console().print(megatron_losses.forecasts(megatron_job, options.seeds))
+    for published in megatron_losses.JOBS if "megatron" in options.parts else ():
+        Console().print(megatron_losses.forecasts(published, options.seeds))
+    if "planning" in options.parts:
+        Console().print(megatron_losses.planning_times())
     if "real" in options.parts:
         table = Table(
             "TP degrees", "estimated", "measured", "error (target 5%)", title="Throughput"

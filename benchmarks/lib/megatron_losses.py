@@ -1,136 +1,135 @@
-"""The part *megatron* of `benchmarks.cost_of_loss`, which compares guests with dropped replicas.
+"""The parts *megatron* and *planning* of `benchmarks.cost_of_loss`.
 
-GPUs fail at random, and are not replaced. The results are the planner's estimates, with its default
-GPU and network speeds. All jobs train in bfloat16 with the distributed optimizer and sequence
-parallelism, and keep their TP groups inside nodes of 8 GPUs.
+The jobs are those of configs/, on Megatron's loop with its default settings. GPUs fail at random,
+and are not replaced. Throughputs are the planner's estimates, with its default GPU and network
+speeds and without a measured peak of memory.
 """
 
 from __future__ import annotations
 
+import gc
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import cache
+from itertools import product
+from pathlib import Path
+from random import Random
 from statistics import mean
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rich.table import Table
 
 from benchmarks.lib.common import progress
-from everstep.elastic.planning.job_shape import preferred_devices
+from everstep.elastic.planning.job_shape import JobShape, cluster_devices, preferred_devices
 from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss
-from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron.flags import Flags, job_settings
-from everstep.trainer.model.job_shape import cluster_devices, job_shape
-from everstep.trainer.views.plan_failure_costs import random_coordinates
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.planner import Restart, State, plan_restart
+from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.protocol.messages import AgentRecord
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.topology import Member
+from everstep.health.events import DeviceId
+from everstep.trainer.config.file import load
+from everstep.trainer.model.job_shape import job_shape
+from everstep.trainer.operations.simulation_scenario import on_megatron
+
+CONFIGS = Path(__file__).parents[2] / "configs"
+MODELS = "llama-3.1-70b", "llama-3.1-405b", "deepseek-v3"
+LARGEST = 102_400
 
 
-class MegatronJob(NamedTuple):
-    """A job with `samples` samples per replica. `model` is the setting megatron.guests.model."""
+class PublishedJob(NamedTuple):
+    """A job of configs/ on `gpus` GPUs, with the same batch for each replica.
 
-    name: str
-    tensor: int
-    stages: int
-    replicas: int
-    samples: int
-    sequence: int
-    model: dict[str, int]
+    It runs on nodes of 8 GPUs, or in `racks` of 18 nodes with 4 each. Experts use DeepEP on the
+    former, and HybridEP on the latter, where an expert-parallel group takes 64 of a rack's GPUs.
+    """
 
-    def config(self) -> RunConfig:
-        """Return the job's configuration, as `everstep megatron` would write it."""
-        gpus = self.tensor * self.stages * self.replicas
-        common = {"mlp_matrices": 3, "sequence_parallel": True, "optimizer_instances": 1}
-        settings: dict[str, dict[str, Any]] = {
-            "script": {"world_size": gpus},
-            "parallel": {"tensor": self.tensor, "pipeline": self.stages, "replicas": self.replicas},
-            "megatron": {
-                "replicas_together": max(1, self.model.get("expert_parallel", 1) // self.tensor),
-                "guests": {"degrees": range(1, self.tensor + 1), "model": self.model | common},
-            },
-            "train": {
-                "steps": 9,
-                "global_batch_size": self.replicas * self.samples,
-                "micro_batch_size": 1,
-                "seq_length": self.sequence,
-                "dtype": "bfloat16",
-            },
-            "checkpoint": {"every_seconds": None},
-        }
-        tree = job_settings(Script(__file__, (), gpus), Flags(settings, [], (), ()), {})
-        cluster = {"nodes": gpus // 8, "tensor_across_nodes": False}
-        return RunConfig.model_validate(tree | {"cluster": cluster})
+    model: str
+    gpus: int
+    racks: bool = False
+
+    def on_cluster(self, spare_domains: int = 0) -> tuple[JobShape, tuple[DeviceId, ...]]:
+        """Return the job and the GPUs of the fewest nodes or racks that hold it, plus spares."""
+        shape = _published_shape(self.model)
+        rules, replicas = rules_of(shape), self.gpus // (shape.tensor * shape.stages)
+        assert rules.model is not None
+        domain, node = (72, 4) if self.racks else (8, 8)
+        neighbors = min(domain, rules.model.sizes.expert_parallel)
+        nodes = (-(-self.gpus // (domain - domain % neighbors)) + spare_domains) * domain // node
+        rules = replace(
+            rules,
+            fabrics=tuple((n, f"rack {n // 18}") for n in range(nodes) if self.racks),
+            neighbors=neighbors if neighbors > 1 else 0,
+            neighbors_share_host=neighbors > 1 and not self.racks,
+        )
+        batch = shape.global_batch_size * replicas // shape.replicas
+        shape = replace(shape, replicas=replicas, global_batch_size=batch, scaling=None)
+        return replace(shape, megatron=rules), cluster_devices(nodes, node)
 
 
-def llama(layers: int, hidden: int, ffn: int) -> dict[str, int]:
-    """Return the sizes of a Llama at TP8, with the small vocabulary of the benchmark's other
-    parts."""
-    return {
-        "layers": layers,
-        "hidden": hidden,
-        "vocabulary": 256,
-        "ffn": ffn,
-        "heads": hidden // 128,
-        "query_groups": 8,
-        "head_channels": 128,
-        "head_parameters": 2 * hidden * 128,
-        "group_parameters": 2 * hidden * 128,
-        "expert_tensor": 8,
-    }
+JOBS = tuple(map(PublishedJob, MODELS, (2048, 16384, 2048)))
 
 
-DEEPSEEK_V3 = MegatronJob(
-    "DeepSeek-V3, 2,048 GPUs",
-    tensor=2,
-    stages=8,
-    replicas=128,
-    samples=120,
-    sequence=4096,
-    # The model of configs/deepseek-v3.yaml, with its layer for multi-token prediction.
-    model={
-        "layers": 62,
-        "expert_layers": 59,
-        "hidden": 7168,
-        "vocabulary": 129280,
-        "ffn": 18432,
-        "heads": 128,
-        "query_groups": 128,
-        "head_channels": (192 + 128) // 2,
-        "head_parameters": 1536 * 192 + 128 * 7168,
-        "group_parameters": 512 * (128 + 128),
-        "latent_parameters": 7168 * (1536 + 512 + 64),
-        "experts": 256,
-        "experts_per_token": 8,
-        "expert_hidden": 7168,
-        "expert_ffn": 2048,
-        "shared_ffn": 2048,
-        "expert_parallel": 64,
-    },
-)
+@cache
+def _published_shape(model: str) -> JobShape:
+    return job_shape(on_megatron(load(CONFIGS / f"{model}.yaml")))
 
 
-def forecasts(job: MegatronJob, seeds: int) -> Table:
+def forecasts(job: PublishedJob, seeds: int) -> Table:
     """Tabulate the throughput after losing one GPU, 0.2% of the GPUs, and 0.4% of them."""
-    title = f"{job.name}, Megatron's loop: % of full throughput"
-    table = Table(
-        "GPUs lost",
-        "ideal",
-        "replicas dropped",
-        "reduced TP or EP",
-        "reduced replicas",
-        title=title,
-    )
-    config = job.config()
-    shape, devices = job_shape(config), cluster_devices(config)
-    preferred = preferred_devices(shape, devices)
-    for lost in (1, round(0.002 * len(devices)), round(0.004 * len(devices))):
-        progress(f"{job.name}, Megatron's loop: {lost} lost")
-        draws = (
-            [preferred[place] for place in random_coordinates(shape, lost, n)] for n in range(seeds)
-        )
-        found = (outcome_of_loss(shape, devices, draw) for draw in draws)
-        outcomes = [result for result in found if isinstance(result, Outcome)]
+    name = f"{job.model}, {job.gpus:,} GPUs, Megatron's loop"
+    columns = "ideal", "replicas dropped", "reduced TP or EP", "+ 2% batch tolerance"
+    table = Table("GPUs lost", *columns, title=f"{name}: % of full throughput")
+    shape, devices = job.on_cluster()
+
+    def outcomes(lost: int, tolerance: float) -> list[Outcome]:
+        draws = (Random(seed).sample(devices, lost) for seed in range(seeds))
+        tolerant = replace(shape, batch_tolerance=tolerance)
+        found = (outcome_of_loss(tolerant, devices, draw) for draw in draws)
+        return [result for result in found if isinstance(result, Outcome)]
+
+    for lost in (1, round(0.002 * job.gpus), round(0.004 * job.gpus)):
+        progress(f"{name}: {lost} lost")
+        exact = outcomes(lost, 0.0)
         shares = (
-            1 - lost / len(devices),
-            mean(outcome.dropping for outcome in outcomes),
-            mean(outcome.throughput for outcome in outcomes),
+            1 - lost / job.gpus,
+            mean(outcome.dropping for outcome in exact),
+            mean(outcome.throughput for outcome in exact),
+            mean(outcome.throughput for outcome in outcomes(lost, 0.02)),
         )
-        guests = mean(len(outcome.guests) for outcome in outcomes)
-        table.add_row(f"{lost}", *(f"{100 * value:.2f}" for value in shares), f"{guests:.1f}")
+        table.add_row(f"{lost}", *(f"{100 * value:.2f}" for value in shares))
     return table
+
+
+def planning_times() -> Table:
+    """Tabulate the time of each plan of the largest jobs, as they lose GPUs and get them back."""
+    columns = "start", "1 GPU lost", "0.4% lost", "2% lost", "1 more", "all back"
+    title = f"CPU seconds for a plan of {LARGEST:,} GPUs on Megatron's loop (target 1 s)"
+    table = Table("job", "domain", *columns, title=title)
+    # The controller's process collects garbage as rarely as this.
+    gc.set_threshold(100_000, 50, 100)
+    for model, racks in product(MODELS, (False, True)):
+        domain = "72" if racks else "8"
+        progress(f"Planning {model} on domains of {domain} GPUs")
+        times = _plan_seconds(PublishedJob(model, LARGEST, racks))
+        table.add_row(model, domain, *(f"{seconds:.2f}" for seconds in times))
+    return table
+
+
+def _plan_seconds(job: PublishedJob) -> Iterator[float]:
+    shape, devices = job.on_cluster()
+    preferred, plans = preferred_devices(shape, devices), dict[int, Plan]()
+    agents = {device.node: AgentRecord(device.node, 1, (), (), "") for device in devices}
+    members = [Member(device, 1) for device in devices]
+    failing = Random(0).sample(devices, len(devices))
+    for count in 0, 1, job.gpus // 250, job.gpus // 50, job.gpus // 50 + 1, 0:
+        lost = set(failing[:count])
+        workers = {member.device: member for member in members if member.device not in lost}
+        situation = Situation(len(plans) + 1, workers, Answers(), plans, "", preferred)
+        start = time.process_time()
+        plan = plan_restart(shape, situation, Restart(State(-1), -1, agents))
+        yield time.process_time() - start
+        assert isinstance(plan, Plan), plan.reason
+        plans[plan.generation] = plan

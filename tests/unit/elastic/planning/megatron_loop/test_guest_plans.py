@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 from megatron_cluster import Cluster
+from megatron_jobs import DEEPSEEK_V3, MegatronJob, llama
 from megatron_stage import shape_of
 
-from benchmarks.lib.megatron_losses import DEEPSEEK_V3, MegatronJob, llama
 from everstep.elastic.planning.job_shape import GuestRules
 from everstep.elastic.planning.megatron.guest_costs import (
     STAGING_BYTES,
