@@ -124,6 +124,7 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, generation=report.generation, phases=phases, broken=True)
         case StepDone():
             status = replace(status, committed=report.step, committed_in=report.generation)
+            status = replace(status, memory=report.memory) if report.memory else status
             return replace(status, finalized=report.finalized) if report.finalized else status
         case ShardWritten(tier=tier):
             others = (shard for shard in status.written if shard.tier is not tier)

@@ -159,6 +159,7 @@ class Attempts:
             gpus=len(plan.placement),
             missing_gpus=full_gpus - len(plan.placement),
             had_guests=bool(plan.guests),
+            microbatch_group=plan.snapshots.microbatch_group if plan.snapshots else 0,
         )
         self._history.failed.append(entry)
         self._compare()
@@ -191,12 +192,19 @@ class Attempts:
             if not all(other.missing_gpus for other in history.like(attempt, self._lag)):
                 return False
             times = sum(
-                other.gpus >= attempt.gpus and other.missing_gpus > 0 and not other.had_guests
+                other.gpus >= attempt.gpus
+                and other.missing_gpus > 0
+                and not (other.had_guests or other.microbatch_group)
                 for other in history.like(attempt, MEMORY_STEPS)
             )
             return times >= ATTEMPTS
 
         return [a for a in history.failed if a.kind == ErrorKind.MEMORY and is_unfit(a)]
+
+    @property
+    def has_unfit_group(self) -> bool:
+        """Whether a plan ran out of memory with another microbatch group than the script's."""
+        return any(a.kind == ErrorKind.MEMORY and a.microbatch_group for a in self._history.failed)
 
     def acquit(self) -> None:
         """Suspect no GPU of the repeated error, because the next plan differs in another way."""

@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from typing import Any
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, PendingRerunRecord
 from everstep.elastic.planning.megatron_model import MegatronModel
 from everstep.elastic.planning.module_grids import ModuleGrid
+from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import Update
 from everstep.health.events import DeviceId
@@ -130,12 +132,16 @@ class MegatronRules:
     """The context-parallel size, which is the number of replicas that compute the same samples."""
     microbatch_group: int = 0
     """The microbatches that a virtual pipeline stage runs in a row; 0 without virtual stages."""
+    keeps_microbatch_group: bool = False
+    """Whether plans may use no other group, because a larger one has run out of memory."""
     guests: GuestRules | None = None
     """The rules for reduced-TP guest replicas. With None, replicas that lose a GPU are dropped
     (`why_no_guests`)."""
     why_no_guests: str = ""
     model: MegatronModel | None = None
     """The model sizes from which times and memory are estimated, if they are known."""
+    memory: MemoryProfile | None = None
+    """What the ranks have measured of their GPUs' memory, once they have trained."""
     guest_slowdown: float = 1.0
     """The ratio of measured to estimated time for reduced-TP guest replicas.
 
@@ -264,6 +270,11 @@ class JobShape:
         If the field `works` is empty, each TP-sharded parameter counts as one multiplication.
         """
         return self.works or tuple(replace(sizes, replicated=0) for sizes in self.sizes)
+
+    def with_megatron(self, **changes: Any) -> JobShape:
+        """Return the shape of a job on Megatron's loop with these changes to `megatron`."""
+        assert self.megatron is not None
+        return replace(self, megatron=replace(self.megatron, **changes))
 
     def copies_in(self, replicas: Iterable[int]) -> int:
         """Count the copies of the model that these replicas train. Backups of experts do not count.

@@ -1,4 +1,4 @@
-"""Estimates of the work and the parameters of one rank on Megatron's loop. Pure.
+"""Estimates of the work, parameters and activations of one rank on Megatron's loop. Pure.
 
 The estimates follow from the script's flags, for a GPT with dense or MoE layers. They count only
 the large matrices, and assume balanced pipeline stages. The methods take either the model's own
@@ -8,9 +8,10 @@ the large matrices, and assume balanced pipeline stages. The methods take either
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import NamedTuple
 
-from everstep.ntp.layout.padding import Sizes, padded_vocabulary
+from everstep.ntp.layout.padding import Sizes, padded, padded_vocabulary
 
 
 class Parameters(NamedTuple):
@@ -18,6 +19,22 @@ class Parameters(NamedTuple):
 
     dense: float
     experts: float
+
+
+class Load(NamedTuple):
+    """What a rank of the largest pipeline stage holds. Activations are in bytes per sample."""
+
+    parameters: Parameters
+    kept: float
+    """The activations that all layers of the stage keep for the backward pass."""
+    recomputed: float = 0.0
+    """The activations that the backward pass recomputes at one time."""
+    logits: float = 0.0
+
+    @classmethod
+    def unknown(cls, relative: float) -> Load:
+        """Return a load that is only known `relative` to a full replica's, until it is measured."""
+        return cls(Parameters(relative, 0.0), relative)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,10 +61,32 @@ class MegatronModel:
     gradient_bytes: int
     optimizer_bytes: int
     optimizer_instances: int
+    untied_output: bool = False
+    recomputed_layers: int = 0
+    recomputed_modules: tuple[str, ...] = ()
+    tp_overlap: bool = False
+    ep_overlap: bool = False
+    flex_dispatcher: bool = False
+    node_gpus: int = 8
+    """The number of GPUs in a node."""
     flops: float
     """The floating-point operations per second that a GPU sustains in training."""
     network_bytes: float
     """The bytes per second that a GPU sends to a GPU on another node."""
+
+    @property
+    def recomputed_share(self) -> float:
+        """The fraction of the layers whose whole forward pass runs twice."""
+        return min(1.0, self.recomputed_layers / self.layers)
+
+    def routed(self, sizes: Sizes) -> float:
+        """Return the experts per token, as the busiest rank sees it."""
+        # Padding experts get no tokens, so ranks without them get more than the mean.
+        return self.experts_per_token * sizes.experts / self.sizes.experts if sizes.experts else 0.0
+
+    def stretch(self, sizes: Sizes) -> float:
+        """Return the factor by which padding lengthens a sequence."""
+        return sizes.sequence / self.sizes.sequence if sizes.sequence else 1.0
 
     def work(self, sizes: Sizes) -> float:
         """Return the multiplications per token of one TP rank, summed over all stages."""
@@ -55,20 +94,75 @@ class MegatronModel:
         scores = self.layers * self.sequence * sizes.heads * self.head_channels
         work: float = self._divided(sizes) + scores + self._embedding(sizes)
         work += self.layers * self.latent_parameters
-        if sizes.experts:
-            # Padding experts get no tokens, so ranks without them get more than the mean.
-            routed = self.experts_per_token * sizes.experts / self.sizes.experts
-            work += self.expert_layers * routed * self._expert(sizes)
-        tokens = sizes.sequence / self.sizes.sequence if sizes.sequence else 1
-        return work * tokens / sizes.tensor
+        work += self.expert_layers * self.routed(sizes) * self._expert(sizes)
+        return work * self.stretch(sizes) / sizes.tensor
 
     def parameters(self, sizes: Sizes, stages: int) -> Parameters:
         """Return the parameter counts of one rank in the largest pipeline stage."""
         share = -(-self.layers // stages) / self.layers
-        dense = (share * self._divided(sizes) + self._embedding(sizes)) / sizes.tensor
+        embeddings = 2 if self.untied_output and stages == 1 else 1
+        dense = (share * self._divided(sizes) + embeddings * self._embedding(sizes)) / sizes.tensor
         dense += share * self.layers * self.latent_parameters
         experts = share * self.expert_layers * sizes.experts * self._expert(sizes)
         return Parameters(dense, experts / (sizes.expert_parallel * sizes.expert_tensor))
+
+    def owners(self, replicas: int) -> Parameters:
+        """Return the number of ranks that update each parameter, among so many full replicas."""
+        instances = self.optimizer_instances
+        return Parameters(instances, instances) if instances else self._copies(replicas)
+
+    def shard(self, held: Parameters, replicas: int) -> float:
+        """Return how many of its `held` parameters a rank updates, among so many full replicas."""
+        if not self.optimizer_instances:
+            return sum(held)
+        dense, experts = self._copies(replicas)
+        return self.optimizer_instances * (held.dense / dense + held.experts / experts)
+
+    def load(self, sizes: Sizes, stages: int) -> Load:
+        """Return the parameters and activations of one rank."""
+        everything = self._activations(sizes, ())
+        selected, share = self._activations(sizes, self.recomputed_modules), self.recomputed_share
+        kept = share * self._hidden_state(sizes) + (1 - share) * selected
+        tokens = self.sequence * self.stretch(sizes)
+        logits = tokens * self._embedding(sizes) / self.hidden / sizes.tensor
+        return Load(
+            self.parameters(sizes, stages),
+            kept=tokens * self.weight_bytes * kept * -(-self.layers // stages),
+            recomputed=tokens
+            * self.weight_bytes
+            * (everything if share else everything - selected),
+            # The loss makes a copy in float32.
+            logits=logits * (self.weight_bytes + 4),
+        )
+
+    def _activations(self, sizes: Sizes, recomputed: tuple[str, ...]) -> float:
+        """Count the elements per token that a rank keeps of an average layer.
+
+        Attention is taken to be fused, so it keeps no scores.
+        """
+
+        def unless(module: str, elements: float) -> float:
+            return 0.0 if module in recomputed else elements
+
+        # A layer has two norms, each with an input and an output.
+        norms = (2 + unless("layernorm", 2)) * self._hidden_state(sizes)
+        heads = sizes.heads + unless("mla_up_proj", sizes.heads + 2 * sizes.query_groups)
+        dense = unless("mlp", self.mlp_matrices * sizes.ffn)
+        expert = (self.mlp_matrices - 1 + unless("moe_act", 1)) * sizes.expert_ffn
+        routed = self.routed(sizes) * (sizes.expert_tensor * self.expert_hidden + expert)
+        shared = unless("shared_experts", self.mlp_matrices * sizes.shared_ffn)
+        sparse = self.expert_layers / self.layers
+        mlp = (1 - sparse) * dense + sparse * unless("moe", routed + shared)
+        return norms + (heads * self.head_channels + mlp) / sizes.tensor
+
+    def _hidden_state(self, sizes: Sizes) -> float:
+        """Count a rank's elements per token between two layers."""
+        return self.hidden / sizes.tensor if sizes.sequence else self.hidden
+
+    def _copies(self, replicas: int) -> Parameters:
+        """Count the ranks that hold each parameter, among so many full replicas."""
+        ranks_of_experts = self.sizes.expert_parallel * self.sizes.expert_tensor
+        return Parameters(replicas, replicas * self.sizes.tensor / ranks_of_experts)
 
     def _divided(self, sizes: Sizes) -> int:
         """Count the parameters that TP shards in all layers, without routed experts."""
@@ -84,3 +178,12 @@ class MegatronModel:
     def _expert(self, sizes: Sizes) -> int:
         """Count the parameters of one expert."""
         return sizes.expert_ffn * self.mlp_matrices * self.expert_hidden
+
+
+@lru_cache(maxsize=4096)
+def load_of(model: MegatronModel, stages: int, guest: tuple[int, int] | None) -> Load:
+    """Return the load of a rank in a `guest` (replicas, TP degree), or else in a full replica."""
+    if guest is None:
+        return model.load(model.sizes, stages)
+    replicas, degree = guest
+    return model.load(padded(model.sizes, degree, replicas), stages)

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import astuple
 
+from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.elastic.protocol.recovery_checks import Check, StepResult, Verdict
 from everstep.elastic.protocol.updates import Update
 
@@ -112,6 +113,8 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     deferred_before: tuple[tuple[int, int], ...] = ()
     """What replaces `deferred` in steps that must have the samples of their first attempt
     (`elastic.protocol.deferral`)."""
+    memory: MemoryProfile | None = None
+    """What the ranks of earlier plans have measured of their GPUs' memory."""
 
     @property
     def digested(self) -> tuple[object, ...]:

@@ -16,11 +16,8 @@ from math import ceil
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.choice import allowed_sizes, best_first
 from everstep.elastic.planning.megatron.full_replicas import fewest_replicas, rules_of
-from everstep.elastic.planning.megatron.guest_costs import (
-    GuestSize,
-    guest_memory_problem,
-    whole_memory_problem,
-)
+from everstep.elastic.planning.megatron.guest_costs import GuestSize
+from everstep.elastic.planning.megatron.memory import guest_memory_problem, whole_memory_problem
 from everstep.elastic.planning.megatron.step import plan_step
 from everstep.elastic.planning.memory import memory_fit, overfull_ep_groups
 from everstep.elastic.planning.own_loop.batch_split import best_step

@@ -16,7 +16,7 @@ from math import inf
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.guest_costs import whole_memory_problem
+from everstep.elastic.planning.megatron.memory import whole_memory_problem
 from everstep.elastic.planning.megatron.step import plan_step
 from everstep.elastic.planning.memory import full_ep_group_problem, memory_fit, whole_problem
 from everstep.elastic.planning.shard_holders import shard_count

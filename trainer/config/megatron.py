@@ -85,6 +85,18 @@ class ModelSizesConfig(Settings):
     """Bytes of master weights and optimizer state that a GPU holds per parameter."""
     optimizer_instances: int = Field(default=0, ge=0, le=MOST_DEVICES)
     """Number of distributed optimizer instances, or 0 without a distributed optimizer."""
+    untied_output: bool = False
+    """The script's `--untie-embeddings-and-output-weights`."""
+    recomputed_layers: int = Field(default=0, ge=0, le=LARGEST)
+    """Number of layers that `--recompute-granularity full` recomputes."""
+    recomputed_modules: tuple[Text, ...] = Field(default=(), max_length=100)
+    """The script's `--recompute-modules`, with selective recomputation."""
+    tp_overlap: bool = False
+    """The script's `--tp-comm-overlap` (Userbuffers)."""
+    ep_overlap: bool = False
+    """The script's `--overlap-moe-expert-parallel-comm`."""
+    flex_dispatcher: bool = False
+    """Whether DeepEP or HybridEP dispatches the tokens."""
 
     @model_validator(mode="after")
     def _fit_together(self) -> Self:
@@ -115,9 +127,8 @@ class GuestsConfig(Settings):
     """Reason why a replica that lost a GPU cannot keep running at TP degrees other than
     megatron.guests.degrees."""
     model: ModelSizesConfig | None = None
-    """Sizes of the script's model, from which everstep estimates the speed and memory of a replica
-    that lost a GPU. If null, the speed follows from the TP degree alone, and memory is not checked.
-    """
+    """Sizes of the script's model, from which everstep estimates speed and memory after a failure,
+    with or without guests. If null, both follow from the TP degree and the measured peak alone."""
 
 
 class ModuleConfig(Settings):
@@ -168,7 +179,8 @@ class MegatronConfig(Settings):
     throughput. `guest` restarts the ranks whenever more GPUs can work."""
     network_gbps: float = Field(default=400.0, ge=0.001, le=1e12)
     """Bandwidth between two GPUs of different nodes, in Gbit/s. everstep uses it to estimate how
-    long a guest (a replica that runs on fewer GPUs) takes to receive weights and send gradients."""
+    long a guest (a replica that runs on fewer GPUs) takes to receive weights, send gradients and
+    dispatch tokens to experts."""
     bridge: bool = False
     """Whether the script calls Megatron Bridge instead of Megatron-LM."""
     context: int = Field(default=1, ge=1, le=MOST_DEVICES)

@@ -1,6 +1,6 @@
-"""Derives the model's sizes from Megatron's validated flags, for planning reduced-TP replicas.
+"""Derives the model's sizes from Megatron's validated flags, to estimate time and memory.
 
-The sizes are stored in the setting megatron.guests.model.
+The sizes are stored in the setting megatron.guests.model, even if the job cannot have guests.
 """
 
 from __future__ import annotations
@@ -29,14 +29,18 @@ def model_sizes(args: Namespace) -> dict[str, Any] | None:
         "vocabulary": flags.get("padded_vocab_size") or args.vocab_size or 0,
         "mlp_matrices": 3 if args.swiglu or flags.get("quick_geglu") else 2,
         "sequence_parallel": bool(args.sequence_parallel),
+        "untied_output": _is_untied(flags),
+        "tp_overlap": bool(flags.get("tp_comm_overlap")),
     }
     if args.num_experts:
         sizes |= {
             "expert_layers": expert_layers(args) + predictions,
             "experts_per_token": args.moe_router_topk,
             "expert_hidden": flags.get("moe_latent_size") or args.hidden_size,
+            "ep_overlap": bool(flags.get("overlap_moe_expert_parallel_comm")),
+            "flex_dispatcher": flags.get("moe_token_dispatcher_type") == "flex",
         }
-    sizes |= _attention(args) | _state(args)
+    sizes |= _attention(args) | _state(args) | _recomputation(args, sizes["layers"])
     defaults = ModelSizesConfig().model_dump()
     return {name: value for name, value in sizes.items() if value != defaults[name]}
 
@@ -60,6 +64,26 @@ def _attention(args: Namespace) -> dict[str, int]:
         "group_parameters": args.kv_lora_rank * (args.qk_head_dim + values),
         "latent_parameters": hidden * ((args.q_lora_rank or 0) + args.kv_lora_rank + positions),
     }
+
+
+def _is_untied(flags: dict[str, Any]) -> bool:
+    if flags.get("bridge"):
+        return not flags.get("share_embeddings_and_output_weights", True)
+    return bool(flags.get("untie_embeddings_and_output_weights"))
+
+
+def _recomputation(args: Namespace, layers: int) -> dict[str, Any]:
+    flags = vars(args)
+    if flags.get("recompute_granularity") == "full":
+        if args.recompute_method == "block":
+            chunks = args.virtual_pipeline_model_parallel_size or 1
+            blocks = chunks * args.pipeline_model_parallel_size
+            layers = min(layers, blocks * (args.recompute_num_layers or 0))
+        return {"recomputed_layers": layers}
+    modules = {"moe"} if flags.get("moe_layer_recompute") else set()
+    if flags.get("recompute_granularity") == "selective":
+        modules.update(flags.get("recompute_modules") or ())
+    return {"recomputed_modules": sorted(modules)} if modules else {}
 
 
 def _state(args: Namespace) -> dict[str, int]:

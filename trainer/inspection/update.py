@@ -39,7 +39,10 @@ RESTART: Final = "Stop the job, which saves a checkpoint, and start it with the 
 _OF_SCHEDULE: Final = re.compile(r"--(lr|min-lr|decoupled|adam|(\w+-)?weight-decay)")
 _SCHEDULE_OF_CHECKPOINT: Final = re.compile(r"--use-checkpoint-opt.param-scheduler")
 _OF_A_START: Final = ("--load", "--finetune", "--ckpt-step", "--pretrained-checkpoint")
-_SHAPES_NO_WEIGHT: Final = ("experts_per_token", "sequence_parallel", "gradient_bytes")
+_SHAPES_NO_WEIGHT: Final = (
+    *("experts_per_token", "sequence_parallel", "gradient_bytes", "untied_output"),
+    *("recomputed_layers", "recomputed_modules", "tp_overlap", "ep_overlap", "flex_dispatcher"),
+)
 """The fields of `ModelSizesConfig` that `everstep update` may change, as no weight's shape depends
 on them."""
 

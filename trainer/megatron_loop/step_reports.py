@@ -24,7 +24,7 @@ from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.steps.loop import Logged
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.host_copies import HostCopies
-from everstep.trainer.process.gpu_metrics import gpus_of, peak_flops, peak_memory
+from everstep.trainer.process.gpu_metrics import MemoryGauge, gpus_of, peak_flops, peak_memory
 
 GRAD_NORM, VALID_LOSS = "grad norm", "validation loss"
 
@@ -41,6 +41,7 @@ class StepReports:
         self._waiting: dict[int, Future[StepDone]] = {}
         self._metrics: dict[int, StepMetrics] = {}
         self._announced, self.peak_memory = -1, 0
+        self._gauge = MemoryGauge(assignment.plan.generation)
         self._valid_loss: Tensor | None = None
         self._valid_seconds = self.save_seconds = 0.0
         self._stream: torch.cuda.Stream | None = None
@@ -71,7 +72,7 @@ class StepReports:
         """
         assignment, now = self._assignment, self._assignment.spec.clock.now()
         for done in unreported:
-            own = replace(done, member=assignment.spec.member, own_seconds=0.0)
+            own = replace(done, member=assignment.spec.member, own_seconds=0.0, memory=None)
             if assignment.snapshots.folder:
                 # The step may be from an earlier start, whose plans the controller does not know.
                 own = replace(own, generation=assignment.plan.generation, started_at=now, at=now)
@@ -113,6 +114,7 @@ class StepReports:
             valid_seconds=self._valid_seconds,
             save_seconds=self.save_seconds,
             peak_memory_bytes=self.peak_memory or None,
+            memory=self._gauge.after_step(self._device, self.peak_memory, len(logged.samples)),
         )
         copies = None
         if assignment.rank == assignment.world_size - 1:

@@ -163,6 +163,7 @@ def _megatron_model(config: RunConfig) -> MegatronModel | None:
         sizes=sizes,
         sequence=train.seq_length,
         weight_bytes=4 if train.dtype == "float32" else 2,
+        node_gpus=config.cluster.devices_per_node,
         flops=USUAL_UTILIZATION * (config.model.peak_flops or USUAL_PEAK_FLOPS),
         network_bytes=config.megatron.network_gbps * 1e9 / 8,
         **given,

@@ -1,4 +1,4 @@
-"""The GPU values in a step's metrics: GPU count, peak FLOP/s and peak memory."""
+"""The GPU values in a step's metrics: GPU count, peak FLOP/s and memory."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Final
 
 import torch
 
+from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.speed import TERA
 from everstep.trainer.config.run import RunConfig
@@ -30,6 +31,8 @@ _COLUMNS: Final = {"bfloat16": 0, "float16": 0, "fp8": 1, "fp4": 2}
 """The column of each precision. float32 has none, because its peak depends on the use of TF32."""
 _OTHER_PEAKS: Final = frozenset({"NVL", "MIG"})
 """Words that mark variants and slices of a GPU that are slower than the table says."""
+_NOTABLE_GROWTH: Final = 1.005
+"""The growth of the peak that is worth a new reading. With MoE layers, it creeps up for long."""
 
 
 def gpus_of(config: RunConfig, plan: Plan) -> int:
@@ -72,3 +75,30 @@ def peak_memory(device: torch.device) -> int | None:
     except RuntimeError:  # A pluggable allocator keeps no statistics.
         return None
     return int(stats["allocated_bytes"]["all"]["peak"])
+
+
+class MemoryGauge:
+    """Reads a GPU's memory for the planner, under the plan `generation`.
+
+    Only the driver knows what is in use outside torch's allocator. Asking it waits for no kernel,
+    but takes a lock. So the gauge asks when the peak has grown, and after 2, 4, 8, ... steps to
+    notice the communicators that NCCL creates late.
+    """
+
+    def __init__(self, generation: int) -> None:
+        self._generation = generation
+        self._steps = self._peak = 0
+
+    def after_step(self, device: torch.device, peak: int, samples: int) -> MemoryReading | None:
+        """Return a reading if one is due. `peak` is `peak_memory`, or 0 if that is unknown."""
+        self._steps += 1
+        is_due = peak > _NOTABLE_GROWTH * self._peak or self._steps.bit_count() == 1
+        # The first step's activations are gone before the optimizer allocates its state.
+        if self._steps == 1 or not peak or not is_due:
+            return None
+        # The script may reset torch's statistics.
+        self._peak = max(self._peak, peak)
+        free, total = torch.cuda.mem_get_info(device)
+        outside = max(0, total - free - torch.cuda.memory_reserved(device))
+        resting = min(self._peak, torch.cuda.memory_allocated(device))
+        return MemoryReading(self._generation, samples, total, outside, resting, self._peak)

@@ -11,7 +11,15 @@ from rich.text import Text
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss, single_losses
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.guest_costs import guest_bytes, whole_bytes
+from everstep.elastic.planning.megatron.memory import (
+    Schedule,
+    guest_bytes,
+    guest_group,
+    guest_peak,
+    whole_bytes,
+    whole_peak,
+)
+from everstep.elastic.planning.megatron.step import plan_step
 from everstep.elastic.planning.module_grids import ModuleGrid
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId
@@ -29,9 +37,9 @@ Row = tuple[str, str]
 MODEL = (
     "After any failure, all ranks restart from the last snapshot in host memory. Throughput follows"
     " from the number of microbatches that each replica runs. A guest is a replica that continues"
-    " at a reduced TP degree. Its speed is estimated from its matmuls and its transfers at"
-    " megatron.network_gbps, and other communication is ignored. Memory is an estimate for the"
-    " fullest GPU, without activations."
+    " at a reduced TP degree. Its speed is estimated from its matmuls, its collectives and its"
+    " transfers at megatron.network_gbps. Memory is an estimate for the fullest GPU. A running job"
+    " corrects it by its measured peak, and avoids layouts that do not fit."
 )
 OF_MODULES = (
     "After any failure, all ranks restart from the last snapshot in host memory. The throughput is"
@@ -94,6 +102,37 @@ def restart_after_a_loss(config: RunConfig) -> str:
     )
 
 
+def memory_warning(shape: JobShape, devices: Sequence[DeviceId]) -> str:
+    """Warn that no measurement backs the forecast for a lost GPU, or return "" if it needs none."""
+    outcome = outcome_of_loss(shape, devices, devices[:1])
+    if isinstance(outcome, NoPlan) or outcome.modules or outcome.whole == shape.replicas:
+        return ""
+    text = "WARNING: This forecast assumes enough GPU memory, which only a running job can measure."
+    if rules_of(shape).model is not None:
+        if not outcome.guests and whole_peak(shape, outcome.whole) <= whole_peak(
+            shape, shape.replicas
+        ):
+            return ""
+        text += f" With activations, {_peaks(shape, outcome)}."
+    plain = plan_step(shape.with_megatron(keeps_microbatch_group=True), outcome.whole).throughput
+    if plain < outcome.throughput:
+        text += f" With little memory to spare, the throughput may fall to {plain:.0%}."
+    return text
+
+
+def _peaks(shape: JobShape, outcome: Outcome) -> str:
+    step = plan_step(shape, outcome.whole, outcome.guests)
+    schedule = Schedule(step.whole_microbatches, step.group)
+    after = whole_peak(shape, outcome.whole, len(outcome.guests), schedule)
+    before = whole_peak(shape, shape.replicas)
+    text = f"a GPU needs about {amount(after)} instead of {amount(before)}"
+    if outcome.guests:
+        counts = zip(outcome.guests, step.microbatches, strict=True)
+        largest = max(guest_peak(shape, size, guest_group(shape, count)) for size, count in counts)
+        text += f", or {amount(largest)} in a guest"
+    return text
+
+
 def _grid_of(module: ModuleGrid) -> str:
     replicas = counted(module.replicas, "replica")
     return f"{module.name} TP{module.tensor} x PP{module.stages} x {replicas}"
@@ -106,9 +145,9 @@ def _results(
 
 
 def _memory(shape: JobShape, outcome: Outcome) -> Iterator[Row]:
-    """Yield a table row with the memory per GPU after a failure, if the model's sizes are known.
+    """Yield table rows with the memory per GPU after a failure, if the model's sizes are known.
 
-    The row counts weights, gradients and optimizer state.
+    The first row counts weights, gradients and optimizer state.
     """
     before = whole_bytes(shape, shape.replicas)
     if before and outcome.whole < shape.replicas:
@@ -118,6 +157,7 @@ def _memory(shape: JobShape, outcome: Outcome) -> Iterator[Row]:
             largest = max(guest_bytes(shape, size) for size in outcome.guests)
             text += f", and a GPU of a guest holds {amount(largest)}"
         yield "", text
+        yield "", f"with activations, {_peaks(shape, outcome)}"
 
 
 def _state(config: RunConfig, shape: JobShape, waits: bool) -> Iterator[Row]:

@@ -12,7 +12,6 @@ restarting the ranks with less work for the guests, and is undone if steps do no
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from statistics import median
 from typing import NamedTuple
 
@@ -55,13 +54,13 @@ class _Uncorrected(NamedTuple):
 class GuestCalibration:
     """The measurement of step times that corrects the estimated speed of reduced-TP replicas.
 
-    The results are stored in each plan, so that they survive a change of leader. `set_slowdown`
-    gives the planner a new ratio of measured to estimated time.
+    The results are stored in each plan, so that they survive a change of leader.
     """
 
-    def __init__(self, job: Job, set_slowdown: Callable[[float], None]) -> None:
-        self._job, self._set_slowdown = job, set_slowdown
+    def __init__(self, job: Job) -> None:
+        self._job = job
         self._seconds: deque[float] = deque(maxlen=KEPT_STEPS)
+        """The recent step times, scaled to the full global batch so that plans can be compared."""
         self._newest_step = -1
         self._judged = 0
         self._uncorrected: _Uncorrected | None = None
@@ -85,8 +84,8 @@ class GuestCalibration:
         if job.slow.slowness:
             # The steps before a straggler was detected have also waited for it.
             self._seconds.clear()
-        elif is_warm and report.step_metrics.samples == job.shape.global_batch_size:
-            self._seconds.append(report.compute_seconds)
+        elif is_warm and report.step_metrics.samples == sum(plan.batch_split):
+            self._seconds.append(report.compute_seconds / self._batch_fraction(plan))
 
     def hand_to(self, plan: Plan) -> Plan:
         """Return `plan` with two measurements stored in it, so that they survive a leader change.
@@ -154,7 +153,7 @@ class GuestCalibration:
         """
         seconds = before.seconds
         estimated = max(running_step(self._job.shape, plan).guest_times) * self._full_seconds
-        self._set_slowdown(self._slowdown * seconds / estimated)
+        self._set_slowdown(self._slowdown * seconds * self._batch_fraction(plan) / estimated)
         finding = (
             f"a step with guests took {seconds:.3g} s instead of the expected {expected:.3g} s, so "
             f"guests take {self._slowdown:.2f} times their estimated time"
@@ -203,6 +202,8 @@ class GuestCalibration:
         is_enough = (choice.throughput - present) * shape.replicas > shape.rules.least_gain
         if not is_enough or saved <= max(0.0, cost) + seconds:
             return []
+        if not job.pays(present, choice.throughput, now):
+            return []
         self._finding = finding
         gain = choice.throughput / present - 1
         return job.announce(f"{finding}; another plan gains {gain:.1%}", False, now)
@@ -215,6 +216,12 @@ class GuestCalibration:
             expected_seconds=round(expected, 4),
             reason=finding,
         )
+
+    def _batch_fraction(self, plan: Plan) -> float:
+        return sum(plan.batch_split) / self._job.shape.global_batch_size
+
+    def _set_slowdown(self, slowdown: float) -> None:
+        self._job.shape = self._job.shape.with_megatron(guest_slowdown=slowdown)
 
     @property
     def _slowdown(self) -> float:

@@ -17,8 +17,9 @@ This loop adds the following to the phases that every `Job` has:
   `GUEST_ATTEMPTS` plans in a row without a committed step, or before the job would halt for a
   repeated error. No GPU is blamed, and replicas that lost a GPU are then dropped.
 - **The first recovery of each kind repeats a step**, and must give its result (`recovery_checks`).
-- **A layout that runs out of memory** is not used again until the job's next start, and neither
-  is a smaller one. Other errors that repeat halt the job (`attempts`, `script_errors`).
+- **Layouts must fit into GPU memory**, judging by the ranks' peak (`memory_readings`). One that
+  runs out all the same is not used again until the job's next start, and neither is a smaller one.
+  Other errors that repeat halt the job (`attempts`, `script_errors`).
 - **The command may change** while the job runs (`command_updates`).
 - **The script ends the job** (`ending`).
 """
@@ -37,6 +38,7 @@ from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.guest_calibration import GuestCalibration
 from everstep.elastic.controller.megatron.guest_refusal import GuestRefusal
 from everstep.elastic.controller.megatron.journal_entries import plan_entry, restored_entry
+from everstep.elastic.controller.megatron.memory_readings import MemoryReadings
 from everstep.elastic.controller.megatron.pauses import Pauses
 from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.megatron.replacements import Replacements
@@ -124,7 +126,8 @@ class MegatronJob(Job):
         self._terminations = Terminations(self, self._states)
         self._replacements = Replacements(self)
         self._refusal = GuestRefusal(rules.why_no_guests)
-        self._calibration = GuestCalibration(self, self._set_guest_slowdown)
+        self._calibration = GuestCalibration(self)
+        self._memory = MemoryReadings(self)
         self._pauses = Pauses(self)
         self._has_loaded = any(plan.resume_step > rules.first_step for plan in self.plans.values())
         self._restart_for: str | None = None
@@ -154,6 +157,7 @@ class MegatronJob(Job):
 
     def record_step(self, done: StepDone, is_timed: bool) -> None:
         """Record the step's time, which shows how long a restart took and how fast guests are."""
+        self._memory.record(done.memory)
         self._pauses.record_step(done)
         if is_timed:
             self._calibration.record(done)
@@ -298,6 +302,8 @@ class MegatronJob(Job):
         self._require_memory()
         result = self._refusal.recall(self.plans, statuses, journaled)
         for status in statuses:
+            if not self._is_guest(status.member):
+                self._memory.record(status.memory)
             if RecoveryPhase.RESHARD in status.phases and not self._is_guest(status.member):
                 self._has_loaded = True
             if not self.saves.is_discarded(status.committed_in, status.committed):
@@ -522,7 +528,7 @@ class MegatronJob(Job):
         ):
             self.pending_reruns.open = pending_rerun
         self._pending_rerun_is_open = self.pending_reruns.open is not None
-        result = self._publish(self._calibration.hand_to(plan), now)
+        result = self._publish(self._memory.hand_to(self._calibration.hand_to(plan)), now)
         self.saves.discard_steps(plan.generation, plan.resume_step)
         self._pauses.record_plan(plan.generation, now)
         self._states.committed_before = committed
@@ -592,8 +598,11 @@ class MegatronJob(Job):
     def _require_memory(self) -> None:
         """Keep the job larger than every layout that ran out of memory.
 
-        With fewer replicas still, each GPU would hold at least as much.
+        With fewer replicas still, each GPU would hold at least as much. A size is given up only
+        once it has failed with the script's own microbatch group, which keeps fewer activations.
         """
+        if self.attempts.has_unfit_group:
+            self.shape = self.shape.with_megatron(keeps_microbatch_group=True)
         shape, rules = self.shape, rules_of(self.shape)
         for unfit in self.attempts.unfit():
             replicas = unfit.gpus // (shape.tensor * shape.stages)
@@ -661,10 +670,6 @@ class MegatronJob(Job):
     def postpone_growth(self, newcomers: Sequence[Member], now: float) -> list[Effect]:
         """Leave these workers to the next recovery, unless they are worth a pause."""
         return self._pauses.postpone_growth(newcomers, now)
-
-    def _set_guest_slowdown(self, slowdown: float) -> None:
-        rules = dataclasses.replace(rules_of(self.shape), guest_slowdown=slowdown)
-        self.shape = dataclasses.replace(self.shape, megatron=rules)
 
     @property
     def may_resize(self) -> bool:

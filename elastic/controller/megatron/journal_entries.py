@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.controller import journal_entries
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.memory import allocations
 from everstep.elastic.protocol.journal.recovery import PlanEntry, RestoredEntry
 from everstep.elastic.protocol.plan import Plan
 
@@ -16,6 +18,16 @@ def plan_entry(plan: Plan, before: Plan | None, shape: JobShape, lost_steps: int
     snapshots = plan.snapshots
     assert snapshots is not None
     entry = journal_entries.plan_entry(plan, before, shape.sizes, lost_steps)
+    if snapshots.memory is not None:
+        allocatable, of_whole, of_guest = allocations(
+            shape.with_megatron(memory=snapshots.memory), plan
+        )
+        entry = replace(
+            entry,
+            allocatable_bytes=allocatable,
+            expected_peak_bytes=of_whole,
+            expected_guest_peak_bytes=of_guest or UNSET,
+        )
     return replace(
         entry,
         state_source=plan.state_source,

@@ -29,14 +29,9 @@ from everstep.elastic.planning.megatron.full_replicas import (
     rules_of,
     shortage,
 )
-from everstep.elastic.planning.megatron.guest_costs import (
-    GuestSize,
-    guest_memory_problem,
-    pace,
-    transfer_time,
-    whole_memory_problem,
-)
+from everstep.elastic.planning.megatron.guest_costs import GuestSize, pace, transfer_time
 from everstep.elastic.planning.megatron.guest_placement import Leftovers, Sharing
+from everstep.elastic.planning.megatron.memory import guest_memory_problem, whole_memory_problem
 from everstep.elastic.planning.megatron.step import Step, plan_step, running_step
 from everstep.elastic.planning.placement import Choice, Placement, Row
 from everstep.elastic.protocol.plan import Action, Alternative, NoPlan, Plan

@@ -42,6 +42,8 @@ def with_command(shape: JobShape, encoded: bytes) -> JobShape:
         saved=own.saved,
         snapshot_on_disk=own.snapshot_on_disk,
         guest_slowdown=own.guest_slowdown,
+        memory=own.memory,
+        fabrics=own.fabrics,
         update=own.update,
     )
     return replace(

@@ -1,10 +1,8 @@
-"""The compute time, transfer time and memory of reduced-TP replicas on Megatron's loop. Pure.
+"""The time that guests take on Megatron's loop. Pure.
 
 A *guest* is a group of one or more replicas that run together at a reduced TP degree, without an
-optimizer. The unit of time is one microbatch in one pipeline stage of a replica at full TP. Memory
-covers the weights, gradients and optimizer state on the most loaded GPU, without activations, as in
-`elastic.planning.memory`. If the job file lacks the model's sizes, a guest's compute time follows
-from its TP degree alone, and transfers and memory count as zero. Both times include
+optimizer. The unit of time is one microbatch in one pipeline stage of a full replica. If the job
+file lacks the model's sizes, a guest's time follows from its TP degree alone. All times include
 `MegatronRules.guest_slowdown`, which the controller measures.
 """
 
@@ -15,20 +13,15 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron_model import MegatronModel, Parameters
-from everstep.ntp.layout.padding import padded
+from everstep.elastic.planning.megatron_model import MegatronModel, load_of
+from everstep.ntp.layout.padding import Sizes, padded
 
 SENT_GRADIENT_BYTES = 4
-"""The bytes per gradient element that a reduced-TP guest replica sends. Gradients travel in
-float32."""
-STAGING_BYTES = 256 * 2**20
-"""The memory that a rank of a reduced-TP guest replica needs for messages in flight."""
-LARGEST_UNCHECKED = 2.0
-"""The most state that a rank of a reduced-TP guest replica may hold, as a multiple of the state of
-a rank at full TP.
-
-This limit applies only without cluster.device_memory_bytes. A guest that runs out of memory costs a
-restart, after which the job has no guests."""
+"""The bytes per gradient element that a guest sends. Gradients travel in float32."""
+NVLINK_BYTES = 350e9
+"""The bytes per second that a GPU sends in a collective over NVLink, as NCCL does on H100s."""
+RACK_GPUS = 72
+"""The assumed size of an NVLink domain that spans several hosts."""
 
 
 class GuestSize(NamedTuple):
@@ -48,115 +41,75 @@ def pace(shape: JobShape, size: GuestSize) -> float:
     rules = rules_of(shape)
     if rules.model is None:
         return rules.guest_slowdown * shape.tensor / size.degree
-    return rules.guest_slowdown * _guest(rules.model, shape.stages, size)[0]
+    guest, full = (_seconds(rules.model, bool(rules.fabrics), it) for it in (size, None))
+    return rules.guest_slowdown * max(1.0, guest / full)
 
 
 def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> float:
-    """Return the time that a group of reduced-TP replicas takes to get weights and send gradients.
+    """Return the time that a guest takes to get the weights and to send its gradients.
 
-    `whole` counts the full-TP replicas, and `guests` counts the reduced-TP groups. The busier side
-    determines the time: either the group's own ranks, or the full-TP ranks, which serve all groups.
+    The busier side determines it: either the guest's own ranks, or those of the `whole` full
+    replicas, which serve all `guests`.
     """
     rules = rules_of(shape)
     if (model := rules.model) is None:
         return 0.0
-    own, owners = _guest(model, shape.stages, size)[1], _owners(shape, model, whole)
+    own, owners = load_of(model, shape.stages, size).parameters, model.owners(whole)
     gradients = own.dense * owners.dense + own.experts * owners.experts
     of_guest = model.weight_bytes * sum(own) + SENT_GRADIENT_BYTES * gradients
-    of_whole = guests * (model.weight_bytes + SENT_GRADIENT_BYTES) * _shard(shape, model, whole)
+    shard = model.shard(load_of(model, shape.stages, None).parameters, whole)
+    of_whole = guests * (model.weight_bytes + SENT_GRADIENT_BYTES) * shard
     tokens = shape.micro_batch_size * model.sequence / rules.context
-    # Forward and backward take 6 operations for each multiplication of the forward pass.
-    microbatch = 6 * tokens * model.work(model.sizes) / shape.stages / model.flops
+    microbatch = tokens * _seconds(model, bool(rules.fabrics), None) / shape.stages
     return rules.guest_slowdown * max(of_guest, of_whole) / model.network_bytes / microbatch
 
 
-def whole_bytes(shape: JobShape, whole: int, guests: int = 0) -> int:
-    """Return the bytes per rank of a replica at full TP, in a job with `whole` such replicas.
-
-    The result includes the buffers for exchanging weights and gradients with `guests` groups of
-    reduced-TP replicas.
-    """
-    if (model := rules_of(shape).model) is None:
-        return 0
-    parameters = sum(model.parameters(model.sizes, shape.stages))
-    buffers = model.weight_bytes + SENT_GRADIENT_BYTES * guests if guests else 0
-    shard = (model.optimizer_bytes + buffers) * _shard(shape, model, whole)
-    return round((model.weight_bytes + model.gradient_bytes) * parameters + shard)
-
-
-def guest_bytes(shape: JobShape, size: GuestSize) -> int:
-    """Return the bytes per rank of a reduced-TP replica: weights and gradients, no optimizer."""
-    if (model := rules_of(shape).model) is None:
-        return 0
-    parameters = sum(_guest(model, shape.stages, size)[1])
-    return round((model.weight_bytes + model.gradient_bytes) * parameters) + STAGING_BYTES
-
-
-def largest_group(shape: JobShape, whole: int, guests: int = 0) -> int:
-    """Return the largest microbatch group that fits the full replicas (`Interleaving.largest`)."""
-    return 0
-
-
-def largest_guest_group(shape: JobShape, size: GuestSize) -> int:
-    """Return the largest microbatch group that fits a guest (`Interleaving.largest`)."""
-    return 0
-
-
-def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
-    """Explain why the replicas at full TP do not fit into memory, or return "" if they fit.
-
-    `whole` counts these replicas, and `guests` counts the groups of reduced-TP replicas.
-    """
-    limit = shape.rules.device_memory_bytes
-    if not limit or (needed := whole_bytes(shape, whole, guests)) <= limit:
-        return ""
-    what = "buffers for guests" if guests else "larger optimizer shards"
-    return f"with {what}, the full replicas need {_above(needed, limit)}"
-
-
-def guest_memory_problem(shape: JobShape, size: GuestSize) -> str:
-    """Explain why reduced-TP replicas of this size do not fit into memory, or return ""."""
-    rules, limit = rules_of(shape), shape.rules.device_memory_bytes
-    needed, guest = guest_bytes(shape, size), f"a guest of {size.replicas} x TP{size.degree}"
-    if limit:
-        return f"{guest} needs {_above(needed, limit)}" if needed > limit else ""
-    usual = whole_bytes(shape, shape.replicas)
-    if rules.keeps_every_guest or needed - STAGING_BYTES <= LARGEST_UNCHECKED * usual:
-        return ""
-    return (
-        f"{guest} needs {needed} bytes per GPU, compared with {usual} for a full replica (set "
-        "cluster.device_memory_bytes if that fits)"
-    )
-
-
-def _above(needed: int, limit: int) -> str:
-    return f"{needed} bytes per GPU, above cluster.device_memory_bytes ({limit})"
-
-
 @lru_cache(maxsize=4096)
-def _guest(model: MegatronModel, stages: int, size: GuestSize) -> tuple[float, Parameters]:
-    """Return a reduced-TP replica's relative microbatch time, and its peak parameters per rank."""
-    sizes = padded(model.sizes, size.degree, size.replicas)
-    return max(1.0, model.work(sizes) / model.work(model.sizes)), model.parameters(sizes, stages)
+def _seconds(model: MegatronModel, has_racks: bool, guest: GuestSize | None) -> float:
+    """Return the time per token of a `guest`, or else of a full replica, summed over all stages.
 
-
-def _copies(shape: JobShape, model: MegatronModel, whole: int) -> Parameters:
-    """Return how many ranks hold each dense parameter, and how many hold each expert parameter.
-
-    `whole` is the number of replicas at full TP. Other replicas are not counted.
+    A guest has neither Userbuffers nor the flex dispatcher, and waits for all of its collectives.
     """
-    sizes = model.sizes
-    return Parameters(whole, whole * shape.tensor / (sizes.expert_parallel * sizes.expert_tensor))
+    is_full, domain = guest is None, RACK_GPUS if has_racks else model.node_gpus
+    sizes = padded(model.sizes, guest.degree, guest.replicas) if guest else model.sizes
+    forwards = 1 + model.recomputed_share
+    # A backward pass multiplies twice as much as a forward pass, and sends as much.
+    compute = (forwards + 2) * 2 * model.work(sizes) / model.flops
+    tensor = (forwards + 1) * _tensor_seconds(model, sizes, domain)
+    is_flex = is_full and model.flex_dispatcher
+    experts = (forwards + 1) * _dispatch_seconds(model, sizes, domain, is_flex)
+    overlapped = tensor * model.tp_overlap + experts * model.ep_overlap if is_full else 0.0
+    return compute + tensor + experts - min(compute, overlapped)
 
 
-def _owners(shape: JobShape, model: MegatronModel, whole: int) -> Parameters:
-    """Return the number of ranks that update each parameter, among `whole` replicas at full TP."""
-    instances = model.optimizer_instances
-    return Parameters(instances, instances) if instances else _copies(shape, model, whole)
+def _tensor_seconds(model: MegatronModel, sizes: Sizes, domain: int) -> float:
+    """Return the time per token of the TP collectives in a forward pass."""
+
+    def seconds(elements: float, ranks: int) -> float:
+        # A block gathers its input and scatters its output, or does an all-reduce of equal cost.
+        speed = _nvlink_bytes(model) if ranks <= domain else model.network_bytes
+        return 2 * elements * model.weight_bytes * (ranks - 1) / speed
+
+    blocks = 2 * model.layers - (0 if sizes.shared_ffn else model.expert_layers)
+    routed = model.expert_layers * model.routed(sizes) * model.expert_hidden
+    both = seconds(blocks * model.hidden, sizes.tensor) + seconds(routed, sizes.expert_tensor)
+    return both * model.stretch(sizes) / sizes.tensor
 
 
-def _shard(shape: JobShape, model: MegatronModel, whole: int) -> float:
-    """Return the number of parameters that one rank of a replica at full TP updates."""
-    own = model.parameters(model.sizes, shape.stages)
-    kinds = zip(own, _owners(shape, model, whole), _copies(shape, model, whole), strict=True)
-    return sum(parameters * owners / copies for parameters, owners, copies in kinds)
+def _dispatch_seconds(model: MegatronModel, sizes: Sizes, domain: int, is_flex: bool) -> float:
+    """Return the time per token to reach its experts and to return, in a forward pass."""
+    if sizes.expert_parallel == 1:
+        return 0.0
+    domains = min(sizes.expert_parallel, -(-sizes.expert_parallel * sizes.expert_tensor // domain))
+    copies = model.routed(sizes)
+    # DeepEP and HybridEP send a token to a domain only once, however many experts it has there.
+    per_domain: float = 1 - (1 - 1 / domains) ** copies if is_flex else copies / domains
+    remote = per_domain * (domains - 1) / model.network_bytes
+    local = copies * (1 / domains - 1 / sizes.expert_parallel) / _nvlink_bytes(model)
+    sent = 2 * model.expert_layers * model.expert_hidden * model.weight_bytes / sizes.tensor
+    return sent * max(remote, local)
+
+
+def _nvlink_bytes(model: MegatronModel) -> float:
+    """Return the speed within a domain, which is no lower than the one given for the network."""
+    return max(NVLINK_BYTES, model.network_bytes)

@@ -28,7 +28,7 @@ from everstep.elastic.planning.megatron.choice import (
     is_worth_a_restart,
 )
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.guest_costs import whole_memory_problem
+from everstep.elastic.planning.megatron.memory import whole_memory_problem
 from everstep.elastic.planning.megatron.module_choice import describe_modules
 from everstep.elastic.planning.megatron.step import (
     running_step,

@@ -20,13 +20,8 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.guest_costs import (
-    GuestSize,
-    largest_group,
-    largest_guest_group,
-    pace,
-    transfer_time,
-)
+from everstep.elastic.planning.megatron.guest_costs import GuestSize, pace, transfer_time
+from everstep.elastic.planning.megatron.memory import largest_group, largest_guest_group
 from everstep.elastic.planning.megatron.module_choice import least_throughput
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.protocol.interleaving import Interleaving

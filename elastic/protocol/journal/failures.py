@@ -88,6 +88,8 @@ class AttemptFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="attempt_f
     """The number of GPUs that the plan lacked."""
     had_guests: bool
     """Whether the plan had reduced-TP replicas on Megatron's loop."""
+    microbatch_group: int = 0
+    """The plan's microbatch group in an interleaved pipeline, or 0 for the script's own."""
 
 
 class WorkerStack(Struct, frozen=True, kw_only=True):

@@ -124,6 +124,12 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     """On Megatron's loop, the reason why replicas that lost a GPU must be dropped, or null."""
     has_warning: bool | UnsetType = UNSET
     """True if `reason` contains a warning that a worker may run out of memory."""
+    allocatable_bytes: int | UnsetType = UNSET
+    """On Megatron's loop, the GPU memory that CUDA and NCCL leave to torch, once it is measured."""
+    expected_peak_bytes: int | UnsetType = UNSET
+    """The most of it that a rank of a full replica is expected to allocate."""
+    expected_guest_peak_bytes: int | UnsetType = UNSET
+    """The most that a rank of a guest is expected to allocate."""
     deferred_samples: int | UnsetType = UNSET
     """On Megatron's loop, the samples by which a step falls short of the largest global batch
     (train.batch_tolerance)."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from everstep.elastic.checkpoint.node_local import LocalCheckpoint
+from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.messages.worker_reports import (
     Anomaly,
     CheckpointRefused,
@@ -237,6 +238,8 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     """On Megatron's loop, the worker's latest checkpoint."""
     guests_refused: GuestsRefused | None = None
     checked: RecoveryChecked | None = None
+    memory: MemoryReading | None = None
+    """On Megatron's loop, the latest reading of the worker's GPU memory."""
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=True):

@@ -9,6 +9,7 @@ import msgspec
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import StepResult, Verdict
 from everstep.elastic.protocol.session import StepProgress
@@ -170,6 +171,8 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     yet to report with `Finalized`."""
     peak_memory_bytes: int | None = None
     """The rank's peak allocated GPU memory, or None on a CPU."""
+    memory: MemoryReading | None = None
+    """On Megatron's loop, a reading of the rank's GPU, in the few steps that take one."""
 
     @property
     def finalized(self) -> Finalized | None:

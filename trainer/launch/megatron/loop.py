@@ -27,6 +27,7 @@ from everstep.trainer.megatron_loop import entry
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.model.megatron_shape import obstacles_of
 from everstep.trainer.views.plan_formatting import after_a_loss
+from everstep.trainer.views.plan_megatron import memory_warning
 from everstep.trainer.views.progress_text import no_snapshots
 
 
@@ -102,7 +103,10 @@ class MegatronLoop(Loop[MegatronStart]):
         """Name the level of protection, and say what a lost GPU would cost."""
         config = self.config
         yield str(obstacles_of(config).protection)
-        yield after_a_loss(job_shape(config), cluster_devices(config), config.checkpoint.is_on)
+        shape, devices = job_shape(config), cluster_devices(config)
+        yield after_a_loss(shape, devices, config.checkpoint.is_on)
+        if warning := memory_warning(shape, devices):
+            yield warning
         if why := config.megatron.without_snapshots:
             yield no_snapshots(why, config.checkpoint.is_on)
         elif sign := config.megatron.sign_of_trouble:

@@ -8,14 +8,8 @@ from megatron_jobs import DEEPSEEK_V3, MegatronJob, llama
 from megatron_stage import shape_of
 
 from everstep.elastic.planning.job_shape import GuestRules
-from everstep.elastic.planning.megatron.guest_costs import (
-    STAGING_BYTES,
-    GuestSize,
-    guest_bytes,
-    pace,
-    transfer_time,
-    whole_bytes,
-)
+from everstep.elastic.planning.megatron.guest_costs import GuestSize, pace, transfer_time
+from everstep.elastic.planning.megatron.memory import STAGING_BYTES, guest_bytes, whole_bytes
 from everstep.elastic.planning.megatron.planner import MegatronPlanner
 from everstep.elastic.planning.straggler_mitigation import best_to_exclude
 from everstep.elastic.protocol.plan import Action
@@ -36,6 +30,10 @@ def with_guests(tensor=4, always=False, batch=24, **more):
 
 def with_rules(shape, **rules):
     return replace(shape, rules=replace(shape.rules, **rules))
+
+
+def with_model(shape, **changes):
+    return shape.with_megatron(model=replace(shape.megatron.model, **changes))
 
 
 def sizes(plan):
@@ -100,7 +98,7 @@ def test_a_guest_has_only_as_many_microbatches_as_shorten_the_step():
 
 def test_interleaved_pipelines_run_full_groups_of_microbatches():
     shape = replace(with_guests(stages=4, batch=48, microbatch_group=4), chunks=2)
-    plan = Cluster(shape).plan(0)
+    plan = Cluster(shape.with_megatron(keeps_microbatch_group=True)).plan(0)
     assert (plan.batch_split, plan.throughput) == ((8, 20, 20), 17.5 / 21.5)
 
 
@@ -148,21 +146,35 @@ def test_a_slow_gpu_of_a_guest_matters_once_the_whole_replicas_wait_for_it(slown
 
 
 def test_the_pace_of_a_guest_counts_its_padding():
-    shape = job_shape(LLAMA_70B.config())
+    shape = with_model(job_shape(LLAMA_70B.config()), network_bytes=float("inf"))
     assert pace(shape, GuestSize(1, 4)) == 2
     # Attention takes up to twice as long on 7 ranks, and the MLP 8/7 as long.
     assert 8 / 7 < pace(shape, GuestSize(1, 7)) < 1.3
 
 
+def test_a_guest_waits_for_the_collectives_that_userbuffers_hides():
+    shape = with_model(job_shape(LLAMA_70B.config()), tp_overlap=True)
+    compute = 6 * (LAYER + 8192 * 64 * 128) / 8 / (0.4 * 989e12)
+    collectives = 8 * 8192 * 2 * 3 / 4 / 350e9
+    assert pace(shape, GuestSize(1, 4)) == pytest.approx(2 + collectives / compute, rel=1e-3)
+
+
+def test_a_guest_loses_more_against_deepep_and_overlap_and_less_within_a_rack():
+    plain, size = job_shape(DEEPSEEK_V3.config()), GuestSize(31, 2)
+    deepep = with_model(plain, flex_dispatcher=True)
+    overlapped = with_model(deepep, ep_overlap=True)
+    assert pace(plain, size) < 1.2 < pace(deepep, size) < 1.8 < pace(overlapped, size) < 2.1
+    assert pace(overlapped.with_megatron(fabrics=((0, "rack"),)), size) < 1.3
+
+
 def test_transfers_grow_with_the_ranks_that_own_a_gradient_and_with_the_guests_of_a_whole_rank():
-    shape, half = job_shape(LLAMA_70B.config()), GuestSize(1, 4)
+    shape, half = with_model(job_shape(LLAMA_70B.config()), tp_overlap=True), GuestSize(1, 4)
     scores = 10 * 8192 * 64 * 128 / 8
     microbatch = 6 * 8192 * (10 * LAYER / 8 + 8192 * 256 / 64 + scores) / (0.4 * 989e12)
     of_a_byte = PARAMETERS / 50e9 / microbatch
     assert transfer_time(shape, half, 3, 1) == pytest.approx(2 * (2 + 4) * of_a_byte)
     assert transfer_time(shape, half, 1, 3) == pytest.approx(3 * (2 + 4) * of_a_byte)
-    model = replace(shape.megatron.model, optimizer_instances=0)
-    replicated = replace(shape, megatron=replace(shape.megatron, model=model))
+    replicated = with_model(shape, optimizer_instances=0)
     assert transfer_time(replicated, half, 3, 1) == pytest.approx(2 * (2 + 3 * 4) * of_a_byte)
 
 

@@ -1,0 +1,40 @@
+"""Tells the planner how much GPU memory the ranks have and use. This module is pure.
+
+The fullest GPU of the latest measured plan decides. Each plan stores what was known before it, and
+each worker's status has its latest reading, so a new leader knows as much as the old one.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from everstep.elastic.controller.job import Job
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.memory import profile_of
+from everstep.elastic.protocol.gpu_memory import MemoryReading
+from everstep.elastic.protocol.plan import Plan
+
+
+class MemoryReadings:
+    """Keeps `MegatronRules.memory` in the shape of `job` up to date."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._fullest: MemoryReading | None = None
+        if job.plan is not None and job.plan.snapshots is not None:
+            job.shape = job.shape.with_megatron(memory=job.plan.snapshots.memory)
+
+    def record(self, reading: MemoryReading | None) -> None:
+        """Record the reading of a rank in a full replica, if it has one of the latest plan."""
+        job = self._job
+        if reading is None or (plan := job.plan) is None or reading.generation != plan.generation:
+            return
+        if self._fullest is None or reading.free < self._fullest.free:
+            self._fullest = reading
+            job.shape = job.shape.with_megatron(memory=profile_of(job.shape, plan, reading))
+
+    def hand_to(self, plan: Plan) -> Plan:
+        """Return the next `plan` with what is known so far, and start over with its readings."""
+        assert plan.snapshots is not None
+        self._fullest, memory = None, rules_of(self._job.shape).memory
+        return replace(plan, snapshots=replace(plan.snapshots, memory=memory))

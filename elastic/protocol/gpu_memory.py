@@ -1,0 +1,47 @@
+"""The GPU memory that ranks on Megatron's loop measure, and what the planner learns from it."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class MemoryReading(msgspec.Struct, frozen=True, array_like=True):
+    """The bytes on one rank's GPU, after a step of `samples` under the plan `generation`."""
+
+    generation: int
+    samples: int
+    total: int
+    outside: int
+    """What is in use outside torch's allocator, by the CUDA context, NCCL and other processes."""
+    resting: int
+    """What is allocated between two steps."""
+    peak: int
+    """The most that was ever allocated. torch's cache is left out, because it yields on demand."""
+
+    @property
+    def free(self) -> int:
+        """What was left at the peak."""
+        return self.total - self.outside - self.peak
+
+
+class MemoryProfile(msgspec.Struct, frozen=True, array_like=True):
+    """The corrections that make the planner's estimate agree with the job's fullest GPU.
+
+    Unlike a peak, they also hold for other layouts and batch sizes. The defaults correct nothing.
+    """
+
+    total: float
+    """The bytes of the GPU."""
+    usable: float
+    """The bytes that guests and larger microbatch groups may fill."""
+    outside: float = 0.0
+    """The bytes in use outside torch's allocator, in a job without guests."""
+    other_state: float = 0.0
+    """The bytes between two steps that the estimate lacks, such as FP8 copies of the weights."""
+    trained: float = 1.0
+    """The fraction of the estimated gradients and optimizer state that exists. Frozen weights have
+    neither."""
+    activations: float = 1.0
+    """The ratio of measured to estimated activations."""
+    replicas: int | None = None
+    """The number of full replicas that was measured, and so is known to fit."""
