@@ -20,6 +20,9 @@ UNCORDONED = (
 )
 """Both spellings of NVSentinel's annotation for a node that was uncordoned manually."""
 NVSENTINEL = "dgxc.nvidia.com/"
+CLIQUE = "nvidia.com/gpu.clique"
+"""The label in which NVIDIA's GPU Operator names a node's NVLink domain, as CLUSTER_UUID.CLIQUE."""
+NO_CLUSTER = "00000000-0000-0000-0000-000000000000"
 
 
 class Metadata(msgspec.Struct, frozen=True, rename="camel"):
@@ -74,6 +77,7 @@ class NodeState(msgspec.Struct, frozen=True):
     name: str
     reason: str = ""
     is_unreachable: bool = False
+    nvlink_domain: str = ""
 
 
 class AllListed(msgspec.Struct, frozen=True):
@@ -107,7 +111,9 @@ class NodeSettings(Protocol):
 def node_state(node: KubeNode, settings: NodeSettings) -> NodeState:
     """Return the state of a Kubernetes node, as far as it matters to the job."""
     ready = {condition.status for condition in node.status.conditions if condition.type == "Ready"}
-    return NodeState(node.metadata.name, _reason(node, settings), "Unknown" in ready)
+    clique = node.metadata.labels.get(CLIQUE, "")
+    domain = "" if clique.startswith(NO_CLUSTER) else clique
+    return NodeState(node.metadata.name, _reason(node, settings), "Unknown" in ready, domain)
 
 
 def _reason(node: KubeNode, settings: NodeSettings) -> str:

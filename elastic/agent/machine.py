@@ -198,6 +198,7 @@ class AgentMachine:
         self._snapshots = snapshots
         self._rack = rack
         self._host = host
+        self._fabrics: dict[DeviceId, str] = {}
         self._parts = parts
         failures = Counter() if failures is None else failures
         self.devices = NodeDevices(
@@ -232,7 +233,14 @@ class AgentMachine:
             self._rack,
             self._host,
             self._drains_since,
+            self._fabric,
         )
+
+    @property
+    def _fabric(self) -> str:
+        """The NVLink domain that all ready workers have reported, or "" if they disagree."""
+        names = {self._fabrics[member.device] for member in self.devices.ready}
+        return names.pop() if len(names) == 1 else ""
 
     def device_states(self) -> dict[DeviceId, DeviceState]:
         """Return the state of each device of the node."""
@@ -497,6 +505,7 @@ class AgentMachine:
                 if defect:
                     signal = Fenced(*member, FaultKind.SDC, defect, Scope.DEVICE)
                     return self.devices.kill(member, signal)
+                self._fabrics[member.device] = message.fabric
                 self.devices.mark_ready(member)
                 known = [events.Identify(member.device, accelerator)] if accelerator else []
                 return [*known, events.Write(self.record), *self._send_newest_plan(member)]

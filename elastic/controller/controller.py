@@ -24,6 +24,7 @@ from everstep.elastic.controller.ending import end
 from everstep.elastic.controller.events import (
     AgentGone,
     CheckpointsFound,
+    DomainLabels,
     Effect,
     Event,
     ForgetNode,
@@ -199,6 +200,7 @@ class Controller:
         # The previous agent was lost at an unknown time.
         evidence = "its agent was lost, and a new agent has started"
         result: list[Effect] = [*saved, *job.record_losses(ended, evidence, now)]
+        result += job.locate([event.node])
         if ended & job.involved():
             names = ", ".join(str(member.device) for member in sorted(ended))
             result += job.announce(f"the agent of {names} restarted", True, now)
@@ -434,6 +436,11 @@ class Controller:
         """Record the reason that Kubernetes gives for a node's missing agent."""
         return [PodTroubleEntry(node=event.node, reason=event.reason)]
 
+    def _domain_labels(self, event: DomainLabels, now: float) -> list[Effect]:
+        """Record the NVLink domains that the labels of Kubernetes nodes name."""
+        self._job.fabrics.labels.update(event.domains)
+        return self._job.locate(self._job.members.agents)
+
     def _drain_requested(self, event: DrainRequested, now: float) -> list[Effect]:
         """Record that a node's drain was requested or canceled."""
         if not self._job.members.ask_to_leave(event.node, event.reason):
@@ -544,6 +551,7 @@ _WHILE_LIVE: _Handlers = {
     SnapshotsFound: Controller._snapshots_found,
     LocationFailed: Controller._location_failed,
     PodTrouble: Controller._pod_trouble,
+    DomainLabels: Controller._domain_labels,
     Outage: Controller._outage,
     StopRequested: Controller._stop_requested,
     DrainRequested: Controller._drain_requested,

@@ -87,6 +87,13 @@ class PodTrouble:
     reason: str
 
 
+@dataclass(frozen=True, slots=True)
+class DomainLabels:
+    """The NVLink domains that the labels of Kubernetes nodes name, by the nodes' names."""
+
+    domains: Mapping[str, str]
+
+
 Event = (
     Reported
     | NodeLost
@@ -96,6 +103,7 @@ Event = (
     | SnapshotsFound
     | LocationFailed
     | PodTrouble
+    | DomainLabels
     | Tick
     | Requested
 )

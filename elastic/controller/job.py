@@ -26,6 +26,7 @@ from everstep.elastic.controller.commits import Commits
 from everstep.elastic.controller.device_quarantine import DeviceQuarantine
 from everstep.elastic.controller.ending import Ending
 from everstep.elastic.controller.events import Effect, ForgetPlan, Send, SnapshotsFound
+from everstep.elastic.controller.fabrics import Fabrics
 from everstep.elastic.controller.failures import Failures
 from everstep.elastic.controller.journal_entries import (
     failure_entry,
@@ -121,7 +122,8 @@ class Job(ABC):
 
     def __init__(self, inputs: JobInputs, now: float, *, commit_lag: int) -> None:
         shape, devices, limits = inputs.shape, inputs.devices, inputs.limits
-        self.shape, self.limits, self.checkpoint_settings = shape, limits, inputs.checkpoints
+        self.fabrics = Fabrics()
+        self._shape, self.limits, self.checkpoint_settings = shape, limits, inputs.checkpoints
         self.generation = max(1, inputs.generation)
         self.plans: dict[int, Plan] = dict(inputs.plans)
         plan = self.plan
@@ -287,6 +289,23 @@ class Job(ABC):
         return []
 
     # The present plan and its workers.
+
+    @property
+    def shape(self) -> JobShape:
+        """The job as the planner sees it, always with the nodes' present NVLink domains."""
+        self._shape = self.fabrics.added_to(self._shape)
+        return self._shape
+
+    @shape.setter
+    def shape(self, shape: JobShape) -> None:
+        self._shape = shape
+
+    def locate(self, nodes: Iterable[int]) -> list[Effect]:
+        """Update the NVLink domains of these nodes, which may make a better plan possible."""
+        agents = self.members.agents
+        entries: list[Effect] = [*self.fabrics.update(agents[n] for n in nodes if n in agents)]
+        self.members.changes += len(entries)
+        return entries
 
     @property
     def plan(self) -> Plan | None:

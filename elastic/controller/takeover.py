@@ -226,6 +226,8 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
         members.dismiss(node, life)
     for record in recorded.nodes:
         members.add_record(record)
+    job.fabrics.recall(event.journaled)
+    result += job.locate(members.agents)
     for request in recorded.drain_requests:
         members.ask_to_leave(request.node, request.reason)
     for failed in recorded.failures:

@@ -26,7 +26,7 @@ from contextlib import asynccontextmanager, suppress
 from random import Random
 
 from everstep.elastic.config.kubernetes import KubernetesConfig
-from everstep.elastic.controller.events import PodTrouble
+from everstep.elastic.controller.events import DomainLabels, PodTrouble
 from everstep.elastic.protocol.keys import (
     decode,
     encode,
@@ -79,8 +79,9 @@ def drain_requests(
 class KubeNodes:
     """A watcher of the Kubernetes nodes on which a job runs.
 
-    It is active only while the controller `name` is the leader, and `settings` can disable it. If a
-    node has no agent, `tell` is called with the reason that Kubernetes gives.
+    It is active only while the controller `name` is the leader, and `settings` can disable it. It
+    calls `tell` with the reason why a node has no agent, and with the nodes' NVLink domains, which
+    agents have no permission to read.
     """
 
     def __init__(
@@ -90,7 +91,7 @@ class KubeNodes:
         name: str,
         nodes: int,
         settings: KubernetesConfig,
-        tell: Callable[[PodTrouble], None],
+        tell: Callable[[PodTrouble | DomainLabels], None],
         notify: Notify,
     ) -> None:
         self._nodes = range(nodes)
@@ -108,7 +109,8 @@ class KubeNodes:
         self._states: dict[str, NodeState] = {}
         # The time at which to delete the pods of lost agents, by Kubernetes node.
         self._deletions: dict[str, float] = {}
-        self._all_known = False
+        self._domains: dict[str, str] = {}
+        self._all_known = self._has_new_domains = False
         self._news: asyncio.Queue[Change | NodeState | AllListed] = asyncio.Queue()
 
     @asynccontextmanager
@@ -187,6 +189,9 @@ class KubeNodes:
         if isinstance(news, NodeState):
             self._states[news.name] = news
             self._expect_deletion(news, now)
+            # A label may vanish for a while, as during an upgrade of the GPU Operator.
+            if news.nvlink_domain not in ("", self._domains.get(news.name)):
+                self._domains[news.name], self._has_new_domains = news.nvlink_domain, True
             return
         if news.key == leader_key(self._job):
             self._leads = news.value == self._name.encode()
@@ -211,6 +216,9 @@ class KubeNodes:
             self._deletions.setdefault(state.name, now + seconds)
 
     async def _act(self) -> None:
+        if self._all_known and self._has_new_domains:
+            self._has_new_domains = False
+            self._tell(DomainLabels(dict(self._domains)))
         for request in drain_requests(
             self._kube_nodes, self._states, self._asked, all_known=self._all_known
         ):

@@ -83,6 +83,7 @@ async def stored_status(
             str(member) for node in snapshot.nodes for member in node.ready if member not in placed
         ),
         quarantined=(),
+        nvlink_domains={f"node{it.node}": it.fabric for it in snapshot.nodes if it.fabric},
         failures=tuple(
             {
                 "id": failed.failure.id,

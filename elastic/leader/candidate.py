@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection
 
 from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.controller.controller import Controller
-from everstep.elastic.controller.events import Finish, PodTrouble
+from everstep.elastic.controller.events import DomainLabels, Finish, PodTrouble
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.leader.agent_connections import until_connection_refused
 from everstep.elastic.leader.background_writes import BackgroundWrites
@@ -78,6 +78,7 @@ class Candidate:
         self.leads = False
         """Whether this candidate leads the job, or led it until its end."""
         self._stop: StopRequested | None = None
+        self._labels: DomainLabels | None = None
         self._term: Term | None = None
 
     def stop(self, request: StopRequested) -> None:
@@ -86,8 +87,11 @@ class Candidate:
         if self._term is not None:
             self._term.enqueue(self._stop)
 
-    def note(self, event: PodTrouble) -> None:
+    def note(self, event: PodTrouble | DomainLabels) -> None:
         """Pass an event to the controller's state machine, if this process is the leader."""
+        if isinstance(event, DomainLabels):
+            # They come only once, and perhaps while a new leader is still reading the store.
+            self._labels = event
         if self._term is not None:
             self._term.enqueue(event)
 
@@ -170,6 +174,8 @@ class Candidate:
         elif recorded.stop_requested is not None:
             term.enqueue(recorded.stop_requested)
         self._term = term
+        if self._labels is not None:
+            term.enqueue(self._labels)
         try:
             return await term.run()
         finally:

@@ -33,6 +33,7 @@ from everstep.elastic.protocol.journal.failures import (
 )
 from everstep.elastic.protocol.journal.job import (
     FinishEntry,
+    NvlinkDomainEntry,
     RestartEntry,
     StartEntry,
     TookOverEntry,
@@ -154,6 +155,8 @@ class JobStats:
     quarantined: dict[str, QuarantinedEntry] = field(default_factory=dict)
     pods: dict[int, str] = field(default_factory=dict)
     """The reason why a node has no agent, by node."""
+    domains: dict[int, str] = field(default_factory=dict)
+    """The multi-node NVLink domain of each node that has had one."""
     told: deque[Told] = field(default_factory=lambda: deque(maxlen=KEPT))
     """The recent journal entries from which `elastic.run_files.summary` describes failures."""
     slow: dict[str, StragglerEntry] = field(default_factory=dict)
@@ -294,6 +297,8 @@ class JobStats:
                 self.reason = f"The job is waiting for GPUs: {entry.reason}"
             case GrowthPostponedEntry() if self.plan is not None:
                 self.reason = f"{self.plan.reason}; {entry}"
+            case NvlinkDomainEntry():
+                self.domains[entry.node] = entry.domain
             case PodTroubleEntry():
                 self.pods[entry.node] = entry.reason
             case QuarantinedEntry():
@@ -346,6 +351,7 @@ class JobStats:
             self.ready,
             self.quarantined,
             self.pods,
+            self.domains,
             self.slow,
             self.slowest,
         ):

@@ -43,6 +43,7 @@ from everstep.elastic.protocol.journal.failures import (
 from everstep.elastic.protocol.journal.job import (
     DamagedFileEntry,
     FinishEntry,
+    NvlinkDomainEntry,
     RestartEntry,
     WorkersReadyEntry,
 )
@@ -77,6 +78,7 @@ OF_A_START = (
     FaultInjectedEntry,
     ForkServerLostEntry,
     DrainedEntry,
+    NvlinkDomainEntry,
     CheckpointRefusedEntry,
 )
 """Journal entries that are deduplicated only within one start of the job. In a multi-node job the

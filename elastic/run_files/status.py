@@ -69,6 +69,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The seconds spent in each category of the time breakdown."""
     pods: tuple[str, ...] = ()
     """The reasons why nodes have no agent."""
+    nvlink_domains: dict[str, str] = {}
+    """The NVLink domain of each node that may share it with other nodes."""
     leader: str | None = None
     """The name of the leading controller. `standbys` names the other controllers."""
     standbys: tuple[str, ...] = ()
@@ -158,6 +160,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         checkpoint=saved.step if saved is not None else None,
         checkpoint_age_seconds=now - saved.at if saved is not None else None,
         time_breakdown={state: round(total, 3) for state, total in seconds.items()},
+        nvlink_domains={f"node{n}": name for n, name in sorted(stats.domains.items()) if name},
         pods=tuple(f"node{node}: {why}" for node, why in sorted(stats.pods.items())),
         progress=progress,
         slowest_nodes=tuple(dict.fromkeys(nodes)),

@@ -73,8 +73,9 @@ class _HistoryGone(Exception):
 class KubeNodeWatch:
     """A thread that watches the state of all Kubernetes nodes.
 
-    It calls `tell` with the state of each unhealthy node, then with AllListed, and then whenever a
-    state changes. It calls `complain` once for each problem that interrupts the watch.
+    It calls `tell` with the state of each node that is unhealthy or in an NVLink domain, then with
+    AllListed, and then whenever a state changes. It calls `complain` once for each problem that
+    interrupts the watch.
     """
 
     def __init__(

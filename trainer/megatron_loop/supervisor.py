@@ -62,6 +62,7 @@ from everstep.trainer.megatron_loop.children import Child, end_orphans, exit_lik
 from everstep.trainer.megatron_loop.command import GRACE_SECONDS, run_command
 from everstep.trainer.megatron_loop.command_exits import status_behind_shell
 from everstep.trainer.megatron_loop.numa import cpus_near
+from everstep.trainer.megatron_loop.nvlink import domain_of
 from everstep.trainer.megatron_loop.rank import PRELOAD_UNFIT
 from everstep.trainer.megatron_loop.stand_in import StandIn
 from everstep.trainer.megatron_loop.standby import Standby
@@ -77,6 +78,7 @@ class _CheckedGpu(NamedTuple):
     uuid: str
     defect: str
     cpus: set[int]
+    fabric: str
 
 
 class Supervisor:
@@ -117,7 +119,7 @@ class Supervisor:
         spec = self._spec
         adopt_orphans()
         signal.signal(PRINT_STACKS, self._pass_signal_on)
-        self._gpu, accelerator, defect, cpus = self._check_gpu()
+        self._gpu, accelerator, defect, cpus, fabric = self._check_gpu()
         if self._config.script.numa_binding:
             os.sched_setaffinity(0, cpus)
         # A library may read this while a standby preloads it.
@@ -126,7 +128,7 @@ class Supervisor:
         os.environ.setdefault("SPT_NOENV", "1")
         setproctitle(f"everstep {self._config.job} {spec.member} worker")
         self._fork_standby()
-        self._send(Ready(spec.member, accelerator, defect))
+        self._send(Ready(spec.member, accelerator, defect, fabric))
         beat_at = 0.0
         while self._serve(timeout=max(0.0, beat_at - time.monotonic())):
             if (now := time.monotonic()) >= beat_at:
@@ -376,4 +378,5 @@ def _checked_gpu(spec: WorkerSpec, config: RunConfig) -> _CheckedGpu:
         torch.cuda.set_device(device := torch.device("cuda", index))
     defect = find_defect(spec, config, getattr(torch, config.train.dtype), device)
     cpus = cpus_near(index, config.script.numa_binding)
-    return _CheckedGpu(index, accelerator_name(device), defect, cpus)
+    uuid = accelerator_name(device)
+    return _CheckedGpu(index, uuid, defect, cpus, domain_of(uuid))

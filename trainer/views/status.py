@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -199,6 +200,9 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "vacant", ", ".join(few(status.vacant))
     if status.spares:
         yield "spare", ", ".join(few(status.spares))
+    if sizes := Counter(status.nvlink_domains.values()):
+        alike = Counter(sizes.values()).most_common()
+        yield "NVLink domains", ", ".join(f"{n} of {counted(size, 'node')}" for size, n in alike)
     for trouble in status.pods:
         yield "pod", trouble
     for gpu in status.quarantined:

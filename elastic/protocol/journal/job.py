@@ -72,6 +72,21 @@ class WorkersReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="workers_re
     """The node's host name, or the name of its Kubernetes node."""
 
 
+class NvlinkDomainEntry(JournalEntry, frozen=True, kw_only=True, tag="nvlink_domain"):
+    """A node is in an NVLink domain that may include other nodes, or has changed its domain."""
+
+    identified_by = ("node", "number")
+
+    node: int
+    """The number of the node."""
+    domain: str
+    """The name of the domain, or empty if the node is now a domain of its own."""
+    label_of: str
+    """The Kubernetes node whose label gave the name, or empty if the node's workers did."""
+    number: int
+    """The count of the node's `nvlink_domain` entries since the job's last start."""
+
+
 class StillRunningEntry(JournalEntry, frozen=True, kw_only=True, tag="still_running"):
     """A command whose steps everstep cannot see is still running. Written every five minutes."""
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from everstep.elastic.config.kubernetes import KubernetesConfig
-from everstep.elastic.controller.events import PodTrouble
+from everstep.elastic.controller.events import DomainLabels, PodTrouble
 from everstep.elastic.launch.kube_nodes import KubeNodes, drain_requests
 from everstep.elastic.protocol.keys import decode, encode, key_of, leader_key
 from everstep.elastic.protocol.messages import AgentRecord, DrainRequested, DrainSource
@@ -81,7 +81,7 @@ def test_the_leading_controller_asks_for_the_node_and_takes_that_back(
             return decode("job", change.key, change.value)
 
         settings = KubernetesConfig(watch=True, pods="app=x")
-        troubles: asyncio.Queue[PodTrouble] = asyncio.Queue()
+        troubles: asyncio.Queue[PodTrouble | DomainLabels] = asyncio.Queue()
         tell_trouble = troubles.put_nowait
         kube_nodes = KubeNodes(store, "job", "us", 2, settings, tell_trouble, pytest.fail)
         async with kube_nodes.followed():
@@ -92,8 +92,10 @@ def test_the_leading_controller_asks_for_the_node_and_takes_that_back(
             # Node 1 has an agent, and a reason of no interest.
             assert await troubles.get() == PodTrouble(0, "ImagePullBackOff")
             tell(GOES)
+            tell(NodeState("gpu-8", nvlink_domain="rack"))
             tell(AllListed())
             assert await asked() == OURS
+            assert await troubles.get() == DomainLabels({"gpu-8": "rack"})
             tell(NodeState("gpu-7"))
             assert await asked() == DrainRequested(1)
             await store.put(leader_key("job"), b"others")

@@ -13,6 +13,7 @@ from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import (
     AgentGone,
+    DomainLabels,
     Event,
     Finish,
     NodeLost,
@@ -56,6 +57,7 @@ EVENTS: dict[type[Event], Callable[[Stage], Event]] = {
     NodeReport: lambda stage: NodeReport(stage.controller.generation, 0, ()),
     NodeProgress: lambda stage: NodeProgress(0, ()),
     PodTrouble: lambda stage: PodTrouble(0, "ImagePullBackOff"),
+    DomainLabels: lambda stage: DomainLabels({"gpu-7": "rack"}),
     Tick: lambda stage: Tick(),
     StopRequested: lambda stage: StopRequested("enough"),
     ScaleRequested: lambda stage: ScaleRequested("a", 1, "the nodes are needed"),
