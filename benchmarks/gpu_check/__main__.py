@@ -135,6 +135,7 @@ def _checks() -> dict[str, Check]:
         hybrids,
         jobs,
         megatron_loop,
+        nvlink,
         precisions,
         profiles,
     )
@@ -164,6 +165,8 @@ def _checks() -> dict[str, Check]:
         "Megatron's loop, delayed scaling": megatron_loop.delayed_fp8,
         "Megatron's loop, CUDA graphs": megatron_loop.cuda_graphs,
         "Megatron's loop, guest": megatron_loop.reduced_tp,
+        "NVLink domain": nvlink.domains,
+        "Megatron's loop, spare node": nvlink.spare_node,
         "Megatron's loop, demo": demo.on_real_gpus,
         **{
             f"state of {name}": partial(megatron_loop.rarer_state, name=name)

@@ -52,8 +52,6 @@ def test_two_guests_come_and_go(stock, tmp_path, flags, gpus, stages, lost, expe
         nodes=3,
         gpus=gpus,
         faults=faults,
-        # Else the survivors of two damaged replicas would make one that is whole.
-        settings=["cluster.tensor_across_nodes=false"],
         patches=[partial(wait_for_growth, 9)],
     )
     planned = degrees(job)
