@@ -8,7 +8,8 @@ changed are inspected. The plan's alternatives say why other changes were reject
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import TypeVar
 
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.protocol.plan import Action
@@ -18,6 +19,8 @@ from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.roles import Holders, Roles
+
+T = TypeVar("T")
 
 FEW = 8
 """The most items that a message lists by name."""
@@ -77,8 +80,8 @@ def explain_change(
     """
     old, new = changed_coordinates(before, rows)
     # A slot is active in all stages or in none, so one of its positions represents all of them.
-    lost = sorted({place.slot_ref for place in old if place not in new})
-    gained = sorted({place.slot_ref for place in new if place not in old})
+    lost = sorted({place.slot_ref for place in old.keys() - new.keys()})
+    gained = sorted({place.slot_ref for place in new.keys() - old.keys()})
     dropped = sorted(before.keys() - rows.keys())
     swapped = {p for p in new if p in old and old[p].device != new[p].device}
     if dropped:
@@ -100,9 +103,9 @@ def explain_change(
     away = [p for p in sorted(new) if new[p].device != preferred.get(p) or p in swapped]
     resized = sorted({ref.replica for ref in (*lost, *gained)} & rows.keys())
     parts = [
-        *few(f"{slot_name(ref)} is vacant" for ref in lost if ref.replica not in dropped),
+        *few(f"{slot_name(ref)} is vacant" for ref in lost if ref.replica in rows),
         *few(f"{slot_name(ref)} returned" for ref in gained if ref in home),
-        *few(_arrival(place, new[place].device, came_from.get(new[place])) for place in away),
+        *few(away, lambda place: _arrival(place, new[place].device, came_from.get(new[place]))),
         *few(f"replica {r} changes to TP{len(rows[r]) // stages}" for r in resized),
         *few(f"replica {replica} is dropped" for replica in dropped),
     ]
@@ -117,10 +120,10 @@ def _arrival(place: Coordinate, device: DeviceId, old: Coordinate | None) -> str
     return f"{device} moves from {old} to {place}"
 
 
-def few(parts: Iterable[str]) -> Iterator[str]:
+def few(parts: Iterable[T], words: Callable[[T], str] = str) -> Iterator[str]:
     """Shorten a list for a message: yield its first `FEW` items, and then "N more like this"."""
     every = list(parts)
-    yield from every[:FEW]
+    yield from map(words, every[:FEW])
     if more := every[FEW:]:
         yield f"{len(more)} more like this"
 

@@ -11,15 +11,16 @@ from everstep.elastic.protocol.topology import Member
 
 
 class Cluster:
-    """A job with its first plan, on nodes of `per_node` devices."""
+    """A job with its first plan, on nodes of `per_node` devices, or on the given `devices`."""
 
-    def __init__(self, shape, per_node=0, spares=0):
-        self.shape, self.devices = shape, devices_of(shape, per_node, spares)
+    def __init__(self, shape, per_node=0, spares=0, devices=()):
+        self.shape, self.devices = shape, devices or devices_of(shape, per_node, spares)
         self.plans = {}
         self.plan()
 
     def situation(self, *without, **changes):
-        workers = {d: Member(d, 1) for n, d in enumerate(self.devices) if n not in without}
+        lost = set(without)
+        workers = {d: Member(d, 1) for n, d in enumerate(self.devices) if n not in lost}
         preferred = preferred_devices(self.shape, self.devices)
         return Situation(
             len(self.plans) + 1, workers, Answers(), self.plans, "", preferred, **changes

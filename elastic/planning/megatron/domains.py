@@ -37,10 +37,10 @@ class Domains:
 
     def count(self, gpus: Mapping[int, int]) -> Counter[int]:
         """Add up the `gpus` of each node by domain."""
-        result = Counter[int]()
+        result = defaultdict[int, int](int)
         for node, count in gpus.items():
             result[self.of(node)] += count
-        return result
+        return Counter(result)
 
     def home(self, block: Block) -> tuple[int, int]:
         """Return the domain that has most of a block's workers, and how many it has."""
@@ -84,13 +84,13 @@ class Domains:
         self, blocks: Sequence[Block], domains: Sequence[int], workers: Collection[Member]
     ) -> list[list[Member]]:
         """Complete each block with `workers` of the domain that it was given, on few nodes."""
-        domain_of = {node: self.of(node) for node in set(map(attrgetter("device.node"), workers))}
         placed = [
-            [member if member and domain_of[member[0][0]] == domain else None for member in block]
+            [it if it and self.of(it.device.node) == domain else None for it in block]
             for block, domain in zip(blocks, domains, strict=True)
         ]
+        free = set(workers).difference(chain.from_iterable(placed))
         idle: defaultdict[int, dict[int, list[Member]]] = defaultdict(dict)
-        for member in sorted(set(workers).difference(chain.from_iterable(placed))):
+        for member in sorted(free, key=attrgetter("device")):
             idle[self.of(member.device.node)].setdefault(member.device.node, []).append(member)
         lacking = [
             (b, idle[domain]) for b, domain in zip(placed, domains, strict=True) if not all(b)

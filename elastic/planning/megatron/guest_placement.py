@@ -59,19 +59,21 @@ class _Stock:
         while wanted:
             if fitting := [(gpus % block, gpus) for gpus in domains if gpus % block >= degree]:
                 remainder, gpus = min(fitting)
+                alike = domains[gpus]
             elif self._surplus:
                 # The largest remainder is the closest to giving one more TP group.
                 remainder, gpus = max((n % block + block, n) for n in domains if n >= block)
-                self._surplus -= 1
+                alike, self._surplus = 1, self._surplus - 1
             else:
                 break
             groups = min(wanted, remainder // degree)
-            domains[gpus - groups * degree] += 1
-            domains[gpus] -= 1
+            times = min(alike, wanted // groups)
+            domains[gpus - groups * degree] += times
+            domains[gpus] -= times
             if not domains[gpus]:
                 del domains[gpus]
-            taken.append((gpus, groups))
-            wanted -= groups
+            taken += [(gpus, groups)] * times
+            wanted -= groups * times
         return taken
 
 
@@ -148,7 +150,7 @@ class Leftovers:
         for size in sizes:
             if size.degree not in most:
                 taken = stock.copy().take(size.degree, self._together * stages)
-                most[size.degree] = sum(groups for _, groups in taken) // stages
+                most[size.degree] = sum(map(itemgetter(1), taken)) // stages
             if size.replicas <= most[size.degree]:
                 yield size
 
@@ -158,15 +160,15 @@ class Leftovers:
         return self._regrouping.place(self._count)
 
     @cached_property
-    def _free(self) -> Set[Member]:
+    def _free(self) -> set[Member]:
         return self._left_by(self._whole)
 
-    def _left_by(self, whole: Mapping[int, Row]) -> Set[Member]:
+    def _left_by(self, whole: Mapping[int, Row]) -> set[Member]:
         return self._regrouping.workers.difference(map(itemgetter(1), chain(*whole.values())))
 
     def _own(self, replica: int) -> int:
         """Count the survivors of a replica that no full replica has taken."""
-        return sum(member in self._free for member in self._regrouping.survivors[replica])
+        return len(self._free.intersection(self._regrouping.survivors[replica]))
 
     @cached_property
     def _groups(self) -> list[tuple[range, int]]:

@@ -12,7 +12,7 @@ Every plan starts all ranks as new processes, so no state moves between workers.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -140,20 +140,25 @@ def _copied_fraction(state: State) -> float:
     return sum(len(nodes) > 1 for nodes in state.holders) / len(state.holders)
 
 
-def buddy_ring(racks: Mapping[int, str]) -> dict[int, int]:
+def buddy_ring(racks: Mapping[int, str], fabrics: Iterable[tuple[int, str]] = ()) -> dict[int, int]:
     """Choose for each node the buddy node that keeps a backup of its snapshots.
 
-    The choice depends on each node's rack, which is empty if unknown.
+    `racks` has each node's rack, which is empty if unknown, and `fabrics` names the NVLink domains
+    that have several nodes.
 
-    Every node is the buddy of exactly one other node. The two are in different racks, unless one
-    rack has more than half of the nodes.
+    Every node is the buddy of exactly one other node. The two are in different domains and racks,
+    unless one of these has more than half of the nodes.
     """
-    by_rack: defaultdict[str, list[int]] = defaultdict(list)
-    for node, rack in sorted(racks.items()):
-        by_rack[rack].append(node)
-    largest_first = sorted(by_rack.values(), key=len, reverse=True)
-    ring = list(chain.from_iterable(largest_first))
-    if len(by_rack) > 1:
+    domains = {node: name for node, name in fabrics if node in racks}
+    # A domain's nodes stay next to each other in the list, even if it has several racks.
+    rack_of = {name: racks[node] for node, name in domains.items()}
+    outer = {**racks, **{node: rack_of[name] for node, name in domains.items()}}
+    ring = sorted(racks)
+    for names in racks, domains, outer:
+        largest_first = Counter(names[node] for node in ring if node in names).most_common()
+        position = {name: index for index, (name, _) in enumerate(largest_first)}
+        ring.sort(key=lambda node: position[names[node]] if node in names else len(position))
+    if len({(racks[node], domains.get(node)) for node in ring}) > 1:
         half = (len(ring) + 1) // 2
         pairs = zip_longest(ring[:half], ring[half:])
         ring = [node for pair in pairs for node in pair if node is not None]
@@ -330,7 +335,7 @@ def _snapshot_plan(
     state, agents = restart.state, restart.agents
     return SnapshotPlan(
         servers={node: agents[node].snapshots for node in sorted(set(nodes).union(*state.holders))},
-        buddies=buddy_ring({node: agents[node].rack for node in nodes}),
+        buddies=buddy_ring({node: agents[node].rack for node in nodes}, rules_of(shape).fabrics),
         restore=state.snapshot,
         holders=state.holders,
         folder=state.folder,
