@@ -27,7 +27,8 @@ from everstep.elastic.planning.megatron.choice import (
     choose_replicas,
     is_worth_a_restart,
 )
-from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.full_replicas import Devices, rules_of
+from everstep.elastic.planning.megatron.locality import needs_spares
 from everstep.elastic.planning.megatron.memory import whole_memory_problem
 from everstep.elastic.planning.megatron.module_choice import describe_modules
 from everstep.elastic.planning.megatron.step import (
@@ -198,6 +199,10 @@ class MegatronPlanner(Planner):
     def memory_problem(self, replicas: int) -> str:
         """Explain why the optimizer shards of this number of replicas do not fit, or return ""."""
         return whole_memory_problem(replace(self.shape, replicas=replicas), replicas)
+
+    def needs_spares(self, preferred: Devices) -> bool:
+        """Return whether the NVLink domains leave some of the `preferred` GPUs unusable."""
+        return bool(rules_of(self.shape).fabrics) and needs_spares(self.shape, preferred)
 
     def roles(self, plan: Plan) -> Sequence[Hashable]:
         """Label each replica by its MIMO module, or by its experts."""
