@@ -147,6 +147,7 @@ class Job(ABC):
         """The newest announcement, until its plan is made."""
         self._short_since: float | None = None
         """The time at which the next plan began to wait for missing workers or nodes."""
+        self._needs_spares = False
         self._update_generation = 0
         """The generation that was announced to try an update."""
         self.ran = 0
@@ -360,7 +361,16 @@ class Job(ABC):
             has_workers = self.members.complete and not self.pending_reruns.devices
         else:
             has_workers = self._staying() >= len(self.members.preferred)
-        return has_workers and self.saves.is_listed
+        return has_workers and self.saves.is_listed and not self._awaits_spares()
+
+    def _awaits_spares(self) -> bool:
+        """Return whether spares are still starting, and NVLink domains make the job need them."""
+        members = self.members
+        if not members.may_grow and all(agent.ready for agent in members.agents.values()):
+            return False
+        # The answer takes long in a large job, and each ready worker raises the question again.
+        self._needs_spares = self._needs_spares or self.planner.needs_spares(members.preferred)
+        return self._needs_spares
 
     def start_without_late_workers(self, now: float) -> list[Effect]:
         """Start or halt a job whose preferred (non-spare) GPUs were not all ready in time.
@@ -374,12 +384,14 @@ class Job(ABC):
                 "resume from a checkpoint there",
                 now,
             )
-        missing = ", ".join(map(str, self.members.missing()))
+        missing = ", ".join(map(str, self.members.missing())) or "spare GPUs"
         waited = duration(self.start_seconds)
         late = f"workers on {missing} were not ready {waited} after the start"
         staying = self._staying()
         there = f"{staying} of the {len(self.members.preferred)} required workers"
-        if staying >= len(self.members.preferred):
+        if self.members.complete:
+            remedy = "the job starts without them"
+        elif staying >= len(self.members.preferred):
             remedy = "spares replace them"
         elif staying and self.tiers.newest() not in (None, INITIAL):
             remedy = f"the job resumes with {there}"

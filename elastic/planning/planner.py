@@ -21,6 +21,7 @@ from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import ParallelLayout
+from everstep.ntp.layout.groups import Coordinate
 
 Slowness = Mapping[DeviceId, float]
 """The slowdown factor of each slow GPU."""
@@ -95,6 +96,10 @@ class Planner(ABC):
     @abstractmethod
     def _has_one_copy(self, plan: Plan) -> bool:
         """Return whether `plan` leaves one copy of the state in a job that normally has several."""
+
+    def needs_spares(self, preferred: Mapping[Coordinate, DeviceId]) -> bool:
+        """Return whether the whole job needs more than the `preferred` GPUs, even if all work."""
+        return False
 
     # What follows from that.
 

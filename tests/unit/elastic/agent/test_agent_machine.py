@@ -177,3 +177,11 @@ def test_a_user_returns_the_device_that_a_fault_took_and_no_other(has_ended: boo
     assert not started(machine.handle(first) + machine.handle(HealRequested(1)))
     assert [each.member for each in started(machine.handle(last))] == [Member(DEVICE, 2)]
     assert not started(machine.handle(HealRequested(2)))
+
+
+@pytest.mark.parametrize(("second", "fabric"), [("rack", "rack"), ("other", ""), ("", "")])
+def test_a_node_has_an_nvlink_domain_only_if_its_gpus_agree(second: str, fabric: str) -> None:
+    machine = serving()
+    for member, name in (Member(DEVICE, 1), "rack"), (Member(OTHER, 1), second):
+        machine.handle(events.WorkerWrote(member, Ready(member, fabric=name)))
+    assert machine.record.fabric == fabric
