@@ -20,6 +20,9 @@ from everstep.elastic.planning.megatron.domains import Domains, capacity, per_no
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 
+UNKNOWN = -1
+"""The domain of the nodes that have never reported."""
+
 
 class Hardware:
     """The GPUs that a job has while nothing is broken, as far as the planner can know them.
@@ -33,6 +36,8 @@ class Hardware:
         self.used = per_node(preferred.values())
         self.node_size = max(self.used.values(), default=1)
         self._nodes = {**self.used, **dict.fromkeys(fabrics, self.node_size)}
+        expected = len(preferred) + (shape.scaling.spares if shape.scaling else 0)
+        self._node_count = -(-expected // self.node_size)
 
     def gpus(self, domains: Domains, alive: Collection[int], block: int) -> Counter[int]:
         """Count the GPUs of each domain, to find out whether blocks of this size fit.
@@ -41,9 +46,9 @@ class Hardware:
         since it may be all that one lacks.
         """
         gpus = domains.count(self._nodes)
-        if block <= max(gpus.values(), default=0) + self.node_size and self._fabrics:
-            for node in self._nodes.keys() - self._fabrics.keys() - set(alive):
-                gpus[node] = max(gpus[node], block)
+        if self._fabrics and block <= max(gpus.values()):
+            silent = self._node_count - len(self._fabrics.keys() | set(alive))
+            gpus[UNKNOWN] = max(0, silent) * max(block, self.node_size)
         return gpus
 
 

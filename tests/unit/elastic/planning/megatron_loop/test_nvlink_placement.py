@@ -1,12 +1,14 @@
 """Where ranks go on Megatron's loop, if TP groups and neighbors must share an NVLink domain."""
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
-from everstep.elastic.planning.job_shape import GuestRules
+from everstep.elastic.planning.job_shape import GuestRules, ReplicaRange
 from everstep.elastic.planning.megatron.locality import needs_spares
 from everstep.elastic.planning.megatron.planner import buddy_ring
 from everstep.elastic.planning.module_grids import LANGUAGE, ModuleGrid
@@ -90,11 +92,17 @@ def test_a_lost_node_whose_rack_is_unknown_does_not_let_groups_span_racks():
     assert after(cluster, 2, 3, 6, 7) == [8, 9, 10, 11]
 
 
-def test_a_full_replica_makes_room_for_a_guest_in_the_rack_that_has_gpus_left_over():
-    shape = job(4, 3, "aaaabbbbcccc", stages=2, guests=GuestRules((3,)))
-    cluster = Cluster(shape, per_node=2)
-    for lost in [0, 1], [0, 1, 8], [0, 1, 8, 16, 17]:
-        assert cluster.plan(*lost).guests
+def test_a_spare_node_that_never_arrives_does_not_let_neighbors_span_racks():
+    shape = job(2, 4, "aaab?", replicas_together=2, neighbors=4)
+    cluster = Cluster(replace(shape, scaling=ReplicaRange(4, 2, 4, spares=2)), per_node=2)
+    assert cluster.ranks() == [0, 1, 2, 3]
+
+
+def test_a_full_replica_makes_room_for_guests_that_would_not_fit_around_it():
+    cluster = Cluster(job(4, 3, stages=2, guests=GuestRules((3,))), per_node=8)
+    # The first node's six GPUs hold two TP3 groups, but none beside a TP4 group.
+    assert len(cluster.plan(0, 1, 11, 18).guests) == 2
+    assert [number // 8 for number in cluster.ranks()[:8]] == [1] * 4 + [2] * 4
 
 
 def test_a_module_whose_tp_groups_would_span_nodes_under_torchrun_is_shifted():
