@@ -105,7 +105,7 @@ def forecasts(job: PublishedJob, seeds: int) -> Table:
 
 def planning_times() -> Table:
     """Tabulate the time of each plan of the largest jobs, as they lose GPUs and get them back."""
-    columns = "start", "1 GPU lost", "0.4% lost", "2% lost", "1 more", "all back"
+    columns = "start", "1 lost", "0.4%", "2%", "1 more", "back"
     title = f"CPU seconds for a plan of {LARGEST:,} GPUs on Megatron's loop (target 1 s)"
     table = Table("job", "domain", *columns, title=title)
     # The controller's process collects garbage as rarely as this.

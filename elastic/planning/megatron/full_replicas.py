@@ -118,8 +118,14 @@ class Regrouping:
         for offset, replica in enumerate(self.replicas(group)):
             own = list(chain.from_iterable(tensor_groups[offset :: self._together]))
             row = self.before.get(replica, ())
-            if own != list(map(itemgetter(1), row)):
+            if len(row) != len(own):
                 row = tuple(map(Assignment, _places(self.shape, replica), own))
+            elif own != list(map(itemgetter(1), row)):
+                # Plans that share their unchanged assignments are much faster to compare.
+                pairs = zip(row, own, strict=True)
+                row = tuple(
+                    it if it.member == new else it._replace(member=new) for it, new in pairs
+                )
             yield replica, row
 
 
