@@ -58,11 +58,12 @@ RESIHP = {
     0.02: ("99.9 99.6 98.4 93.8", "99.9 99.6 98.4 93.8", "99.5 97.9 91.8 70.8"),
 }
 """For each fraction of spares, the published rows of the three `RESIHP_POLICIES`."""
-_TORCHFT = {"step": 10, "redo": 5, "detect": 10, "nccl": 15, "restart": 300}
-_NVRX = {"step": 10, "detect": 60, "restart": 300, "rank_restart": 300}
+_TORCHFT = {"step": 10, "redo": 5, "detect": 10, "regroup": 15, "restart": 300}
+_NVRX = {"step": 10, "detect": 60, "restart": 300}
 RESIHP_POLICIES = (
     ("torchft, batch shrinks", Policy.DROP, Batch.SHRINK, _TORCHFT),
     ("torchft, batch kept", Policy.DROP, Batch.KEEP, _TORCHFT),
+    # ResiHP lets it shrink, unlike the policy NVRX.
     ("nvidia-resiliency-ext", Policy.RESTART, Batch.KEEP, _NVRX),
 )
 RESIHP_FAILURES = Poisson(
@@ -111,7 +112,7 @@ def ntp_job() -> Scenario:
         "model": model | {"num_attention_heads": 128, "gated_linear_unit": False},
         "train": train | {"steps": 9, "batch_tolerance": 0.5},
     }
-    scenario = scenario_of(RunConfig.model_validate(config))
+    scenario = scenario_of(RunConfig.model_validate(config), live_repairs=True)
     return replace(scenario, failures=ntp_failures(5), days=15, costs=FREE, lowest_degree=28)
 
 
@@ -168,14 +169,15 @@ def figure_4(ntp: Scenario, seeds: Sequence[int]) -> Rows:
 
 def figure_6(ntp: Scenario, seeds: Sequence[int]) -> Rows:
     """Yield the throughput that each policy loses when 0.4% of the GPUs fail."""
-    exact = replace(ntp, shape=replace(ntp.shape, batch_tolerance=0.0))
+    shape, other = (replace(it, batch_tolerance=0.0) for it in (ntp.shape, ntp.on_megatron))
+    exact = replace(ntp, shape=shape, other=other)
     # The paper gives up a whole scale-up domain, where DROP gives up a node.
     domains = replace(ntp, node=32)
     for name, published, scenario, policy in (
         ("drop replicas", "12 %", domains, Policy.DROP),
         ("everstep's loop, batch shrinks", "3 %", ntp, Policy.EVERSTEP),
         ("everstep's loop, batch kept", "", exact, Policy.EVERSTEP),
-        ("Megatron's loop, batch kept", "", ntp, Policy.MEGATRON),
+        ("Megatron's loop, batch kept", "", exact, Policy.MEGATRON),
     ):
         kept = fmean(layout_after(scenario, policy, _lost(0.004, s)).throughput for s in seeds)
         yield name, published, f"{1 - kept:.1%}"
@@ -206,7 +208,7 @@ def resihp(seeds: Sequence[int]) -> Rows:
     """Yield the goodput of a 405B job at TP8 x PP16 over a month, saving every 20 minutes."""
     config = Job("", 126, 16384, 53248, 16, 8, 16).config(0.0, False)
     config = config.model_copy(update={"cluster": config.cluster.model_copy(update=UNLIMITED)})
-    job = scenario_of(config, failures=RESIHP_FAILURES, interval=1200)
+    job = scenario_of(config, failures=RESIHP_FAILURES, interval=1200, live_repairs=True)
 
     def goodputs(scenario: Scenario, policy: Policy, spares: float, block: int) -> str:
         """Return the goodput at each size, for a policy that gives up `block` GPUs per failure."""

@@ -2,12 +2,13 @@
 
     python -m benchmarks.simulate [--parts speed planner replay]
 
-The part *speed* simulates one year with one seed under all four policies, for
+The part *speed* simulates one year with one seed under all policies, for
 configs/llama-3.1-70b.yaml with more replicas and Llama 3's failures. Each size runs in a new
 process, whose peak memory is reported. The time includes drawing the failures, but not reading the
 job file and measuring its model.
 
-The part *planner* prints the output of `everstep simulate JOB --verify 200` for the example jobs.
+The part *planner* prints the output of `everstep simulate JOB --verify 50` for the example jobs,
+with and without --live-repairs.
 
 The part *replay* is explained in `benchmarks.lib.replay`.
 """
@@ -18,6 +19,7 @@ import argparse
 import re
 import time
 from concurrent.futures import ProcessPoolExecutor
+from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -54,10 +56,10 @@ def main() -> None:
                 table.add_row(f"{gpus:,}", *pool.submit(_one_seed, scenario).result(), target)
         Console().print(table)
     if "planner" in options.parts:
-        for name in ("llama-3.1-70b", "llama-3.1-405b", "mixtral-8x7b"):
-            progress(f"{name} in 200 states")
-            job = scenario_of(load(ROOT / f"configs/{name}.yaml"))
-            print(name, *verdict(list(verify(job, range(200)))), sep="\n")
+        for name, live in product(("llama-3.1-70b", "deepseek-v3", "mixtral-8x7b"), (False, True)):
+            progress(title := name + " --live-repairs" * live)
+            job = scenario_of(load(ROOT / f"configs/{name}.yaml"), live_repairs=live)
+            print(title, *verdict(list(verify(job, range(50)))), sep="\n")
     if "replay" in options.parts:
         with scratch_folder() as scratch:
             record(scratch / "run")

@@ -74,8 +74,8 @@ def replay(run_dir: Path) -> tuple[Course, Course]:
         domain=node,
         node=node,
         days=(wall - startup) / DAY,
-        # The run's goodput is relative to its own steps, and not to Megatron's.
-        costs=costs | {"everstep_ratio": 1.0},
+        # The run's goodput is relative to its own steps, and not to Megatron's. Nothing hangs.
+        costs=costs | {"everstep_ratio": 1.0, "hang": 0.0},
     )
     failures = _failures(journal, journal[0]["at"] + startup, node)
     result = simulate(scenario, failures, [Policy.EVERSTEP], timeline=True)[Policy.EVERSTEP]

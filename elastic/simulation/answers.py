@@ -2,35 +2,36 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
 from math import ceil, inf, sqrt
 from statistics import fmean, stdev
 
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.simulation.engine import LOSSES, Result, simulate
-from everstep.elastic.simulation.failures import DAY, Trace
+from everstep.elastic.simulation.costs import LOW_OVERHEAD
+from everstep.elastic.simulation.engine import LOSSES
+from everstep.elastic.simulation.failures import DAY
 from everstep.elastic.simulation.policies import why_not
-from everstep.elastic.simulation.scenario import Policy, Scenario
+from everstep.elastic.simulation.scenario import OURS, PEERS, Policy, Scenario
+from everstep.elastic.simulation.spares import Track, Trials
 
-Track = Callable[[str, Sequence[int]], Iterable[int]]
-"""A progress display that takes a label and the seeds to simulate, and yields the seeds."""
-
-MOST_SPARES = 0.25
-"""The most spares that the search tries, as a fraction of the job's GPUs (at least 8 domains)."""
+ALL_SEEDS_GPUS, FEWEST_SEEDS = 8192, 4
+"""A larger job has more failures in each run, so the sweep over sizes gives it fewer seeds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
     """The simulation results of one recovery policy, averaged over seeds.
 
-    `margin` is half of the 95% confidence interval of the goodput. `lost` has the fraction of the
-    wall time lost to each cause. `beats` lists the policies whose goodput on the same failures is
-    lower, with 95% confidence.
+    `paid_goodput` counts all GPUs of the cluster, including its `spares` (in nodes), whereas
+    `goodput` counts only the job's. Each margin is half of the 95% confidence interval. `lost` has
+    the fraction of the wall time lost to each cause. `beats` lists the policies whose paid goodput
+    on the same failures is lower, with 95% confidence.
     """
 
+    paid_goodput: float
+    paid_margin: float
+    spares: int
     goodput: float
     margin: float
     lost: dict[str, float]
@@ -43,20 +44,27 @@ class Summary:
 Comparison = Mapping[Policy, Summary]
 
 
-def compare(scenario: Scenario, seeds: Iterable[int]) -> Comparison:
-    """Simulate every recovery policy that can run the job, and return the summary of each."""
-    runs: dict[Policy, list[Result]] = {}
-    for seed in seeds:
-        for policy, result in simulate(scenario, scenario.draw(seed)).items():
-            runs.setdefault(policy, []).append(result)
+def compare(trials: Trials) -> Comparison:
+    """Simulate every policy that can run the job, with its best spares or with the scenario's."""
+    scenario = trials.scenario
+    spares = {
+        policy: trials.best_spares(policy) if trials.searches else scenario.spares // scenario.host
+        for policy in Policy
+        if not why_not(scenario, policy)
+    }
+    runs = {policy: trials.runs(policy, count) for policy, count in spares.items()}
+    paid = {p: [run.goodput * trials.paid_share(spares[p]) for run in runs[p]] for p in runs}
 
     def beats(own: Policy, other: Policy) -> bool:
-        gains = [a.goodput - b.goodput for a, b in zip(runs[own], runs[other], strict=True)]
+        gains = [a - b for a, b in zip(paid[own], paid[other], strict=True)]
         return fmean(gains) > _margin(gains)
 
     wall = scenario.days * DAY
     return {
         policy: Summary(
+            paid_goodput=fmean(paid[policy]),
+            paid_margin=_margin(paid[policy]),
+            spares=spares[policy],
             goodput=fmean(run.goodput for run in own),
             margin=_margin([run.goodput for run in own]),
             lost={cause: fmean(run.seconds[cause] for run in own) / wall for cause in LOSSES},
@@ -78,31 +86,6 @@ def _margin(values: Sequence[float]) -> float:
     return {1: 12.706, 2: 4.303}.get(freedom, series) * stdev(values) / sqrt(len(values))
 
 
-def least_spares(
-    scenario: Scenario, policy: Policy, target: float, seeds: Sequence[int], track: Track
-) -> int | None:
-    """Return the fewest spare scale-up domains that give a mean goodput of `target`, or None."""
-    most = max(8, ceil(MOST_SPARES * scenario.shape.workers / scenario.domain))
-    source = scenario.failures
-    if isinstance(source, Trace) and source.replayed:
-        most = min(most, (source.nodes * scenario.node - scenario.shape.workers) // scenario.domain)
-    # A smaller cluster has the same failures, except for those of the spares that it lacks.
-    draw = cache(replace(scenario, spares=most * scenario.domain).draw)
-
-    @cache
-    def suffice(domains: int) -> bool:
-        trial = replace(scenario, spares=domains * scenario.domain).for_sweeps()
-        draws = map(draw, track(f"{policy} with {domains} spare nodes", seeds))
-        return (
-            fmean(simulate(trial, failures, [policy])[policy].goodput for failures in draws)
-            >= target
-        )
-
-    if suffice(0):
-        return 0
-    return bisect_left(range(most), True, key=suffice) if suffice(most) else None
-
-
 @dataclass(frozen=True, slots=True)
 class Answer:
     """The results that `everstep simulate` prints. The field names are the keys of `--json`."""
@@ -114,10 +97,12 @@ class Answer:
     price: float
     """The price of a GPU-hour in dollars."""
     policies: Comparison
+    with_low_overhead: dict[Policy, float]
+    """The paid goodput of Megatron's loop if its snapshots cost only `LOW_OVERHEAD`."""
     cannot_run: dict[Policy, str]
     """The reason why each policy that is missing from `policies` cannot run the job."""
     gpu_hours_saved: dict[Policy, float]
-    """The GPU-hours that each policy saves, compared with restarts."""
+    """The GPU-hours that each policy saves, compared with restarts. Spares count as spent."""
     dollars_saved: dict[Policy, float]
     least_spares: dict[Policy, int | None]
     """The fewest spare nodes with which each policy reaches the `target` goodput."""
@@ -137,6 +122,7 @@ def answer(
     price: float,
     up_to: int,
     shares: Sequence[float],
+    best_spares: bool,
     track: Track,
 ) -> Answer:
     """Run all simulations of `everstep simulate`.
@@ -152,38 +138,46 @@ def answer(
         raise ValueError(f"--price {price:g} must be 0 or more.")
     groups = sorted({ceil(shape.replicas // together * 2.0**power) for power in range(-6, 21)})
     sizes = [n * together for n in groups if n * together * shape.tensor * shape.stages <= up_to]
-    resized = {
-        variant.shape.workers: variant.for_sweeps() for variant in map(scenario.resized, sizes)
-    }
-    by_share = {share: replace(scenario, single_gpu_share=share) for share in shares}
 
-    own = compare(scenario, track("the job", seeds))
-    spares = {policy: least_spares(scenario, policy, target, seeds, track) for policy in own}
+    def at_size(variant: Scenario) -> Trials:
+        gpus = variant.shape.workers
+        count = max(FEWEST_SEEDS, len(seeds) * ALL_SEEDS_GPUS // gpus)
+        return Trials(variant.for_sweeps(), seeds[:count], f"{gpus:,} GPUs", track, best_spares)
+
+    job = Trials(scenario, seeds, "the job", track)
+    resized = {variant.shape.workers: at_size(variant) for variant in map(scenario.resized, sizes)}
+    by_share = {
+        s: Trials(replace(scenario, single_gpu_share=s), seeds, f"share {s:g}", track, best_spares)
+        for s in shares
+    }
+
+    own = compare(job if best_spares else Trials(scenario, seeds, "the job", track, searches=False))
+    spares = {policy: job.least_spares(policy, target) for policy in own}
     by_size = {
-        gpus: own if gpus == shape.workers else compare(variant, track(f"{gpus:,} GPUs", seeds))
-        for gpus, variant in resized.items()
+        gpus: own if gpus == shape.workers else compare(trials) for gpus, trials in resized.items()
     }
-    hours = shape.workers * scenario.days * 24
-    saved = {
-        p: hours * (summary.goodput - own[Policy.RESTART].goodput) for p, summary in own.items()
-    }
+    net = {p: shape.workers * e.goodput - scenario.host * e.spares for p, e in own.items()}
+    saved = {p: (gpus - net[Policy.RESTART]) * scenario.days * 24 for p, gpus in net.items()}
+    speedup = scenario.all_costs.megatron_ratio / (1 + LOW_OVERHEAD)
     return Answer(
         *(shape.workers, scenario.days, len(seeds), target, price, own),
+        with_low_overhead={
+            policy: own[policy].paid_goodput * speedup
+            for policy in (Policy.MEGATRON, Policy.TOLERANT)
+            if policy in own and scenario.snapshots
+        },
         cannot_run={policy: why_not(scenario, policy) for policy in Policy if policy not in own},
         gpu_hours_saved=saved,
         dollars_saved={policy: price * gpu_hours for policy, gpu_hours in saved.items()},
         least_spares=spares,
-        by_share={
-            s: compare(variant, track(f"a share of {s:g}", seeds))
-            for s, variant in by_share.items()
-        },
+        by_share={share: compare(trials) for share, trials in by_share.items()},
         by_size=by_size,
         wins={
             loop: {
                 rival: [n for n, e in by_size.items() if loop in e and rival in e[loop].beats]
-                for rival in (Policy.RESTART, Policy.DROP)
+                for rival in PEERS
             }
-            for loop in (Policy.EVERSTEP, Policy.MEGATRON)
+            for loop in OURS
             if any(loop in comparison for comparison in by_size.values())
         },
     )

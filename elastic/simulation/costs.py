@@ -7,6 +7,15 @@ from typing import NamedTuple
 
 import numpy as np
 
+HANGS = 0.1
+"""The share of failures that only a timeout detects. ByteRobust reports 9.9 %."""
+LOW_OVERHEAD = 0.003
+"""The lowest overhead that ByteRobust measured for a snapshot of every step (Table 8)."""
+
+# The parts of a restart, in seconds. `SOURCES` says where they come from.
+_IMPORTS, _COMMUNICATORS, _SET_UP, _LOAD_SHARED, _LOAD_LOCAL = 20, 65, 108, 94, 5
+_RESTART_AT_98K = 600
+
 
 class Costs(NamedTuple):
     """The costs that a simulation assumes, in seconds except for the two ratios.
@@ -17,56 +26,90 @@ class Costs(NamedTuple):
     step: float
     redo: float
     detect: float
+    hang: float
+    peer_timeout: float
+    ideal_timeout: float
+    restart: float
+    local_restart: float
+    rank_restart: float
+    regroup: float
+    drop_rejoin: float
     nccl: float
     warm_up: float
     reshard: float
-    rank_restart: float
-    restart: float
     save: float
+    write: float
+    local_write: float
     everstep_ratio: float
     megatron_ratio: float
 
+    def detection(self, timeout: float) -> float:
+        """Return the mean time to detect a failure, if a hang takes this timeout."""
+        return self.detect + HANGS * max(0.0, timeout - self.detect)
+
 
 SOURCES = {
-    "step": "a step at full speed; from the model's FLOPs at 40 % MFU, or else assumed",
+    "step": "a step at full speed; from the model's FLOPs at an assumed 40 % MFU",
     "redo": "the work that a failure interrupts; half a step, and one more on Megatron's loop",
-    "detect": "detecting a failure, under every policy; ByteRobust reports 2 to 60 s (second-hand)",
-    "nccl": "new communicators; FT-HSDP, Figure 2: 17 s on 16K GPUs, 200 s on 98K (second-hand)",
-    "warm_up": "the first step in a new layout; assumed from TrainMover's 20 s for a warm standby",
+    "detect": "detecting a reported fault; ByteRobust (arXiv 2509.16293), Table 3",
+    "hang": f"detecting a hang, as {HANGS:.0%} of failures are; health.progress_floor_seconds",
+    "peer_timeout": "the same for nvrx and restart, and any failure for drop; the timeouts of "
+    "nvidia-resiliency-ext's example and of torchft",
+    "ideal_timeout": "detecting a hang for drop-ideal; assumed",
+    "restart": "a restart from shared storage; TrainMover (OSDI 2026), 2.3, with imports from "
+    "MLPerf 5.0 logs, and growing above 16K GPUs as in FT-HSDP (second-hand)",
+    "local_restart": "the same from a node-local checkpoint, which is assumed to load in 5 s",
+    "rank_restart": "the same from a snapshot, without the imports",
+    "regroup": "dropping a replica; ncclCommShrink in NVIDIA-NeMo/RL, pull request 3334, "
+    "extrapolated above 1,024 ranks",
+    "drop_rejoin": "adding a replica for drop; FT-HSDP (arXiv 2602.00277, second-hand)",
+    "nccl": "new communicators on everstep's loop; TrainMover, 2.3, and FT-HSDP above 16K GPUs",
+    "warm_up": "that loop's first step in a new layout; assumed from TrainMover's warm standby",
     "reshard": "moving state between GPUs; assumed",
-    "rank_restart": "restarting the ranks from a snapshot; 2/3 of a cold restart, like FT-HSDP's "
-    "warm restart on 98K GPUs",
-    "restart": "a cold restart; FT-HSDP, Figure 2: 200 s on 16K GPUs, 900 s on 98K (second-hand)",
-    "save": "the stall for a checkpoint; ByteRobust, Table 8, for Megatron: 6.8 s on 2K GPUs, 13 s "
-    "on 8K",
+    "save": 'the stall of an asynchronous save; PyTorch blog, "6x faster Async Checkpointing"',
+    "write": "its background write to shared storage; the same source",
+    "local_write": "the background write of a replicated node-local checkpoint; assumed",
     "everstep_ratio": "the step time of everstep's loop relative to stock Megatron; assumed (0.97 "
     "on CPUs)",
     "megatron_ratio": "the step time of Megatron's loop with snapshots relative to stock Megatron; "
-    "assumed (7 ms per step on CPUs)",
+    "assumed until it is measured on GPUs",
 }
 FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}
 """The cost overrides that remove all overheads, so that only missing GPUs reduce the goodput."""
 
 
-def costs_at(gpus: int, overrides: Mapping[str, float]) -> Costs:
-    """Return the published costs for a job on this number of GPUs, with `overrides` applied."""
+def costs_at(gpus: int, replicas: int, overrides: Mapping[str, float]) -> Costs:
+    """Return the published costs for a job of this size, with `overrides` applied.
 
-    def between(*points: tuple[int, float]) -> float:
+    An override of `restart` scales the other two restarts, and one of `nccl` also sets `regroup`.
+    """
+
+    def by_size(at_16k: float, at_98k: float) -> float:
         """Interpolate linearly between the published sizes, without extrapolating."""
-        sizes, seconds = zip(*points, strict=True)
-        return float(np.interp(gpus / 1024, sizes, seconds))
+        return float(np.interp(gpus, (16_384, 98_304), (at_16k, at_98k)))
 
-    restart = overrides.get("restart", between((16, 200), (22, 300), (64, 600), (96, 900)))
+    growth = by_size(1, _RESTART_AT_98K / (_COMMUNICATORS + _SET_UP + _LOAD_SHARED))
+    start = (_COMMUNICATORS + _SET_UP) * growth
+    restart = _IMPORTS + start + _LOAD_SHARED * growth
+    scale = overrides.get("restart", restart) / restart
     return Costs(
         step=(step := overrides.get("step", 10.0)),
         redo=step / 2,
-        detect=30.0,
-        nccl=between((16, 17), (22, 30), (64, 100), (96, 200)),
+        detect=10.0,
+        hang=120.0,
+        peer_timeout=60.0,
+        ideal_timeout=30.0,
+        restart=restart,
+        local_restart=scale * (_IMPORTS + start + _LOAD_LOCAL),
+        rank_restart=scale * (start + _LOAD_LOCAL),
+        regroup=overrides.get("nccl", 3.2 + 0.0025 * replicas),
+        drop_rejoin=100.0,
+        nccl=by_size(_COMMUNICATORS, 200),
         warm_up=20.0,
         reshard=5.0,
-        rank_restart=restart * 2 / 3,
-        restart=restart,
-        save=between((2, 6.8), (4, 7.1), (8, 13.0)),
+        save=1.0,
+        write=67.0,
+        local_write=10.0,
         everstep_ratio=1.03,
         megatron_ratio=1.01,
     )._replace(**overrides)

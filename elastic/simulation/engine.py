@@ -137,7 +137,7 @@ class _Run:
             return
         after = self._possible()
         if not before.throughput:
-            self._stall_for("restart", self._costs.restart * (after.throughput > 0))
+            self._stall_for("restart", job.restart * (after.throughput > 0))
         elif not hits and after.throughput < before.throughput:
             # The GPU that failed counted as idle, but the job cannot do without it.
             self._interrupt(())
@@ -156,15 +156,15 @@ class _Run:
         failures = self._unrecovered or {Failure(self._now, 0, 1, inf)}
         ends_every_rank = any(not hit.gpus for hit in hits)
         if (ends_every_rank and not job.has_snapshots) or job.loses_state(failures, layout):
-            self._stall_for("restart", costs.detect + costs.restart)
+            self._stall_for("restart", job.detect + job.restart)
             self._unrecovered.clear()
             if self._stretches[-1].seconds:
                 self._stretches.append(_Stretch())
             return
-        self._stall_for("recovery", costs.detect + costs.redo + job.recovery)
+        self._stall_for("recovery", job.detect + costs.redo + job.recovery)
         if job.replica_restart and self._replica_back_at == inf:
             self._most_replicas = sum(count for _, count in layout.degrees) - 1
-            self._replica_back_at = self._now + costs.detect + job.replica_restart
+            self._replica_back_at = self._now + job.detect + job.replica_restart
 
     def _stall_for(self, cause: str, seconds: float) -> None:
         if self._now >= self._stall_end or self._stall_cause != "restart":
@@ -186,15 +186,22 @@ class _Run:
                 self._seconds["waiting"] += end - self._now
             self._now = end
             if self._replan_after_stall and end >= self._stall_end:
-                self._replan_after_stall, before = False, self._layout
-                self._adopt(after := self._possible())
-                if self._last_was_repair and after.throughput and self._job.grows(before, after):
-                    self._stall_for("rejoin", self._job.rejoin)
+                self._catch_up()
             if end == self._replica_back_at:
                 self._most_replicas, self._replica_back_at = self._scenario.shape.replicas, inf
                 self._replan_after_stall = end < self._stall_end
                 self._decide(())
         self._replan_after_stall = self._now < self._stall_end
+
+    def _catch_up(self) -> None:
+        """React to the changes during the stall that has just ended."""
+        self._replan_after_stall, before, after = False, self._layout, self._possible()
+        if self._last_was_repair and after.throughput:
+            if self._job.grows(before, after):
+                self._stall_for("rejoin", self._job.rejoin)
+            elif after.throughput > before.throughput:
+                return
+        self._adopt(after)
 
     def _possible(self) -> Layout:
         layout = self._job.layout(self._most_replicas)
@@ -209,13 +216,16 @@ class _Run:
 
     def _result(self) -> Result:
         seconds, save, rollbacks = self._seconds, self._costs.save, len(self._stretches) - 1
+        write = self._job.write
         between = sum(stretch.seconds for stretch in self._stretches) / max(1, rollbacks)
-        # The first-order optimum of Daly 2006, and no more than one checkpoint a step.
-        best = max(sqrt(2 * save * between) - save, min(save, between), self._costs.step)
-        cycle = (interval := self._scenario.interval or best) + save
+        # The first-order optimum of Daly 2006, but a save waits for a step and for the last write.
+        best = max(sqrt(2 * save * between) - save, min(save, between), self._costs.step, write)
+        cycle = (interval := self._scenario.interval or self._job.interval or best) + save
         for stretch in (stretch for stretch in self._stretches if stretch.seconds):
-            cycles, tail = divmod(stretch.seconds, cycle) if cycle else (0.0, 0.0)
-            redone = 0.0 if stretch is self._stretches[-1] else tail
+            is_last = stretch is self._stretches[-1]
+            unwritten = 0.0 if is_last else min(write, stretch.seconds)
+            cycles, tail = divmod(stretch.seconds - unwritten, cycle) if cycle else (0.0, 0.0)
+            redone = 0.0 if is_last else tail + unwritten
             kept, speed = stretch.seconds - cycles * save - redone, stretch.work / stretch.seconds
             seconds["saves"] += cycles * save
             seconds["redone"] += redone

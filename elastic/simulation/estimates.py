@@ -157,17 +157,19 @@ class MegatronEstimate:
     """An estimate of the replicas' TP degrees and throughput after failures, on Megatron's loop.
 
     Every plan regroups all healthy GPUs into as many replicas at full TP as possible, and forms
-    reduced-TP replicas from the rest. A TP group takes its GPUs from one scale-up domain.
+    reduced-TP replicas from the rest. A TP group takes its GPUs from one NVLink domain.
     """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
-        self._shape, self._choice = shape, _MegatronChoice(shape, scenario.lowest_degree)
-        self.block = max(scenario.domain, shape.tensor)
+        self._choice = _MegatronChoice(shape, scenario.lowest_degree, scenario.linked)
+        by_host = rules_of(shape).neighbors_share_host and scenario.linked <= scenario.host
+        self.block = scenario.host if by_host else scenario.domain
         whole, rest = divmod(scenario.gpus, self.block)
-        self._domains = Counter({self.block: whole, rest: 1})  # by their healthy GPUs
+        self._domains = [0] * self.block + [whole]  # how many have each number of healthy GPUs
+        self._domains[rest] += 1
 
     def note(self, block: int, before: int, after: int) -> None:
-        """Record a change in the number of healthy GPUs in a scale-up domain."""
+        """Record a change in the number of healthy GPUs in a NVLink domain."""
         self._domains[before] -= 1
         self._domains[after] += 1
 
@@ -177,17 +179,7 @@ class MegatronEstimate:
         The result has the same layout twice, as the immediate and as the final one, because
         Megatron's loop needs only one plan after a failure.
         """
-        shape, domains = self._shape, +self._domains
-        together = rules_of(shape).replicas_together
-        if shape.rules.tensor_across_nodes:
-            domains = Counter([sum(gpus * count for gpus, count in domains.items())])
-        whole = _take(domains, shape.tensor, together * shape.stages, shape.replicas // together)
-        room, guests = shape.replicas // together - whole, []
-        for size in self._choice.sizes(whole * together) if room and whole else ():
-            if count := _take(domains, size.degree, size.replicas * shape.stages, room):
-                guests.append((size, count))
-                room -= count
-        return Layouts(layout := self._choice.best(whole * together, tuple(guests)), layout)
+        return self._choice.layouts(tuple(self._domains))
 
 
 def _take(domains: Counter[int], degree: int, groups_each: int, most: int) -> int:
@@ -214,11 +206,27 @@ def _take(domains: Counter[int], degree: int, groups_each: int, most: int) -> in
 class _MegatronChoice:
     """A cached choice of the reduced-TP replicas on Megatron's loop, shared by all random seeds."""
 
-    def __init__(self, shape: JobShape, lowest_degree: int) -> None:
+    def __init__(self, shape: JobShape, lowest_degree: int, linked: int) -> None:
         sizes = (size for size in allowed_sizes(shape) if size.degree >= lowest_degree)
         fitting = [size for size in sizes if not guest_memory_problem(shape, size)]
-        self.sizes = cache(lambda whole: best_first(shape, whole, fitting))
-        self._shape, self.best = shape, cache(self._best)
+        self._sizes = cache(lambda whole: best_first(shape, whole, fitting))
+        self._shape, self._linked, self._fastest = shape, linked, cache(self._best)
+        self.layouts = lru_cache(maxsize=2**14)(self._layouts)
+
+    def _layouts(self, counts: tuple[int, ...]) -> Layouts:
+        """Return the layout if `counts[n]` domains have `n` healthy GPUs."""
+        shape, domains = self._shape, +Counter(dict(enumerate(counts)))
+        together = rules_of(shape).replicas_together
+        blocks = together * shape.stages * shape.tensor // self._linked
+        whole = _take(domains, self._linked, blocks, shape.replicas // together)
+        if shape.rules.tensor_across_nodes:
+            domains = Counter([sum(gpus * count for gpus, count in domains.items())])
+        room, guests = shape.replicas // together - whole, []
+        for size in self._sizes(whole * together) if room and whole else ():
+            if count := _take(domains, size.degree, size.replicas * shape.stages, room):
+                guests.append((size, count))
+                room -= count
+        return Layouts(layout := self._fastest(whole * together, tuple(guests)), layout)
 
     def _best(self, whole: int, possible: tuple[tuple[GuestSize, int], ...]) -> Layout:
         """Return the fastest layout, using no more reduced-TP replicas than that speed needs.

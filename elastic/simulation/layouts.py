@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.megatron.choice import choose_replicas
+from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.memory import whole_problem
 from everstep.elastic.planning.own_loop.batch_split import split_batch
 from everstep.elastic.planning.own_loop.consolidation import consolidate
@@ -29,6 +30,7 @@ from everstep.elastic.planning.placement import (
 )
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.simulation.scenario import Scenario
 from everstep.health.events import DeviceId
 
 Degrees = tuple[tuple[int, int], ...]
@@ -80,14 +82,17 @@ class Layouts(NamedTuple):
 class Cluster(ABC):
     """A simulated cluster, whose layouts come from the planner that real jobs use.
 
-    Each scale-up (NVLink) domain is presented to the planner as one node.
+    The job starts on the first GPUs that are not `left_over` in their racks.
     """
 
-    def __init__(self, shape: JobShape, gpus: int, domain: int) -> None:
+    def __init__(
+        self, shape: JobShape, gpus: int, host: int, left_over: Set[int] = frozenset()
+    ) -> None:
         self._shape = shape
-        self._devices = [DeviceId(*divmod(gpu, domain)) for gpu in range(gpus)]
+        self._devices = [DeviceId(*divmod(gpu, host)) for gpu in range(gpus)]
         self._workers = {device: Member(device, 1) for device in self._devices}
-        self.preferred = preferred_devices(shape, self._devices)
+        used = [device for gpu, device in enumerate(self._devices) if gpu not in left_over]
+        self.preferred = preferred_devices(shape, used)
         at_home = workers_on_preferred_devices(shape, self._workers, self.preferred)
         self._full, self._spares = Placement(at_home.whole, {}, (), ()), at_home.idle
         self.without = lru_cache(maxsize=4096)(self._without)
@@ -108,7 +113,25 @@ class Cluster(ABC):
 class MegatronCluster(Cluster):
     """A cluster whose job runs Megatron's loop, which needs one plan after a failure."""
 
+    def __init__(
+        self, shape: JobShape, gpus: int, host: int, left_over: Set[int] = frozenset()
+    ) -> None:
+        super().__init__(shape, gpus, host, left_over)
+        self._sizes = Counter(device.node for device in self._devices)
+        self._known: dict[tuple[tuple[int, int], ...], Layouts] = {}
+
     def _without(self, lost: frozenset[int]) -> Layouts:
+        rules = rules_of(self._shape)
+        if rules.fabrics or rules.keeps_every_guest:
+            return self._plan(lost)
+        # To the planner, any node is as good as another that has as many GPUs.
+        nodes = Counter(self._devices[gpu].node for gpu in lost)
+        damage = tuple(sorted((self._sizes[node], count) for node, count in nodes.items()))
+        if damage not in self._known:
+            self._known[damage] = self._plan(lost)
+        return self._known[damage]
+
+    def _plan(self, lost: frozenset[int]) -> Layouts:
         found = choose_replicas(self._shape, self._full.rows, self.workers(lost), self.preferred)
         if isinstance(found, NoPlan):
             return Layouts()
@@ -120,8 +143,8 @@ class MegatronCluster(Cluster):
 class OwnLoopCluster(Cluster):
     """A cluster whose job runs everstep's loop, which makes up to three plans after a failure."""
 
-    def __init__(self, shape: JobShape, gpus: int, domain: int) -> None:
-        super().__init__(shape, gpus, domain)
+    def __init__(self, shape: JobShape, gpus: int, host: int) -> None:
+        super().__init__(shape, gpus, host)
         self._model = throughput_model(shape, {})
         self._ranks = {
             entry.member.device: entry for row in self._full.rows.values() for entry in row
@@ -155,6 +178,22 @@ class OwnLoopCluster(Cluster):
         layout = layout_of(self._shape, self._full_layout, choice.placement)
         throughput = self._model.planned(layout, split_batch(self._shape, layout, {}))
         return own_loop_layout(self._shape, Counter(e.degree for e in layout.replicas), throughput)
+
+
+def megatron_cluster(scenario: Scenario, shape: JobShape) -> Cluster:
+    """Return the scenario's cluster as the agents would describe it, with its NVLink domains."""
+    gpus, domain, host = scenario.gpus, scenario.domain, scenario.host
+    if scenario.hosts == 1:
+        return MegatronCluster(shape, gpus, host)
+    shape = shape.with_megatron(fabrics=scenario.fabrics(gpus))
+    used = domain - domain % scenario.linked
+    left_over = frozenset(gpu for gpu in range(gpus) if gpu % domain >= used)
+    return MegatronCluster(shape, gpus, host, left_over)
+
+
+def own_loop_cluster(scenario: Scenario, shape: JobShape) -> Cluster:
+    """Return the scenario's cluster for everstep's loop, which knows no domain beyond a host."""
+    return OwnLoopCluster(shape, scenario.gpus, scenario.host)
 
 
 def _placed(choice: Choice) -> set[Member]:

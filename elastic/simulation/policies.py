@@ -1,9 +1,4 @@
-"""The four recovery policies, with the layouts that they run and the costs of a change. Pure.
-
-Taking a repaired GPU back costs `nccl + warm_up + reshard` on everstep's loop, `rank_restart` on
-Megatron's loop with snapshots, `nccl + reshard` when dropping replicas, and `save + restart` when
-restarting.
-"""
+"""The recovery policies, with the layouts that they run and the costs of a change. Pure."""
 
 from __future__ import annotations
 
@@ -17,6 +12,7 @@ from math import inf
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import whole_memory_problem
+from everstep.elastic.planning.megatron.payoff import pays
 from everstep.elastic.planning.megatron.step import plan_step
 from everstep.elastic.planning.memory import full_ep_group_problem, memory_fit, whole_problem
 from everstep.elastic.planning.shard_holders import shard_count
@@ -26,9 +22,9 @@ from everstep.elastic.simulation.estimates import EverstepEstimate, MegatronEsti
 from everstep.elastic.simulation.failures import Failure
 from everstep.elastic.simulation.layouts import (
     Layout,
-    MegatronCluster,
-    OwnLoopCluster,
     PlannedLayouts,
+    megatron_cluster,
+    own_loop_cluster,
 )
 from everstep.elastic.simulation.scenario import Batch, Policy, Scenario
 
@@ -41,6 +37,14 @@ class Strategy(ABC):
     note: Callable[[int, int, int], None]
     """The callback that gets a block of GPUs, and its number of healthy GPUs before and after a
     change."""
+    detect: float
+    """The mean time until a failure is detected."""
+    restart: float
+    """The time to start the job again from a checkpoint."""
+    write: float
+    """The time after a save until the checkpoint can be loaded."""
+    interval: float | None = None
+    """The time between checkpoints, or None for the one that loses the least time."""
     recovery: float
     """The time for which training pauses after a failure is detected."""
     rejoin: float
@@ -76,11 +80,13 @@ class EverstepLoop(Strategy):
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
         costs, self._shape = scenario.all_costs, shape
         source = (
-            PlannedLayouts(OwnLoopCluster(shape, scenario.gpus, scenario.domain))
+            PlannedLayouts(own_loop_cluster(scenario, shape))
             if scenario.asks_planner
             else EverstepEstimate(scenario, shape)
         )
         self.block, self.note, self._layouts = source.block, source.note, source.layouts
+        self.detect = costs.detection(costs.hang)
+        self.restart, self.write = costs.restart, costs.write
         self.recovery = self.rejoin = costs.nccl + costs.warm_up + costs.reshard
         self.step_ratio, self._gain = costs.everstep_ratio, 0.0
         # As in `controller.own_loop.job`, a second plan must pay off before the next failure.
@@ -123,14 +129,17 @@ class MegatronLoop(Strategy):
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
         costs, self._scenario, self._shape = scenario.all_costs, scenario, shape
         source = (
-            PlannedLayouts(MegatronCluster(shape, scenario.gpus, scenario.domain))
+            PlannedLayouts(megatron_cluster(scenario, shape))
             if scenario.asks_planner
             else MegatronEstimate(scenario, shape)
         )
         self.block, self.note, self._layouts = source.block, source.note, source.layouts
+        self.detect = costs.detection(costs.hang)
+        self.restart, self.write = costs.restart, costs.write
+        self._nodes = scenario.nodes
         # A snapshot is committed a step late, so a failure costs one more step.
         self.recovery, self.rejoin = costs.rank_restart + costs.step, costs.save + costs.restart
-        self.has_snapshots = scenario.snapshots
+        self.has_snapshots, self.interval = scenario.snapshots, scenario.megatron_interval
         if self.has_snapshots:
             self.step_ratio, self.rejoin = costs.megatron_ratio, costs.rank_restart
 
@@ -140,14 +149,15 @@ class MegatronLoop(Strategy):
     def grows(self, present: Layout, possible: Layout) -> bool:
         """Return whether a better layout gains enough to restart all ranks.
 
-        The rule is that of `elastic.planning.megatron.choice.is_worth_a_restart`.
+        The rules are the controller's. GPUs that it refuses join with the next recovery.
         """
         shape, gain = self._shape, possible.throughput - present.throughput
         if rules_of(shape).keeps_every_guest:
             return possible.gpus > present.gpus
-        if len(possible.degrees) > 1:
-            return gain > shape.rules.least_gain / shape.replicas
-        return gain > 0 or (gain == 0 and len(present.degrees) > 1)
+        if len(possible.degrees) > 1 and gain <= shape.rules.least_gain / shape.replicas:
+            return False
+        between = self._scenario.between_failures
+        return pays(present.throughput, possible.throughput, self.rejoin, between)
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
         """Return whether both a node and the buddy node that backs up its snapshots have failed.
@@ -155,39 +165,38 @@ class MegatronLoop(Strategy):
         The buddy is assumed to be half the cluster away. Without snapshots, every failure loses the
         training state.
         """
-        node, nodes = self._scenario.node, self._scenario.nodes
+        node, nodes = self._scenario.node, self._nodes
         lost = {gpu // node for gpu in _gpus(e for e in failures if e.gpus >= node and e.seconds)}
         is_lost = any((number + nodes // 2) % nodes in lost for number in lost)
         return is_lost or not self.has_snapshots
 
 
 class WholeReplicas(Strategy):
-    """The two baseline recovery policies, which run replicas only at full TP on healthy nodes.
+    """The base of everstep's peers, which run only full replicas on healthy nodes.
 
-    With DROP, the other replicas continue while the failed one restarts, as in torchft. With
-    RESTART, the whole job restarts from its last checkpoint, as with nvidia-resiliency-ext. To add
-    repaired nodes, RESTART saves a checkpoint and restarts.
+    They have no overhead per step, and regroup the healthy nodes of broken replicas for free.
     """
 
     def __init__(self, scenario: Scenario, policy: Policy) -> None:
-        shape, costs = scenario.on_megatron, scenario.all_costs
-        self._shape, self._batch, self._restarts = shape, scenario.batch, policy is Policy.RESTART
-        self._together, self._layout = rules_of(shape).replicas_together, cache(self._layout_with)
-        self.block, self.note = max(scenario.node, shape.tensor), self._note
-        # Spare GPUs that do not fill a block are of no use.
-        self._usable_gpus = max(shape.workers, scenario.gpus - scenario.gpus % self.block)
-        self.recovery, self.rejoin, self._least_gain = costs.nccl, costs.nccl + costs.reshard, 0.0
-        if self._restarts:
-            self.rejoin = costs.save + costs.restart
-            self._least_gain = self.rejoin * scenario.failures_per_second
-        else:
-            self.replica_restart = scenario.resized(self._together).all_costs.restart
+        self._shape, self._batch = scenario.shape_for(policy), scenario.batch
+        self._together = rules_of(self._shape).replicas_together
+        self._layout, self._between_failures = cache(self._layout_with), scenario.between_failures
+        self.block, self.note = scenario.node, self._note
+        self._gpus, self._linked = scenario.gpus, scenario.linked
+        self._domain = domain = max(scenario.domain, scenario.node)
+        self._healthy = [min(domain, self._gpus - first) for first in range(0, self._gpus, domain)]
+        self._groups = sum(gpus // self._linked for gpus in self._healthy)
 
     def _note(self, block: int, before: int, after: int) -> None:
-        self._usable_gpus += self.block * ((after == self.block) - (before == self.block))
+        first = block * self.block
+        size, domain = min(self.block, self._gpus - first), first // self._domain
+        self._groups -= self._healthy[domain] // self._linked
+        self._healthy[domain] += size * ((after == size) - (before == size))
+        self._groups += self._healthy[domain] // self._linked
 
     def layout(self, replicas: int) -> Layout:
-        replicas = min(replicas, self._usable_gpus // (self._shape.tensor * self._shape.stages))
+        usable = self._groups * self._linked
+        replicas = min(replicas, usable // (self._shape.tensor * self._shape.stages))
         return self._layout(replicas - replicas % self._together)
 
     def _layout_with(self, replicas: int) -> Layout:
@@ -197,15 +206,58 @@ class WholeReplicas(Strategy):
         return Layout.of(shape, Counter({shape.tensor: replicas}), throughput)
 
     def grows(self, present: Layout, possible: Layout) -> bool:
-        """Return whether to add replicas now, instead of at the restart after the next failure."""
-        return possible.throughput - present.throughput > self._least_gain
+        return pays(present.throughput, possible.throughput, self.rejoin, self._between_failures)
+
+
+class Restarts(WholeReplicas):
+    """The job restarts from shared storage, on whichever nodes are healthy."""
+
+    def __init__(self, scenario: Scenario, policy: Policy) -> None:
+        super().__init__(scenario, policy)
+        costs = scenario.all_costs
+        self.detect, self.rejoin = costs.detection(costs.peer_timeout), costs.save + costs.restart
+        self.restart, self.write = costs.restart, costs.write
+
+    def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
+        return True
+
+
+class InJobRestarts(Restarts):
+    """nvidia-resiliency-ext restarts from node-local checkpoints, and waits for missing nodes."""
+
+    def __init__(self, scenario: Scenario, policy: Policy) -> None:
+        super().__init__(scenario, policy)
+        costs = scenario.all_costs
+        self.restart, self.write = costs.local_restart, costs.local_write
+
+    def _layout_with(self, replicas: int) -> Layout:
+        return super()._layout_with(replicas) if replicas == self._shape.replicas else Layout()
+
+
+class Dropping(WholeReplicas):
+    """The other replicas continue while the failed one restarts, as in torchft and FT-HSDP.
+
+    With published stalls, they notice every failure by a timeout. With ideal ones, they are told,
+    pause only to change their communicators and send state, and have node-local checkpoints.
+    """
+
+    def __init__(self, scenario: Scenario, policy: Policy) -> None:
+        super().__init__(scenario, policy)
+        costs, of_replica = scenario.all_costs, scenario.resized(self._together).all_costs
+        self.recovery, self.rejoin = costs.regroup, costs.regroup + costs.reshard
+        if policy is Policy.IDEAL_DROP:
+            self.detect = costs.detection(costs.ideal_timeout)
+            self.restart, self.write = costs.local_restart, costs.local_write
+            self.replica_restart = of_replica.local_restart
+        else:
+            self.detect = max(costs.detect, costs.peer_timeout)
+            self.rejoin = max(self.rejoin, costs.drop_rejoin)
+            self.restart, self.write = costs.restart, costs.write
+            self.replica_restart = of_replica.restart
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
         size = self._shape.tensor * self._shape.stages * self._together
-        return (
-            self._restarts
-            or len({failure.gpu // size for failure in failures}) >= present.gpus / size
-        )
+        return len({failure.gpu // size for failure in failures}) >= present.gpus / size
 
 
 def _gpus(failures: Iterable[Failure]) -> set[int]:
@@ -216,13 +268,17 @@ def strategy(scenario: Scenario, policy: Policy) -> Strategy:
     """Create the object that simulates a recovery policy, starting from a healthy cluster."""
     if policy is Policy.EVERSTEP and (shape := scenario.on_everstep):
         return EverstepLoop(scenario, shape)
-    if policy is Policy.MEGATRON:
-        return MegatronLoop(scenario, scenario.on_megatron)
-    return WholeReplicas(scenario, policy)
+    if policy in (Policy.MEGATRON, Policy.TOLERANT):
+        return MegatronLoop(scenario, scenario.shape_for(policy))
+    if policy in (Policy.DROP, Policy.IDEAL_DROP):
+        return Dropping(scenario, policy)
+    return (InJobRestarts if policy is Policy.NVRX else Restarts)(scenario, policy)
 
 
 def why_not(scenario: Scenario, policy: Policy) -> str:
     """Explain why a recovery policy cannot run the job even with all GPUs, or return ""."""
+    if policy is Policy.TOLERANT and (why := rules_of(scenario.on_megatron).why_exact_batch):
+        return why
     if policy is not Policy.EVERSTEP:
         return whole_memory_problem(scenario.on_megatron, scenario.shape.replicas)
     if (shape := scenario.on_everstep) is None:

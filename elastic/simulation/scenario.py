@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from math import ceil, inf
+from math import ceil, gcd, inf, lcm
 
 from numpy.random import default_rng
 
 from everstep.elastic.planning.job_shape import GuestRules, JobShape, MegatronRules
+from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.simulation.costs import FREE, Costs, costs_at
 from everstep.elastic.simulation.failures import DAY, PRESETS, Failure, Poisson, Scope, Trace
 
@@ -17,22 +18,32 @@ MOST_FAILURES = 2_000_000
 """The most failures in one simulated run. More would take several GB of memory."""
 PLANNED_GPUS, PLANNED_FAILURES = 2048, 100
 """The most GPUs, and failures per seed, for which the real planner is fast enough."""
+TOLERANCE = 0.02
+"""The train.batch_tolerance of the policy megatron-tolerant."""
 
 
 class Policy(StrEnum):
     """The way in which a job recovers from a failure (`elastic.simulation.policies`)."""
 
-    EVERSTEP = "everstep-loop"
     MEGATRON = "megatron-loop"
-    DROP = "drop"
+    TOLERANT = "megatron-tolerant"
+    EVERSTEP = "everstep-loop"
+    NVRX = "nvrx"
     RESTART = "restart"
+    DROP = "drop"
+    IDEAL_DROP = "drop-ideal"
+
+
+OURS = Policy.MEGATRON, Policy.TOLERANT, Policy.EVERSTEP
+PEERS = tuple(policy for policy in Policy if policy not in OURS)
+SHRINKING = Policy.RESTART, Policy.DROP, Policy.IDEAL_DROP
+"""The peers that can train with fewer replicas."""
 
 
 class Batch(StrEnum):
     """What happens to the global batch size while a simulated job lacks replicas.
 
-    - SHRINK: Under the recovery policies DROP and RESTART, the batch shrinks in proportion to the
-      replicas.
+    - SHRINK: Under the `SHRINKING` policies, the batch shrinks in proportion to the replicas.
     - KEEP: Under those policies, the remaining replicas run more microbatches.
     - PAUSE: Under every policy, including everstep's, training pauses until it can run at full
       speed.
@@ -50,13 +61,16 @@ class Scenario:
     shape: JobShape  # the job on the loop that its file names
     failures: Poisson | Trace = PRESETS["llama3"]
     other: JobShape | None = None  # the same job on the other loop
-    domain: int = 8  # the GPUs of a scale-up domain
-    node: int = 8  # the GPUs that fail with a host
+    domain: int = 8  # the GPUs of an NVLink domain
+    hosts: int = 1  # the hosts of a domain, each with its own agent
+    node: int = 8  # the GPUs that fail together
     spares: int = 0  # spare GPUs
     days: float = 30.0
-    single_gpu_share: float | None = None
+    live_repairs: bool = False  # whether a node's other GPUs train while one is being repaired
+    single_gpu_share: float | None = None  # implies live repairs
     costs: Mapping[str, float] = field(default_factory=dict)  # these replace the published costs
-    interval: float | None = None  # seconds between checkpoints; None: the best
+    interval: float | None = None  # seconds between checkpoints; None: each policy's own
+    megatron_interval: float = 1800.0  # that of Megatron's loop; the others have the best one
     batch: Batch = Batch.SHRINK
     lowest_degree: int = 1  # estimates count a smaller TP group as lost
     snapshots: bool = True  # whether Megatron's loop keeps snapshots in host memory
@@ -83,6 +97,11 @@ class Scenario:
                     f"--cost {name}={value:g}: A time must be 0 seconds or more, and a ratio must "
                     "be above 0."
                 )
+        if self.linked > self.domain:
+            raise ValueError(
+                f"{self.linked} ranks of this job must share an NVLink domain, but a domain has "
+                f"{self.domain} GPUs. Give the GPUs of a rack with --domain."
+            )
         if (expected := source.rate / 1000 * self.nodes * max(self.days, 7)) > MOST_FAILURES:
             raise ValueError(
                 f"{self.gpus:,} GPUs would fail {expected:,.0f} times, but a seed can have at most "
@@ -98,7 +117,33 @@ class Scenario:
     @property
     def gpus(self) -> int:
         """The number of GPUs in the cluster. The spares are the last ones."""
-        return self.shape.workers + self.spares
+        return self.shape.workers + self.stranded + self.spares
+
+    @property
+    def host(self) -> int:
+        """The number of GPUs of a host, which is cluster.devices_per_node."""
+        return self.domain // self.hosts
+
+    @property
+    def linked(self) -> int:
+        """The number of consecutive ranks that need one NVLink domain, such as a TP group."""
+        shape = self.on_megatron
+        tensor = 1 if shape.rules.tensor_across_nodes else shape.tensor
+        rules = rules_of(shape)
+        return lcm(tensor, gcd(rules.neighbors or 1, shape.tensor * rules.replicas_together))
+
+    @property
+    def stranded(self) -> int:
+        """The GPUs that the job leaves over in its racks, such as 8 of each 72 at TP16."""
+        if self.hosts == 1:
+            return 0
+        left_over = self.domain % self.linked
+        return self.shape.workers // (self.domain - left_over) * left_over
+
+    @property
+    def trains_during_repairs(self) -> bool:
+        """Whether a failed GPU leaves the rest of its node in service."""
+        return self.live_repairs or self.single_gpu_share is not None
 
     @property
     def nodes(self) -> int:
@@ -109,6 +154,11 @@ class Scenario:
     def failures_per_second(self) -> float:
         """The rate of failures on the job's GPUs."""
         return self.failures.rate / 1000 / DAY * self.shape.workers / 8
+
+    @property
+    def between_failures(self) -> float:
+        """The mean seconds between two failures of the job's GPUs."""
+        return 1 / self.failures_per_second if self.failures.rate else inf
 
     @property
     def asks_planner(self) -> bool:
@@ -130,7 +180,7 @@ class Scenario:
     @property
     def all_costs(self) -> Costs:
         """The published recovery and checkpoint costs for this job size, overridden by `costs`."""
-        return costs_at(self.shape.workers, self.costs)
+        return costs_at(self.shape.workers, self.shape.replicas, self.costs)
 
     @property
     def on_everstep(self) -> JobShape | None:
@@ -141,6 +191,18 @@ class Scenario:
     def on_megatron(self) -> JobShape:
         """The planner's description of the job on Megatron's loop."""
         return self.shape if self.shape.megatron else self.other or megatron_twin(self.shape)
+
+    def shape_for(self, policy: Policy) -> JobShape:
+        """Return the job on Megatron's loop, with this policy's batch tolerance."""
+        shape = self.on_megatron
+        tolerances = {Policy.MEGATRON: shape.batch_tolerance, Policy.TOLERANT: TOLERANCE}
+        shape = shape.with_megatron(fabrics=self.fabrics(shape.workers))
+        return replace(shape, batch_tolerance=tolerances.get(policy, 0.0))
+
+    def fabrics(self, gpus: int) -> tuple[tuple[int, str], ...]:
+        """Return each host of the first `gpus` GPUs with its rack, if NVLink spans hosts."""
+        hosts = range(ceil(gpus / self.host)) if self.hosts > 1 else ()
+        return tuple((host, f"rack{host // self.hosts}") for host in hosts)
 
     def resized(self, replicas: int) -> Scenario:
         """Return the scenario with this number of replicas.
@@ -157,14 +219,13 @@ class Scenario:
             grid = replace(shape, replicas=replicas, global_batch_size=batch, scaling=None)
             return replace(grid, ep_groups=ep_groups, megatron=rules)
 
-        spares = ceil(self.spares * factor / self.domain) * self.domain
+        spares = ceil(self.spares * factor / self.host) * self.host
         shape, other, source = scaled(self.shape), self.other and scaled(self.other), self.failures
         source = replace(source, replayed=False) if isinstance(source, Trace) else source
         return replace(self, shape=shape, other=other, spares=spares, failures=source)
 
     def draw(self, seed: int) -> list[Failure]:
-        """Draw the failures of one seed, in time order. Spare, idle and failed GPUs can fail
-        too."""
+        """Draw the failures of one seed, in time order. Idle and failed GPUs can fail too."""
         rng, node, share = default_rng(seed), self.node, self.single_gpu_share
         outages = sorted(self.failures.outages(self.nodes, self.gpus, self.days * DAY, rng))
         widths = {Scope.GPU: 1, Scope.NODE: node, Scope.TWO_NODES: 2 * node, Scope.JOB: 0}
@@ -175,6 +236,8 @@ class Scenario:
             gpus = widths[scope]
             if share is not None and gpus:
                 gpus = 1 if drawn < share else max(gpus, node)
+            if gpus and seconds and not self.trains_during_repairs:
+                gpus = max(gpus, node)
             failures.append(Failure(at, host * node + index * (gpus == 1), gpus, seconds))
         return failures
 

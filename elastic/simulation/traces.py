@@ -50,7 +50,8 @@ def read_trace(text: str, name: str, nodes: int, days: float | None = None) -> T
 def _from_csv(text: str, name: str) -> Iterator[Record]:
     rows = csv.DictReader(text.splitlines(), restval="", skipinitialspace=True)
     try:
-        if not {"node", "start_day", "end_day"} <= set(rows.fieldnames or ()):
+        rows.fieldnames = [column.strip().lower() for column in rows.fieldnames or ()]
+        if not {"node", "start_day", "end_day"} <= set(rows.fieldnames):
             raise ValueError("The header must be node,start_day,end_day and optionally scope.")
         for row in rows:
             start = _day(row["start_day"], 0.0)

@@ -23,8 +23,8 @@ from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.simulation.layouts import (
     Cluster,
     Layout,
-    MegatronCluster,
-    OwnLoopCluster,
+    megatron_cluster,
+    own_loop_cluster,
     own_loop_layout,
 )
 from everstep.elastic.simulation.policies import layout_after, why_not
@@ -38,7 +38,7 @@ InfiniteHBD trace is 2.3%."""
 class Check(NamedTuple):
     """The TP degrees and throughput of a job without the `lost` GPUs, computed in three ways.
 
-    `planned` is what the real planner would do on the training loop `loop`. `simulated` is the
+    `planned` is what the real planner would do under the policy `loop`. `simulated` is the
     simulator's result, and `estimated` is its result when it uses only its fast approximation.
     """
 
@@ -55,16 +55,18 @@ def agree(one: Layout, other: Layout) -> bool:
 
 
 def verify(scenario: Scenario, seeds: Iterable[int]) -> Iterator[Check]:
-    """Compare the simulator with the planner after random failures, per seed and training loop.
+    """Compare the simulator with the planner after random failures.
 
-    Yields a `Check` for each seed and each loop that can run the job.
+    Yields a `Check` for each seed and each of everstep's policies that can run the job.
     """
     planners: dict[Policy, Callable[[frozenset[int]], Layout]] = {}
     if (shape := scenario.on_everstep) and not why_not(scenario, Policy.EVERSTEP):
-        cluster = OwnLoopCluster(shape, scenario.gpus, scenario.domain)
+        cluster = own_loop_cluster(scenario, shape)
         planners[Policy.EVERSTEP] = partial(_last_plan, replace(shape, ramp=(0, 0)), cluster)
-    megatron = MegatronCluster(scenario.on_megatron, scenario.gpus, scenario.domain)
-    planners[Policy.MEGATRON] = lambda lost: megatron.without(lost).final
+    for policy in Policy.MEGATRON, Policy.TOLERANT:
+        if not why_not(scenario, policy):
+            cluster = megatron_cluster(scenario, scenario.shape_for(policy))
+            planners[policy] = partial(_only_plan, cluster)
     for lost in (_random_state(scenario, default_rng(seed)) for seed in seeds):
         for loop, plan_without in planners.items():
             planned = plan_without(lost)
@@ -73,14 +75,18 @@ def verify(scenario: Scenario, seeds: Iterable[int]) -> Iterator[Check]:
 
 
 def _random_state(scenario: Scenario, random: Generator) -> frozenset[int]:
-    """Return the GPUs lost to some random failures, of which two in three take a single GPU."""
-    lost = set[int]()
+    """Return the GPUs lost to some random failures. With live repairs, most take one GPU."""
+    lost, single = set[int](), 2 / 3 * scenario.trains_during_repairs
     for _ in range(1 + random.integers(max(3, round(MOST_DAMAGED * scenario.nodes)))):
         gpu = int(random.integers(scenario.gpus))
         first = gpu - gpu % scenario.node
         node = range(first, min(scenario.gpus, first + scenario.node))
-        lost.update([gpu] if random.random() < 2 / 3 else node)
+        lost.update([gpu] if random.random() < single else node)
     return frozenset(lost)
+
+
+def _only_plan(cluster: Cluster, lost: frozenset[int]) -> Layout:
+    return cluster.without(lost).final
 
 
 def _last_plan(shape: JobShape, cluster: Cluster, lost: frozenset[int]) -> Layout:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from enum import StrEnum
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated
@@ -59,14 +60,39 @@ def simulate(
         list[float] | None,
         Option(
             help="The fraction of failures that take only one GPU. Repeat the option to compare "
-            "several values."
+            "several values. It implies --live-repairs."
         ),
     ] = None,
     days: Annotated[float, Option(help="The number of days to simulate.")] = 30,
     spares: Annotated[
         int | None,
-        Option(min=0, help="The number of spare nodes. The default is the job's own spares."),
+        Option(
+            min=0,
+            help="Give every policy this many spare nodes.",
+            show_default="the best number for each policy",
+        ),
     ] = None,
+    domain: Annotated[
+        int | None,
+        Option(
+            min=1,
+            max=10**4,
+            help="The number of GPUs in an NVLink domain, such as 72 for NVL72 racks.",
+            show_default="one node",
+        ),
+    ] = None,
+    gpu_memory: Annotated[
+        int,
+        Option(min=1, max=10**6, help="The memory of a GPU in GiB, which limits the layouts."),
+    ] = 80,
+    live_repairs: Annotated[
+        bool,
+        Option(
+            "--live-repairs",
+            help="Let a node's other GPUs train until its failed GPU is back. Otherwise, a repair "
+            "takes the node offline.",
+        ),
+    ] = False,
     batch: Annotated[
         BatchChoice,
         Option(
@@ -80,7 +106,7 @@ def simulate(
         float | None,
         Option(
             help="The number of seconds between checkpoints.",
-            show_default="Daly's optimal interval",
+            show_default="the job's on Megatron's loop, and otherwise Daly's optimum",
         ),
     ] = None,
     cost: Annotated[
@@ -108,15 +134,15 @@ def simulate(
         Option(
             "--planner/--estimate",
             help="Get each parallel layout of the job from the real planner, or estimate it. The "
-            "search for spares and the other cluster sizes are always estimated above 512 GPUs.",
+            "search for spares is always estimated, and so are other sizes above 512 GPUs.",
             show_default="the planner up to 2,048 GPUs",
         ),
     ] = None,
     target: Annotated[
         float,
         Option(
-            help="Find the fewest spare nodes that reach this goodput, searching up to a quarter "
-            "of the job's nodes."
+            help="Find the fewest spare nodes with which the job's own GPUs reach this goodput, "
+            "searching up to a quarter of its nodes."
         ),
     ] = 0.95,
     price: Annotated[float, Option(help="The price of one GPU-hour in dollars.")] = 2.0,
@@ -130,7 +156,12 @@ def simulate(
         ),
     ] = 131072,
     seeds: Annotated[
-        int, Option(min=2, max=10**5, help="The number of simulated runs to average.")
+        int,
+        Option(
+            min=2,
+            max=10**5,
+            help="The number of simulated runs to average. Other sizes above 8,192 GPUs get fewer.",
+        ),
     ] = 20,
     seed: Annotated[
         int,
@@ -143,8 +174,9 @@ def simulate(
         bool,
         Option(
             "--json",
-            help="Print one JSON object. Its fields include `policies.*.goodput` with its 95% "
-            "`margin`, `policies.*.lost` (time lost by cause), `gpu_hours_saved` and "
+            help="Print one JSON object. Its fields include `policies.*.paid_goodput` (over all "
+            "GPUs, with `spares` spare nodes), `goodput` (over the job's GPUs), their 95% "
+            "`paid_margin` and `margin`, `lost` (time lost by cause), `gpu_hours_saved` and "
             "`dollars_saved` (compared with restarts), `least_spares`, `by_size`, and `wins` (the "
             "sizes at which everstep's gain exceeds its 95% interval).",
         ),
@@ -181,6 +213,9 @@ def simulate(
         refuse("--plot needs matplotlib. Install it with: pip install 'everstep[plot]'")
     with refusing(ValueError):
         given = simulation_costs.calibrate(calibrate) if calibrate else {}
+    if "restart" in given:
+        # Like a restart inside the job, the measured start loaded next to nothing.
+        given.setdefault("local_restart", given["restart"])
     sources = dict.fromkeys(given, f"measured in {calibrate}")
     for name, _, value in (pair.partition("=") for pair in cost or ()):
         try:
@@ -189,19 +224,23 @@ def simulate(
             refuse(f"--cost {name}={value}: Write a name and a number, such as restart=600.")
     config, fractions = load_job(job, overrides or [], None)[0], single_gpu_share or []
     status = Console(stderr=True).status("Measuring the model")
+    announce = cache(status.console.print)  # A log gets each line once.
 
     def track(what: str, items: Sequence[int]) -> Iterator[int]:
         if not status.console.is_terminal:
-            status.console.print(f"Simulating {what}.")
+            announce(f"Simulating {what.partition(':')[0]}.")
         for done, item in enumerate(items):
-            status.update(f"Simulating {what}: {done} of {len(items)}")
+            status.update(f"Simulating {what}, {done} of {len(items)}")
             yield item
 
     with refusing(ValueError, OSError), status:
         source = failures_of(failures, rate, trace_nodes, trace_days, replay)
         scenario = scenario_of(
             config,
-            spare_nodes=spares,
+            spare_nodes=spares if verify else spares or 0,
+            domain=domain,
+            gpu_memory=gpu_memory,
+            live_repairs=live_repairs,
             failures=source,
             days=days,
             single_gpu_share=fractions.pop() if len(fractions) == 1 else None,
@@ -218,7 +257,8 @@ def simulate(
             typer.echo("\n".join(verdict(checks)))
             agree = all(verification.agree(check.simulated, check.planned) for check in checks)
             raise typer.Exit(ExitCode.COMPLETED if agree else ExitCode.DIFFERENT)
-        found = answer(scenario, range(seed, seed + seeds), target, price, up_to, fractions, track)
+        runs = range(seed, seed + seeds)
+        found = answer(scenario, runs, target, price, up_to, fractions, spares is None, track)
     assumed = assumptions(scenario, found, sources)
     if as_json:
         typer.echo(msgspec.json.encode(msgspec.to_builtins(found) | {"assumptions": assumed}))

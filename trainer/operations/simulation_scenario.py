@@ -7,6 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from everstep.elastic.controller.save_interval import LONGEST_SECONDS
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.memory import FRAGMENTATION, whole_memory_problem
+from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.elastic.simulation.failures import PRESETS, Poisson, Trace
 from everstep.elastic.simulation.policies import why_not
 from everstep.elastic.simulation.scenario import Policy, Scenario
@@ -15,8 +19,12 @@ from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape
 
-STATE_BYTES = 60 * 10**9
-"""The default limit for the training state of a GPU, which is three quarters of 80 GB."""
+STATE_BYTES_PER_GIB = 750 * 10**6
+"""What the training state may take of a GPU where activations are not counted: 60 GB of 80 GiB."""
+OUTSIDE_BYTES = 4 * 2**30
+"""The assumed memory of the CUDA context and NCCL."""
+_DEEP_EP_RANKS = 8
+"""The consecutive ranks that DeepEP takes for one node."""
 _SIZES = {
     "layers": "num_layers",
     "hidden": "hidden_size",
@@ -65,31 +73,42 @@ def failures_of(
     return replace(read_trace(text, name, nodes, days), replayed=replay)
 
 
-def scenario_of(config: RunConfig, spare_nodes: int | None = None, **fields: Any) -> Scenario:
+def scenario_of(
+    config: RunConfig,
+    spare_nodes: int | None = None,
+    domain: int | None = None,
+    gpu_memory: int = 80,
+    **fields: Any,
+) -> Scenario:
     """Return the simulation scenario of a job, for both Megatron's and everstep's loop.
 
-    `fields` has additional fields of the scenario. Raises ValueError.
+    `gpu_memory` is in GiB, and `fields` has additional fields of the scenario. Raises ValueError.
     """
     cluster, other = config.cluster, None
     if config.megatron.modules:
         raise ValueError("A MIMO job whose modules have their own GPUs cannot be simulated.")
-    # By default a TP group may span nodes. That is slow, and the simulator has no cost for it.
-    spans_nodes = "tensor_across_nodes" in cluster.model_fields_set and cluster.tensor_across_nodes
-    rules = {
-        "tensor_across_nodes": spans_nodes or cluster.devices_per_node % config.parallel.tensor > 0,
-        "device_memory_bytes": cluster.device_memory_bytes or STATE_BYTES,
-    }
-    config = config.model_copy(update={"cluster": cluster.model_copy(update=rules)})
-    shape = job_shape(config)
+    host = cluster.devices_per_node
+    if (domain := domain or host) % host:
+        raise ValueError(
+            f"--domain {domain} must be a multiple of cluster.devices_per_node, which is {host}."
+        )
+    shape = _shape_on_cluster(config, domain, gpu_memory)
     with suppress(ValueError):  # The other loop may not support this job.
-        other = job_shape(_on_everstep(config) if shape.megatron else on_megatron(config))
+        converted = _on_everstep(config) if shape.megatron else on_megatron(config)
+        other = _shape_on_cluster(converted, domain, gpu_memory)
     if (megatron := shape.megatron or (other and other.megatron)) and (model := megatron.model):
         work = 6 * shape.global_batch_size * model.sequence * model.work(model.sizes)
         step = work * shape.tensor / shape.workers / model.flops
         fields["costs"] = {"step": step, **fields.get("costs", {})}
-    domain, snapshots = cluster.devices_per_node, not config.megatron.without_snapshots
-    spares = cluster.spare_devices if spare_nodes is None else spare_nodes * domain
-    own = {"domain": domain, "node": min(8, domain), "spares": spares, "snapshots": snapshots}
+    every = config.checkpoint.every_seconds
+    own = {
+        "domain": domain,
+        "hosts": domain // host,
+        "node": min(8, host),
+        "spares": cluster.spare_devices if spare_nodes is None else spare_nodes * host,
+        "snapshots": not config.megatron.without_snapshots,
+        "megatron_interval": every if isinstance(every, float) else LONGEST_SECONDS,
+    }
     scenario = Scenario(shape, other=other, **(own | fields))
     if problem := why_not(scenario, Policy.RESTART):
         raise ValueError(
@@ -98,16 +117,44 @@ def scenario_of(config: RunConfig, spare_nodes: int | None = None, **fields: Any
     return scenario
 
 
+def _shape_on_cluster(config: RunConfig, domain: int, gpu_memory: int) -> JobShape:
+    """Return the planner's inputs, with what a running job would know about its GPUs."""
+    cluster, tensor = config.cluster, config.parallel.tensor
+    fits_rack = config.on_megatron_loop and cluster.devices_per_node < domain >= tensor
+    must_span = cluster.devices_per_node % tensor > 0 and not fits_rack
+    rules = {
+        # everstep's loop lets a TP group span nodes by default, but that has no simulated cost.
+        "tensor_across_nodes": cluster.tensor_across_nodes or must_span,
+        "device_memory_bytes": cluster.device_memory_bytes or gpu_memory * STATE_BYTES_PER_GIB,
+    }
+    shape = job_shape(config.model_copy(update={"cluster": cluster.model_copy(update=rules)}))
+    if cluster.device_memory_bytes or not (shape.megatron and shape.megatron.model):
+        return shape
+    total = gpu_memory * 2**30
+    memory = MemoryProfile(total, total * (1 - FRAGMENTATION), OUTSIDE_BYTES)
+    unlimited = replace(shape.rules, device_memory_bytes=0)
+    measured = replace(shape.with_megatron(memory=memory), rules=unlimited)
+    # The estimate of the activations is too rough to refuse a job for it.
+    return shape if whole_memory_problem(measured, shape.replicas) else measured
+
+
 def on_megatron(config: RunConfig) -> RunConfig:
     """Return a job of everstep's loop as `everstep megatron` would describe it.
 
-    Raises ValueError if the job file lacks the model's sizes.
+    Like NVIDIA's recipes, it overlaps TP communication in a dense model, and uses DeepEP if the
+    experts span nodes. A guest loses both. Raises ValueError if the job file lacks the sizes.
     """
     parallel, sizes = config.parallel, _model_sizes(config)
+    deep_ep = parallel.expert > _DEEP_EP_RANKS and parallel.expert % _DEEP_EP_RANKS == 0
+    deep_ep &= config.cluster.devices_per_node % _DEEP_EP_RANKS == 0
+    sizes |= {"flex_dispatcher": deep_ep, "ep_overlap": deep_ep}
+    sizes["tp_overlap"] = parallel.sequence_parallel and not sizes["experts"]
     megatron = MegatronConfig.model_validate(
         {
             "context": parallel.context,
             "replicas_together": parallel.ep_group,
+            "neighbors": _DEEP_EP_RANKS * deep_ep,
+            "neighbors_share_host": deep_ep,
             "virtual_stages": parallel.virtual_pipeline,
             "microbatch_group": parallel.pipeline * (parallel.virtual_pipeline > 1),
             "guests": {"degrees": range(1, parallel.tensor + 1), "model": sizes},
@@ -122,7 +169,7 @@ def _model_sizes(config: RunConfig) -> dict[str, Any]:
     model, parallel, extra = config.model, config.parallel, dict[str, Any](config.model.megatron)
     if not ((hidden := model.hidden_size) and model.num_layers and model.num_attention_heads):
         raise ValueError("The job file does not have the sizes of its model.")
-    sizes = {ours: getattr(model, theirs) or 0 for ours, theirs in _SIZES.items()}
+    sizes: dict[str, Any] = {ours: getattr(model, theirs) or 0 for ours, theirs in _SIZES.items()}
     sizes |= {
         "layers": model.num_layers + (extra.get("mtp_num_layers") or 0),
         "query_groups": model.query_groups,
@@ -133,6 +180,7 @@ def _model_sizes(config: RunConfig) -> dict[str, Any]:
         "mlp_matrices": 2 + model.gated_linear_unit,
         "sequence_parallel": parallel.sequence_parallel,
         "optimizer_instances": 1,
+        "recomputed_layers": model.num_layers * (model.recompute_granularity == "full"),
     }
     if model.num_moe_experts:
         pattern = extra.get("moe_layer_freq", 1)
@@ -151,6 +199,8 @@ def _model_sizes(config: RunConfig) -> dict[str, Any]:
             "head_parameters": (query or hidden) * (key + rotary) + value * hidden,
             "group_parameters": latent * (key + value),
             "latent_parameters": hidden * (query + latent + rotary),
+            # DeepSeek-V3 was trained with these.
+            "recomputed_modules": ("layernorm", "mla_up_proj", "moe_act"),
         }
     return sizes
 
@@ -163,7 +213,14 @@ def _on_everstep(config: RunConfig) -> RunConfig:
     parallel = config.parallel.model_dump(include={"tensor", "pipeline", "replicas"})
     parallel |= {"context": megatron.context, "virtual_pipeline": megatron.virtual_stages}
     parallel |= {"expert": sizes.expert_parallel * sizes.expert_tensor if sizes.experts else 1}
-    batch = {"steps", "global_batch_size", "micro_batch_size", "seq_length", "dtype"}
+    batch = {
+        "steps",
+        "global_batch_size",
+        "micro_batch_size",
+        "seq_length",
+        "dtype",
+        "batch_tolerance",
+    }
     train = config.train.model_dump(include=batch) | {
         "shard_optimizer": sizes.optimizer_instances > 0
     }

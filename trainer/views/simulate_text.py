@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 from statistics import fmean
 
@@ -11,21 +12,25 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from everstep.elastic.planning.explain import few
-from everstep.elastic.simulation.answers import Answer, Comparison
-from everstep.elastic.simulation.costs import SOURCES
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.simulation.answers import Answer, Comparison, Summary
+from everstep.elastic.simulation.costs import LOW_OVERHEAD, SOURCES
 from everstep.elastic.simulation.engine import LOSSES
 from everstep.elastic.simulation.failures import Scope, Trace
 from everstep.elastic.simulation.layouts import Layout
-from everstep.elastic.simulation.scenario import Batch, Policy, Scenario
+from everstep.elastic.simulation.scenario import TOLERANCE, Batch, Policy, Scenario
 from everstep.elastic.simulation.verify import Check, agree
 from everstep.health.formatting import duration
 from everstep.trainer.views.plan_text import row_table
 
 NAMES = {
-    Policy.EVERSTEP: "everstep's loop",
     Policy.MEGATRON: "everstep on Megatron's loop",
-    Policy.DROP: "drop the replica",
-    Policy.RESTART: "restart",
+    Policy.TOLERANT: f"everstep with a batch tolerance of {TOLERANCE:.0%}",
+    Policy.EVERSTEP: "everstep's loop",
+    Policy.NVRX: "nvidia-resiliency-ext",
+    Policy.RESTART: "restart on the healthy nodes",
+    Policy.DROP: "drop the replica, published stalls",
+    Policy.IDEAL_DROP: "drop the replica, ideal stalls",
 }
 
 
@@ -35,50 +40,88 @@ def render(
 ) -> Iterator[RenderableType]:
     """Yield the tables of results, followed by the assumptions."""
     yield Text(f"{job}: {found.gpus:,} GPUs for {found.days:g} days, simulated", style="bold")
-    table, own = _table("% of the wall time", found.policies), found.policies.values()
-    table.add_row("goodput", *_goodputs(found.policies), style="bold", end_section=True)
-    for cause, words in LOSSES.items():
-        table.add_row(f"lost to {words}", *(f"{100 * result.lost[cause]:.2f}" for result in own))
-    table.add_section()
-    table.add_row("interruptions", *(f"{result.interruptions:,.0f}" for result in own))
-    table.add_row("checkpoint interval", *(duration(result.checkpoint_interval) for result in own))
-    for unit, saved in (("GPU-hours", found.gpu_hours_saved), ("dollars", found.dollars_saved)):
-        table.add_row(f"{unit} saved over restart", *(f"{value:,.0f}" for value in saved.values()))
-    spares = ("not reached" if n is None else f"{n}" for n in found.least_spares.values())
-    table.add_row(f"spare nodes for {100 * found.target:g} % goodput", *spares)
-    yield table
+    yield _headline(found)
+    yield Text(
+        "\nThis goodput counts all GPUs that are paid for, including spares and failed ones."
+    )
+    if low := [f"{100 * value:.1f} for {key}" for key, value in found.with_low_overhead.items()]:
+        overhead = scenario.all_costs.megatron_ratio - 1
+        yield Text(
+            f"If snapshots cost {LOW_OVERHEAD:.1%} of a step instead of {overhead:.1%}, it would "
+            f"be {' and '.join(low)}."
+        )
     if scenario.batch is Batch.SHRINK:
         yield Text(
             "The drop and restart policies shrink the global batch while replicas are missing. The "
             "effect on training is not counted as a cost. To keep the batch, use --batch keep."
         )
     yield from (Text(f"{NAMES[key]} cannot run: {why}") for key, why in found.cannot_run.items())
+    yield from ["", _breakdown(found), "", _savings(found)]
     for title, sweep in (("single-GPU share", found.by_share), ("GPUs", found.by_size)):
-        table = _table(f"goodput by {title}", NAMES)
+        table = _table(title, NAMES)
         for key, comparison in sweep.items():
-            table.add_row(f"{key:,}", *_goodputs(comparison, NAMES))
-        yield from [table] if sweep else []
+            table.add_row(f"{key:,}", *(_paid(comparison.get(policy)) for policy in NAMES))
+        heading = Text(f"\nGoodput by {title} (a dash if the job cannot run)", style="bold")
+        if sweep:
+            yield from [heading, table, ""]
     for policy, rivals in found.wins.items():
         for rival, sizes in rivals.items():
-            gain = f'{NAMES[policy]} gains nothing over "{NAMES[rival]}"'
-            wins = ", ".join(f"{size:,}" for size in sizes)
-            where = (
-                f"below {sizes[0]:,} GPUs. It wins at {wins}" if sizes else "at any of these sizes"
-            )
-            yield Text(f"{gain} {where}.")
+            if ranges := " and ".join(_ranges(sizes, found.by_size)):
+                yield Text(f"{policy} beats {rival} on {ranges} GPUs.")
+        if unbeaten := " or ".join(rival for rival, sizes in rivals.items() if not sizes):
+            yield Text(f"{policy} gains nothing over {unbeaten} at these sizes.")
     yield Text("\nAssumptions", style="bold")
     yield row_table(assumed.items())
 
 
-def _table(corner: str, policies: Collection[Policy]) -> Table:
-    return Table(corner, *(Column(NAMES[policy], justify="right") for policy in policies))
+def _headline(found: Answer) -> Table:
+    numbers = (Column(name, justify="right") for name in ("goodput, %", "spare\nnodes"))
+    table = Table("policy", "", *numbers, box=None, pad_edge=False)
+    for policy, result in found.policies.items():
+        table.add_row(policy, NAMES[policy], _paid(result), f"{result.spares:,}")
+    return table
 
 
-def _goodputs(found: Comparison, policies: Collection[Policy] = ()) -> Iterator[str]:
-    for result in map(found.get, policies or found):
-        yield (
-            f"{100 * result.goodput:.1f} ± {100 * result.margin:.1f}" if result else "does not fit"
+def _breakdown(found: Answer) -> Table:
+    table, own = _table("% of wall time", found.policies), found.policies.values()
+    table.add_row("job's goodput", *(f"{100 * result.goodput:.2f}" for result in own), style="bold")
+    for cause, words in LOSSES.items():
+        table.add_row(words, *(f"{100 * result.lost[cause]:.2f}" for result in own))
+    return table
+
+
+def _savings(found: Answer) -> Table:
+    names = "failures", "saves\nevery", "GPU-hours saved\nover restart", "dollars\nsaved"
+    target = f"spares for\n{100 * found.target:g} % of time"
+    numbers = (Column(name, justify="right") for name in (*names, target))
+    table = Table(Column("policy", no_wrap=True), *numbers, box=None, pad_edge=False)
+    for policy, result in found.policies.items():
+        spares = found.least_spares[policy]
+        table.add_row(
+            policy,
+            f"{result.interruptions:,.0f}",
+            duration(result.checkpoint_interval),
+            f"{found.gpu_hours_saved[policy]:,.0f}",
+            f"{found.dollars_saved[policy]:,.0f}",
+            "not reached" if spares is None else f"{spares:,}",
         )
+    return table
+
+
+def _table(corner: str, policies: Collection[Policy]) -> Table:
+    columns = (Column(policy.replace("-", "\n"), justify="right") for policy in policies)
+    return Table(corner, *columns, box=None, pad_edge=False)
+
+
+def _paid(result: Summary | None) -> str:
+    return f"{100 * result.paid_goodput:.1f}±{100 * result.paid_margin:.1f}" if result else "-"
+
+
+def _ranges(chosen: Collection[int], sizes: Collection[int]) -> Iterator[str]:
+    """Describe each run of consecutive `sizes` that are `chosen`."""
+    for is_chosen, (first, *more) in groupby(sizes, lambda size: size in chosen):
+        if is_chosen:
+            yield f"{first:,} to {more[-1]:,}" if more else f"{first:,}"
 
 
 def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dict[str, str]:
@@ -86,7 +129,7 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
 
     `given` maps each cost that overrides a default, such as the restart time, to its source.
     """
-    shape, source, share = scenario.shape, scenario.failures, scenario.single_gpu_share
+    shape, source, share = scenario.on_megatron, scenario.failures, scenario.single_gpu_share
     drawn = "independent"
     if isinstance(source, Trace):
         drawn = "replayed" if source.replayed else "resampled, with bursts of the trace's size"
@@ -94,28 +137,37 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
         "may span domains at no cost" if shape.rules.tensor_across_nodes else "stay in a domain"
     )
     layouts = "come from the real planner" if scenario.asks_planner else "are estimated"
-    tolerance = (scenario.on_everstep or shape).batch_tolerance
+    repairs = "A repair takes the whole node offline. See --live-repairs."
+    if scenario.trains_during_repairs:
+        repairs = "The other GPUs of a node remain usable until its failed GPU is back."
+    virtual = f", with {shape.chunks} virtual stages" * (shape.chunks > 1)
+    memory, limit = rules_of(shape).memory, shape.rules.device_memory_bytes
+    fits = f"The state may take {limit / 1e9:g} GB of a GPU. Activations are not counted."
+    if memory:
+        fits = f"State and activations must fit into {memory.total / 2**30:g} GiB (--gpu-memory)."
     return {
-        "job": f"TP{shape.tensor} x PP{shape.stages} x {shape.replicas} replicas, and "
-        f"{scenario.spares} spare GPUs. The batch and the spares grow with the size.",
-        "cluster": f"A node has {scenario.node} GPUs and a domain {scenario.domain}. TP groups "
-        f"{across}. The state may take {shape.rules.device_memory_bytes / 1e9:g} GB of a GPU.",
+        "job": f"TP{shape.tensor} x PP{shape.stages} x {shape.replicas} replicas{virtual}. The "
+        "batch grows with the size. Each policy has its best number of spares, or --spares.",
+        "cluster": f"A node has {scenario.node} GPUs and an NVLink domain {scenario.domain}. TP "
+        f"groups {across}. {fits}",
         "failures": f"{source.rate:.3g} per 1,000 node-days, {drawn}. "
         f"{source.share(Scope.GPU) if share is None else share:.0%} take one GPU, "
         f"{source.share(Scope.JOB):.0%} end every rank, and the others take nodes.",
         "source": source.source,
-        "batch": f"The drop and restart policies follow --batch {scenario.batch}. everstep's loop "
-        f"may defer {tolerance:.0%} of the batch (train.batch_tolerance). "
-        "Megatron's loop keeps the batch.",
+        "batch": f"The drop and restart policies follow --batch {scenario.batch}. everstep may "
+        f"defer {shape.batch_tolerance:.0%} of the batch (train.batch_tolerance), or "
+        f"{TOLERANCE:.0%} as {Policy.TOLERANT}.",
         "drop policy": "It works like torchft, but is not charged for slower steps or for a full "
         "optimizer state in each replica. The healthy nodes of dropped replicas form new replicas.",
-        "restart policy": "It works like Megatron with nvidia-resiliency-ext. In-job restarts and "
-        "asynchronous saves can cancel everstep's gain, so give your own times with --cost.",
-        "repairs": "The other GPUs of a node remain usable until its failed GPU is back.",
-        "layouts": f"Layouts {layouts}. "
-        "Above 512 GPUs, other sizes and the spares are estimated. --verify prints the error.",
-        "goodput": "Goodput is the time that stock Megatron needs for the kept steps at full "
-        "speed, divided by the wall time. Results are the mean and 95 % interval of "
+        "restart policy": "It restarts from shared storage on the healthy nodes, at once.",
+        "nvrx policy": "It restarts inside the job from asynchronous node-local checkpoints. It "
+        "cannot shrink, so it waits when the spares run out.",
+        "repairs": repairs,
+        "layouts": f"Layouts {layouts}. Those of the search for spares and of other sizes "
+        "above 512 GPUs are always estimated. --verify prints the error.",
+        "goodput": "Goodput is the GPU time that stock Megatron needs for the kept samples, "
+        "divided by that of the cluster. The job's goodput leaves the spares out. "
+        "Results are the mean and 95 % interval of "
         f"{found.seeds} seeds. A GPU-hour costs ${found.price:g}.",
     } | {
         name: f"{value:.3g}{' s' * ('ratio' not in name)}: {(SOURCES | given)[name]}"
@@ -126,7 +178,7 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
 def verdict(checks: Sequence[Check]) -> Iterator[str]:
     """Yield the output of --verify, which compares the simulation with the real planner.
 
-    For each training loop, it lists the layouts that differ, and the error of the throughput
+    For each policy, it lists the layouts that differ, and the error of the throughput
     estimate for large jobs.
     """
 
@@ -155,12 +207,13 @@ def draw(sizes: Mapping[int, Comparison], path: Path, title: str) -> None:
     from matplotlib.figure import Figure
 
     axes = (figure := Figure(figsize=(7, 4), layout="constrained")).subplots()
-    for (policy, name), marker in zip(NAMES.items(), "os^x", strict=True):
+    for (policy, name), marker in zip(NAMES.items(), "os^xv+d", strict=True):
         own = {gpus: point[policy] for gpus, point in sizes.items() if policy in point}
-        means = [100 * point.goodput for point in own.values()]
-        margins = [100 * point.margin for point in own.values()]
+        means = [100 * point.paid_goodput for point in own.values()]
+        margins = [100 * point.paid_margin for point in own.values()]
         axes.errorbar(list(own), means, margins, label=name, marker=marker, capsize=2)
-    axes.set(xscale="log", xlabel="GPUs", ylabel="goodput, %", title=f"{title} (simulated)")
+    axes.set(xscale="log", xlabel="GPUs", title=f"{title} (simulated)")
+    axes.set_ylabel("goodput over all GPUs, %")
     axes.set_xticks(list(sizes), [f"{gpus:,}" for gpus in sizes], rotation=45)
     axes.minorticks_off()
     axes.grid(alpha=0.3)

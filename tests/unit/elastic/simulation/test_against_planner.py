@@ -1,6 +1,6 @@
 """`--verify`: the simulator's degrees and throughput are the real planner's, on both loops.
 
-docs/benchmarks.md has the error of the estimates, which large jobs use.
+docs/simulate.md has the error of the estimates, which large jobs use.
 """
 
 from dataclasses import replace
@@ -13,7 +13,7 @@ from everstep.elastic.simulation.costs import FREE
 from everstep.elastic.simulation.engine import simulate
 from everstep.elastic.simulation.failures import DAY, PRESETS, Failure
 from everstep.elastic.simulation.policies import layout_after
-from everstep.elastic.simulation.scenario import Policy, Scenario
+from everstep.elastic.simulation.scenario import Policy, Scenario, megatron_twin
 from everstep.elastic.simulation.verify import agree, verify
 from everstep.trainer.views.simulate_text import verdict
 from tests.unit.elastic.simulation.dense_job import job
@@ -26,6 +26,7 @@ SCENARIOS = {
     "pipeline and tolerance": Scenario(replace(PIPELINE, batch_tolerance=0.05)),
     "across nodes": Scenario(ACROSS, spares=8),
 }
+SCENARIOS = {name: replace(it, live_repairs=True) for name, it in SCENARIOS.items()}
 
 
 @pytest.mark.parametrize(
@@ -34,8 +35,19 @@ SCENARIOS = {
 )
 def test_200_random_states_agree_and_the_estimates_are_close(name):
     checks = list(verify(SCENARIOS[name], range(200)))
-    assert len(checks) == 2 * 200
+    assert len(checks) == 3 * 200
     assert [each for each in checks if not agree(each.simulated, each.planned)] == []
+    assert fmean(abs(e.estimated.throughput - e.planned.throughput) for e in checks) < 0.005
+
+
+@pytest.mark.parametrize("live_repairs", [False, True])
+@pytest.mark.parametrize("neighbors", [0, 16])
+def test_estimate_follows_the_planner_for_an_interleaved_job_on_racks(neighbors, live_repairs):
+    shape = megatron_twin(replace(job(576, stages=4), chunks=2))
+    shape = shape.with_megatron(replicas_together=2, neighbors=neighbors)
+    scenario = Scenario(shape, domain=72, hosts=18, node=4, live_repairs=live_repairs)
+    checks = list(verify(scenario, range(20)))
+    assert neighbors or any(check.planned.throughput < 1 for check in checks)
     assert fmean(abs(e.estimated.throughput - e.planned.throughput) for e in checks) < 0.005
 
 
@@ -50,7 +62,7 @@ def test_states_have_reduced_and_dropped_replicas():
 def test_simulator_that_flatters_is_found_in_every_state(monkeypatch, wrong):
     monkeypatch.setattr(module, "layout_after", lambda *each: layout_after(*each)._replace(**wrong))
     lines = list(verdict(list(verify(SCENARIOS["no pipeline"], range(5)))))
-    assert sum(", but planned " in line for line in lines) == 2 * 5
+    assert sum(", but planned " in line for line in lines) == 3 * 5
     assert "everstep's loop: 0 of 5 layouts are the real planner's" in lines
 
 

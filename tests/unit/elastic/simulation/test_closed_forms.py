@@ -58,7 +58,7 @@ def chance_of_no_outage(scenario, gpus):
 
 
 def test_llama_3_has_419_failures_in_54_days_with_a_poisson_spread():
-    scenario = Scenario(job(16384), PRESETS["llama3"], days=54)
+    scenario = Scenario(job(16384), PRESETS["llama3"], days=54, live_repairs=True)
     draws = [[each for each in scenario.draw(seed) if each.at >= 0] for seed in SEEDS]
     counts = list(map(len, draws))
     assert_mean(counts, 419, 6)
@@ -76,7 +76,7 @@ def test_resampled_trace_keeps_its_rate_and_its_time_out_on_another_cluster():
 
 
 def test_gpus_out_on_average_and_from_the_first_moment():
-    scenario = Scenario(job(1024), Poisson(100, HARDWARE), days=10)
+    scenario = Scenario(job(1024), Poisson(100, HARDWARE), days=10, live_repairs=True)
     expected = 1024 * (1 - chance_of_no_outage(scenario, 1))
     assert_mean([over_time(scenario, seed, 1) for seed in SEEDS], expected, 0.05 * expected)
     at_first = [devices_out(scenario, scenario.draw(seed))[0][1] for seed in SEEDS]
@@ -84,7 +84,9 @@ def test_gpus_out_on_average_and_from_the_first_moment():
 
 
 def test_outages_under_way_at_the_start_last_as_in_the_steady_state():
-    scenario = Scenario(job(1024), Poisson(100, (Cause("GPU", 1, Scope.GPU, 20, 1.5),)), days=2)
+    scenario = Scenario(
+        job(1024), Poisson(100, (Cause("GPU", 1, Scope.GPU, 20, 1.5),)), days=2, live_repairs=True
+    )
     expected = 1024 * (1 - exp(-100 / 1000 / 24 / 8 * 20 * exp(1.5**2 / 2)))
     assert_mean([over_time(scenario, seed, 1) for seed in SEEDS], expected, 0.05 * expected)
 
@@ -114,7 +116,8 @@ def test_job_trains_whenever_no_process_has_died_for_as_long_as_a_recovery(polic
 def test_only_snapshots_survive_a_failure_of_the_whole_job():
     scenario = Scenario(job(1024), Poisson(50, BUGS), days=5)
     found = simulate(scenario, scenario.draw(0))
-    assert [policy for policy, each in found.items() if not each.rollbacks] == [Policy.MEGATRON]
+    survivors = [policy for policy, each in found.items() if not each.rollbacks]
+    assert survivors == [Policy.MEGATRON, Policy.TOLERANT]
     assert found[Policy.MEGATRON].seconds["recovery"] > 0
 
 

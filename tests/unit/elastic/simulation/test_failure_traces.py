@@ -27,7 +27,7 @@ def test_both_formats_give_the_same_outages_with_overlaps_and_open_ends():
         ("b", 4, "start", "Fan"),
         ("b", 4, "end", "Fan"),
     )
-    as_csv = HEADER + "b,4,4,node\na, 1, 3, gpu\r\n\na,2,,\n"
+    as_csv = "node,start_day,end_day, Scope \n" + "b,4,4,node\na, 1, 3, gpu\r\n\na,2,,\n"
     expected = (
         Outage(1 * DAY, 0, Scope.GPU, 2 * DAY),
         Outage(2 * DAY, 0, Scope.NODE, 8 * DAY),

@@ -1,6 +1,7 @@
 """`everstep simulate`: its answers in each form, and what it refuses."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from everstep.trainer.launch.megatron.flags import Flags, job_settings
 
 EXAMPLE = Path(DEMO).with_name("llama-3.1-70b.yaml")
 QUICK = "--seeds", "3", "--up-to", "0", "--estimate"
+TP8 = "--set=parallel.tensor=8", "--set=parallel.pipeline=4", "--set=parallel.virtual_pipeline=1"
 
 
 def simulate(*options, job=EXAMPLE):
@@ -33,19 +35,38 @@ def test_json_accounts_for_all_time_and_depends_only_on_the_seed():
     found = answer("--price", 3, "--cost", "restart=600")
     assert found == answer("--price", 3, "--cost", "restart=600")
     assert found["policies"] != answer("--cost", "restart=600", "--seed", 3)["policies"]
-    assert list(found["policies"]) == ["everstep-loop", "megatron-loop", "drop", "restart"]
+    assert list(found["policies"]) == [
+        *("megatron-loop", "megatron-tolerant", "everstep-loop"),
+        *("nvrx", "restart", "drop", "drop-ideal"),
+    ]
+    restart = found["policies"]["restart"]
     for name, each in found["policies"].items():
         assert each["goodput"] + sum(each["lost"].values()) == pytest.approx(1)
-        hours = (each["goodput"] - found["policies"]["restart"]["goodput"]) * 2048 * 30 * 24
+        paid = 2048 + 8 * each["spares"]
+        assert each["paid_goodput"] == pytest.approx(each["goodput"] * 2048 / paid)
+        gpus = (each["goodput"] - restart["goodput"]) * 2048
+        hours = (gpus - 8 * (each["spares"] - restart["spares"])) * 30 * 24
         assert found["dollars_saved"][name] == pytest.approx(3 * hours)
     assert found["assumptions"].keys() >= set(Costs._fields)
     assert found["assumptions"]["restart"] == "600 s: from --cost"
 
 
+def test_figure_for_a_lower_overhead_is_what_a_simulation_with_it_gives():
+    found, cheap = answer(), answer("--cost", "megatron_ratio=1.003")["policies"]
+    for name in "megatron-loop", "megatron-tolerant":
+        assert found["with_low_overhead"][name] == pytest.approx(cheap[name]["paid_goodput"])
+
+
+def test_more_gpu_memory_saves_an_interleaved_job_its_dummy_microbatches():
+    small, large = (answer("--spares", 0, "--gpu-memory", n)["policies"] for n in (72, 141))
+    assert small["megatron-loop"]["goodput"] < 0.9 < large["megatron-loop"]["goodput"]
+
+
 def test_table_and_plot_show_sizes_at_which_everstep_does_not_win(tmp_path):
     result = simulate("--up-to", 32768, "--days", 10, "--plot", plot := tmp_path / "sizes.svg")
     assert result.exit_code == 0, result.output
-    assert 'everstep\'s loop gains nothing over "restart" below' in result.stdout
+    assert re.search("megatron-loop gains nothing over .*drop-ideal", result.stdout)
+    assert re.search("megatron-loop beats restart on .*32,768 GPUs", result.stdout)
     assert "The drop and restart policies shrink the global batch" in result.stdout
     assert "Simulating 32,768 GPUs" in result.stderr
     assert all(words in plot.read_text() for words in ("(simulated)", "32,768", "drop the replica"))
@@ -55,7 +76,7 @@ def test_table_and_plot_show_sizes_at_which_everstep_does_not_win(tmp_path):
 def test_verify_agrees_on_the_example_jobs(name):
     result = simulate("--verify", 10, "--planner", job=EXAMPLE.with_stem(name))
     assert result.exit_code == 0, result.output
-    assert result.stdout.count("10 of 10 layouts are the real planner's") == 2
+    assert result.stdout.count("10 of 10 layouts are the real planner's") == 3
 
 
 def test_verify_lists_the_states_in_which_an_estimate_differs():
@@ -76,7 +97,8 @@ def test_the_spares_for_a_target_are_found_or_said_to_be_out_of_reach():
 
 
 def test_nonuniform_tp_gains_with_the_share_of_single_gpu_failures():
-    swept = answer("--spares", 0, "--single-gpu-share", 0, "--single-gpu-share", 0.85)["by_share"]
+    shares = "--single-gpu-share", 0, "--single-gpu-share", 0.85
+    swept = answer(*TP8, "--set=train.batch_tolerance=0.02", "--spares", 0, *shares)["by_share"]
     none, most = ({name: e["lost"]["degraded"] for name, e in s.items()} for s in swept.values())
     assert most["everstep-loop"] < none["everstep-loop"] / 2
     assert most["drop"] == pytest.approx(none["drop"], rel=0.05)
@@ -93,7 +115,7 @@ def test_a_trace_is_replayed_or_resampled(tmp_path):
 
 
 def test_a_job_whose_mirrors_do_not_fit_is_simulated_without_everstep_s_loop():
-    limit = "--set", "cluster.device_memory_bytes=14600000000"
+    limit = *TP8, "--set", "cluster.device_memory_bytes=14600000000"
     assert not answer(*limit, "--set", "train.optimizer_mirrors=0")["cannot_run"]
     found = answer(*limit, "--set", "train.optimizer_mirrors=2")
     assert "everstep-loop" not in found["policies"]
@@ -115,7 +137,7 @@ def test_a_job_of_megatron_s_loop_is_simulated_on_both_loops(tmp_path):
     (job := tmp_path / "job.yaml").write_text(yaml.safe_dump(tree | {"cluster": {"nodes": 8}}))
     options = "--failures", "ntp-paper", "--rate", 50
     found = answer(*options, job=job)["policies"]
-    assert len(found) == 4
+    assert len(found) == 7
     assert found["megatron-loop"]["rollbacks"] == 0 < found["megatron-loop"]["interruptions"]
     bare = answer(*options, "--set", "megatron.snapshots=false", job=job)["policies"]
     assert bare["megatron-loop"]["rollbacks"] > 0
@@ -139,6 +161,7 @@ def test_a_job_of_megatron_s_loop_is_simulated_on_both_loops(tmp_path):
         ("--cost everstep_ratio=0", "a ratio must be above 0"),
         ("--target nan", "--target nan must be from 0 to 1"),
         ("--price -2", "--price -2 must be 0 or more"),
+        ("--domain 36", "must be a multiple of cluster.devices_per_node, which is 8"),
         ("--replay", "Give --failures FILE"),
         ("--plot sizes.txt", "Give a .svg, .png or .pdf file"),
         ("--plot nowhere/sizes.svg", "in a directory that exists"),

@@ -1,0 +1,93 @@
+"""What each simulated policy does about given failures, and how many spares it gets."""
+
+from dataclasses import replace
+
+import pytest
+
+from everstep.elastic.simulation.costs import FREE
+from everstep.elastic.simulation.engine import simulate
+from everstep.elastic.simulation.failures import DAY, Failure
+from everstep.elastic.simulation.policies import layout_after
+from everstep.elastic.simulation.scenario import Policy, Scenario, megatron_twin
+from everstep.elastic.simulation.spares import Trials
+from everstep.trainer.config.megatron_defaults import HEALTH
+from tests.unit.elastic.simulation.dense_job import job
+
+JOB = Scenario(job(512), days=1, costs=FREE)
+NODE_OUT = Failure(1000, 0, 8, 5000)
+
+
+def play(policy, *failures, spares=0, interval=None, **costs):
+    scenario = replace(JOB, costs=FREE | costs, spares=spares, interval=interval)
+    return simulate(scenario, failures, [policy], timeline=True)[policy]
+
+
+def test_repair_takes_the_node_offline_by_default():
+    month = Scenario(job(4096))
+    assert {failure.gpus for failure in month.draw(0)} == {0, 8}
+    assert {failure.gpus for failure in replace(month, live_repairs=True).draw(0)} == {0, 1, 8}
+
+
+def test_hangs_take_as_long_as_with_the_default_settings():
+    assert Scenario(job(8)).all_costs.hang == HEALTH["progress_floor_seconds"]
+
+
+def test_tolerance_saves_everyone_a_microbatch():
+    assert layout_after(JOB, Policy.MEGATRON, range(8)).throughput == pytest.approx(16 / 17)
+    assert layout_after(JOB, Policy.TOLERANT, range(8)).throughput == pytest.approx(63 / 64)
+
+
+@pytest.mark.parametrize(("spares", "waiting"), [(0, 5000), (8, 0)])
+def test_nvrx_waits_for_a_node_unless_it_has_a_spare(spares, waiting):
+    seconds = play(Policy.NVRX, NODE_OUT, spares=spares, local_restart=70, restart=500).seconds
+    assert (seconds["waiting"], seconds["restart"]) == (waiting, 70)
+
+
+@pytest.mark.parametrize(("write", "redone"), [(99, 100), (101, 400)])
+def test_checkpoint_counts_only_once_it_is_written(write, redone):
+    assert play(Policy.RESTART, NODE_OUT, interval=300, write=write).seconds["redone"] == redone
+
+
+@pytest.mark.parametrize(
+    ("policy", "stalls"), [(Policy.DROP, (64, 100)), (Policy.IDEAL_DROP, (14, 4))]
+)
+def test_stalls_of_dropping_a_replica(policy, stalls):
+    seconds = play(policy, NODE_OUT, detect=10, peer_timeout=60, regroup=4, drop_rejoin=100).seconds
+    assert (seconds["recovery"], seconds["rejoin"]) == stalls
+
+
+@pytest.mark.parametrize(("pause", "rejoins_at"), [(5000, 20_000), (6000, 50_000)])
+def test_repaired_node_rejoins_if_it_pays_and_else_with_the_next_recovery(pause, rejoins_at):
+    """A failure is expected every 356,000 s, in which one more replica gains 5,650 s."""
+    failures = Failure(1000, 0, 8, 19_000), Failure(50_000, 0, 0, 0)
+    at, layout = play(Policy.TOLERANT, *failures, rank_restart=pause).timeline[-1]
+    assert (at, layout.throughput) == (rejoins_at, 1)
+
+
+def test_refused_node_rejoins_together_with_the_next_one():
+    failures = Failure(1000, 0, 8, 39_000), Failure(1000, 8, 8, 49_000)
+    result = play(Policy.TOLERANT, *failures, rank_restart=20_000)
+    assert [at for at, _ in result.timeline] == [0, 1000, 50_000]
+
+
+@pytest.mark.parametrize("planner", [True, False])
+@pytest.mark.parametrize("policy", [Policy.MEGATRON, Policy.NVRX])
+def test_ranks_that_need_one_rack_can_use_only_its_own_idle_hosts(policy, planner):
+    shape = megatron_twin(job(256)).with_megatron(replicas_together=8, neighbors=64)
+    racks = Scenario(shape, domain=72, hosts=18, node=4, planner=planner)
+    assert racks.gpus == 4 * 72
+    assert layout_after(racks, policy, [*range(8), *range(72, 80)]).throughput == 1
+    assert layout_after(racks, policy, range(12)).throughput < 1
+
+
+def test_no_other_number_of_spares_is_clearly_better_than_the_best():
+    scenario = Scenario(job(2048, stages=4), planner=False)
+    trials = Trials(scenario, range(4), "", lambda _, seeds: seeds)
+    for policy in Policy:
+        trained = [
+            sum(run.seconds["training"] for run in trials.runs(policy, n)) for n in range(20)
+        ]
+        paid = [
+            100 * seconds / (4 * 30 * DAY) * 256 / (256 + n) for n, seconds in enumerate(trained)
+        ]
+        assert paid[trials.best_spares(policy)] > max(paid) - 0.1
