@@ -72,12 +72,13 @@ class Draining:
         effects: list[Effect] = []
         if job.may_resize:
             target = scaling.target(job.planner, now)
-            is_optional = target > size and not scaling.is_requested
-            if target != size and (not is_optional or job.pays(size, target, now)):
+            if target > size and not scaling.is_requested and not job.pays(size, target, now):
+                effects = job.postpone_scaling(target, now)
+            elif target != size:
                 return job.announce(scaling.describe(size, target), False, now)
             scaling.pack_if_due(job.shape, now)
             if scaling.vacated:
-                effects = self.improve(now)
+                effects += self.improve(now)
         if not job.phases.is_interrupted and scaling.is_settling(size) and job.has_trained:
             effects += scaling.settle(size, job.generation, job.nodes_in_use())
         return effects

@@ -285,6 +285,10 @@ class Job(ABC):
         """Return the journal entry that says why these workers do not join yet, if they do not."""
         return []
 
+    def postpone_scaling(self, replicas: int, now: float) -> list[Effect]:
+        """Return the journal entry that says why this size does not pay yet, unless it is known."""
+        return []
+
     def halt_if_diverged(self, now: float) -> list[Effect]:
         """End a running job whose model no longer learns."""
         return []

@@ -671,6 +671,10 @@ class MegatronJob(Job):
         """Leave these workers to the next recovery, unless they are worth a pause."""
         return self._pauses.postpone_growth(newcomers, now)
 
+    def postpone_scaling(self, replicas: int, now: float) -> list[Effect]:
+        """Leave the growth to this size to the next recovery."""
+        return self._pauses.postpone_scaling(replicas, now)
+
     @property
     def may_resize(self) -> bool:
         """Whether the job may resize now, without losing its state or reverting an update."""

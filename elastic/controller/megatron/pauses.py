@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from statistics import median
+from statistics import median_low
 
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
@@ -40,11 +40,13 @@ class Pauses:
         """The time of the newest plan by its generation, until its first step is reported."""
         self._postponed: tuple[float, float] | None = None
         """The throughput without and with the GPUs that wait."""
+        self._postponed_size: tuple[int, int] | None = None
 
     @property
     def seconds(self) -> float:
         """The expected length of a pause, or 0 before the job's first step."""
-        return median(self._seconds) if self._seconds else 0.0
+        # Of two values, the higher is the first start, which may have built the data indexes.
+        return median_low(self._seconds) if self._seconds else 0.0
 
     def record_plan(self, generation: int, at: float) -> None:
         """Begin measuring the pause of a new plan."""
@@ -77,14 +79,16 @@ class Pauses:
         if self.pays(before, after, now):
             return []
         self._postponed = before, after
-        entry = GrowthPostponedEntry(
-            generation=plan.generation,
-            devices=list(few(str(member.device) for member in newcomers)),
-            gain=round(after / before - 1, 6),
-            pause_seconds=round(self.seconds, 1),
-            seconds_between_failures=round(job.saves.between_failures(now), 1),
-        )
-        return [entry]
+        return [self._entry(newcomers, after / before, now)]
+
+    def postpone_scaling(self, replicas: int, now: float) -> list[Effect]:
+        """Return the journal entry for a size that does not pay yet, once for each plan."""
+        job = self._job
+        if self._postponed_size == (known := (job.generation, replicas)):
+            return []
+        self._postponed_size = known
+        idle = sorted(set(job.members.workers().values()) - job.placed)
+        return [self._entry(idle, replicas / job.shape.replicas, now)]
 
     def reconsider(self, now: float) -> list[Effect]:
         """Have the waiting GPUs considered again, once failures are rare enough for them to pay."""
@@ -92,3 +96,12 @@ class Pauses:
             self._postponed = None
             self._job.members.changes += 1
         return []
+
+    def _entry(self, waiting: Sequence[Member], speedup: float, now: float) -> GrowthPostponedEntry:
+        return GrowthPostponedEntry(
+            generation=self._job.generation,
+            devices=list(few(str(member.device) for member in waiting)),
+            gain=round(speedup - 1, 6),
+            pause_seconds=round(self.seconds, 1),
+            seconds_between_failures=round(self._job.saves.between_failures(now), 1),
+        )

@@ -7,6 +7,8 @@ from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.controller import save_interval
 from everstep.elastic.controller.phases import Phase
+from everstep.elastic.planning.job_shape import ReplicaRange
+from everstep.elastic.protocol.messages import ScaleRequested
 from everstep.health.events import DeviceId
 
 HOUR = 3600.0
@@ -89,4 +91,16 @@ def test_a_new_leader_counts_a_crash_of_many_ranks_as_one_failure(stage):
     first_step_ends(stage, 50)
     stage.succeed()
     stage.node_returns(3)
+    assert is_pausing(stage)
+
+
+def test_automatic_scaling_must_pay_but_a_requested_size_need_not(monkeypatch):
+    monkeypatch.setattr(save_interval, "DEVICE_SECONDS", HOUR * SHAPE.workers)
+    stage = MegatronStage(replace(SHAPE, replicas=10, scaling=ReplicaRange(10, 1, 11)), spares=2)
+    first_step_ends(stage, 3000)
+    stage.wait()
+    stage.wait()
+    assert not is_pausing(stage) and len(stage.entries("growth_postponed")) == 1
+    stage.handle(ScaleRequested("1", 11, "a test"))
+    stage.wait()
     assert is_pausing(stage)
