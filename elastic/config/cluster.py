@@ -73,9 +73,9 @@ class ClusterConfig(Settings):
     limit. Leave room for activations. A reduced-TP replica that would not fit is dropped.
 
     On everstep's loop, a worker that moves to another replica briefly holds its state twice, which
-    must fit too. On Megatron's loop, 0 lets a guest (a replica that runs on fewer GPUs) hold up to
-    twice the state of a rank at full TP. The memory of guests is not checked for hybrid and
-    heterogeneous models."""
+    must fit too. On Megatron's loop, layouts must also fit into the GPU by the ranks' measured peak
+    (docs/reduced-tp.md). Until it is measured, 0 lets a guest (a replica that runs on fewer GPUs)
+    hold up to twice the state of a rank at full TP."""
     share_gpus: Literal["gloo", "nccl"] | None = None
     """Let several workers share a GPU, to try out a job on too few GPUs. With `gloo`, messages go
     through host memory. `nccl` needs NCCL 2.30 or newer. If null, each worker has its own GPU."""

@@ -45,6 +45,7 @@ def test_flags_that_need_gpus_and_kernels_become_a_job(tmp_path):
         --train-samples 100 --step-batch-size-schedule 0:4,96:8,288:16 --enable-ft-package""",
         f"--save {tmp_path}/new --save-interval 3 --load {tmp_path}/old --ckpt-step 5",
         f"--tensorboard-dir {tmp_path}/curves",
+        "--moe-token-dispatcher-type flex --moe-router-dtype fp32 --tp-comm-overlap",
     )
     assert "# The job runs on Megatron's loop, because that is the default on GPUs" in output
     assert "# If a GPU is lost, spares take the lost ranks" in output
@@ -52,6 +53,7 @@ def test_flags_that_need_gpus_and_kernels_become_a_job(tmp_path):
     assert job["script"]["loop"] == "megatron" and job["script"]["world_size"] == 32
     assert job["parallel"] == {"tensor": 2, "pipeline": 2, "replicas": 8}
     assert (job["megatron"]["context"], job["megatron"]["replicas_together"]) == (2, 4)
+    assert (job["megatron"]["neighbors"], job["megatron"]["neighbors_share_host"]) == (4, True)
     assert job["megatron"]["load"] == {"folder": f"{tmp_path}/old", "step": 5}
     ramp = [{"samples": 4, "steps": 2}, {"samples": 8, "steps": 2}]
     assert (job["train"]["steps"], job["train"]["batch_ramp"]) == (9, ramp)

@@ -136,8 +136,18 @@ def config_of_flags(script: Script, flags: Flags) -> RunConfig:
 def check_against_flags(config: RunConfig, script: Script, flags: Flags) -> None:
     """Raise ModelRefused if job settings contradict the script's flags, which Megatron follows."""
     flags = keeping_save(script, flags, config.checkpoint.location)
-    if problems := list(disagreements(config, config_of_flags(script, flags))):
+    meant = config_of_flags(script, flags)
+    if problems := list(disagreements(config, meant)):
         raise ModelRefused("\n".join(problems))
+    # Job files of earlier versions lack this setting, and must still start.
+    given, needed = config.megatron.neighbors, meant.megatron.neighbors
+    if needed and (not given or given % needed):
+        print(
+            f"WARNING: The script's DeepEP, HybridEP or Userbuffers needs NVLink among every "
+            f"{needed} ranks, but megatron.neighbors is {given}, so a recovery may separate them "
+            "and fail. Generate the job file again with `everstep megatron --dry-run`.",
+            file=sys.stderr,
+        )
 
 
 def job_code(config: RunConfig) -> Code | None:

@@ -8,7 +8,12 @@ from everstep.elastic.config.differences import differing
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.inspection.nvlink_neighbors import neighbor_settings
-from everstep.trainer.launch.megatron.flags import job_settings, without_hooks
+from everstep.trainer.launch.megatron.flags import (
+    check_against_flags,
+    config_of_flags,
+    job_settings,
+    without_hooks,
+)
 from everstep.trainer.model.job_shape import job_shape
 
 MOE = {
@@ -60,3 +65,14 @@ def test_a_command_without_hooks_moves_by_whole_nodes(ranks, across, given, neig
 def test_an_upgraded_process_may_join_a_job_with_the_former_default(now, differs):
     old, new = ({"cluster": {"tensor_across_nodes": value}} for value in (True, now))
     assert any(differing(old, new)) == differs
+
+
+@pytest.mark.parametrize(("written", "warns"), [(0, True), (4, True), (8, False), (16, False)])
+def test_a_job_file_with_too_few_neighbors_starts_with_a_warning(capsys, written, warns):
+    script = Script("/train.py", (), 16)
+    flags = without_hooks(script, "it has its own loop")
+    flags.settings["megatron"]["neighbors"] = written
+    config = config_of_flags(script, flags)
+    flags.settings["megatron"]["neighbors"] = 8
+    check_against_flags(config, script, flags)
+    assert ("NVLink among every 8 ranks" in capsys.readouterr().err) == warns
