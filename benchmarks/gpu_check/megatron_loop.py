@@ -6,12 +6,15 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from importlib import import_module
+from pathlib import Path
 
 import msgspec
 
 from benchmarks.gpu_check.session import Row, Session, measured, needs, promise
 from benchmarks.lib.common import EVERSTEP, BenchmarkError, command
 from benchmarks.lib.megatron_jobs import launchers
+from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.elastic.run_files.lines import read_journal
 from everstep.trainer.verify.report import Report, Result, Trial
 from everstep.trainer.verify.table import TITLES
 
@@ -75,6 +78,19 @@ def reduced_tp(session: Session) -> Iterator[Row]:
         flags += " --sequence-parallel" * launchers.has_engine()
         report = _verify(session, "reduced-tp", flags, shrinks_from=2 * tensor)
         yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
+        yield from _memory_forecasts(report)
+
+
+def _memory_forecasts(report: Report) -> Iterator[Row]:
+    """Compare the full replicas' peak after the loss of a GPU with what the planner expected."""
+    folders = {Trial.FEWER_REPLICAS: "kill", Trial.REDUCED_TP: "reduced-tp"}
+    for row in report.rows:
+        if row.trial in folders and row.peak_memory_bytes:
+            journal = read_journal(Path(report.run_dir, folders[row.trial], "run"))
+            *_, plan = (entry for entry in journal if isinstance(entry, PlanEntry))
+            if isinstance(plan.expected_peak_bytes, int):
+                ratio = row.peak_memory_bytes / plan.expected_peak_bytes
+                yield measured(f"{TITLES[row.trial]}: peak memory relative to the plan", ratio)
 
 
 def delayed_fp8(session: Session) -> Iterator[Row]:

@@ -97,7 +97,7 @@ def restart_after_a_loss(config: RunConfig) -> str:
     """Describe what a lost GPU means for a job whose command is only restarted."""
     has_spares = config.cluster.devices > config.parallel.devices
     return (
-        f"If a GPU is lost, {'a spare replaces it' if has_spares else 'the job waits for it'}. "
+        f"If a GPU is lost, {'spares take over' if has_spares else 'the job waits for it'}. "
         "The command then starts again unchanged, and must resume from its own checkpoint."
     )
 

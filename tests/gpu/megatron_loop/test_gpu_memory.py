@@ -8,9 +8,10 @@ from everstep.elastic.planning.megatron.memory import STAGING_BYTES
 from tests.gpu.megatron_loop.guests import FLAGS, SETTINGS, shorten_messages
 from tests.gpu.megatron_loop.jobs import kill, run_job
 
-# The large matrices must outweigh what the estimate leaves out.
+# The large matrices must outweigh what the estimate leaves out. A high learning rate would shift the
+# experts' load from step to step.
 JOB = f"""{FLAGS} --hidden-size 128 --seq-length 128 --max-position-embeddings 128 --swiglu
---use-distributed-optimizer --eval-iters 0 --train-iters 6"""
+--use-distributed-optimizer --eval-iters 0 --train-iters 6 --lr 1e-6"""
 TP2 = "--tensor-model-parallel-size 2 --sequence-parallel --global-batch-size 4"
 INTERLEAVED = """--num-layers 8 --pipeline-model-parallel-size 2
 --num-layers-per-virtual-pipeline-stage 1 --global-batch-size 6"""
@@ -28,8 +29,10 @@ def lose_a_gpu(folder, *flags, gpus=4, total=80 << 30, settings=SETTINGS):
 
 def with_gpus_of(total):
     from tests.emulator.driver import MEMORY
+    from tests.emulator.nccl import communicator
 
-    MEMORY.total = total
+    # An emulated connection asks for free memory without taking it, so no rank can measure it.
+    MEMORY.total, communicator.LINK_BYTES = total, 0
 
 
 def record_guest_peaks(folder):
@@ -75,7 +78,7 @@ def test_a_plan_predicts_the_peaks_of_a_guest_and_of_the_full_replica(tmp_path, 
 
 @pytest.mark.chaos
 def test_small_gpus_rule_out_the_microbatch_group_that_would_overfill_them(tmp_path):
-    run = partial(lose_a_gpu, gpus=6, settings=())
+    run = partial(lose_a_gpu, gpus=6, settings=["cluster.return_timeout_seconds=1"])
     job, plan = run(tmp_path / "large", INTERLEAVED)
     assert "in groups of 3" in plan["reason"]
     total = check_forecast(job, plan) - 1

@@ -1,0 +1,73 @@
+"""The planner adds its estimate to a measured peak, and plans only what fits into the GPU."""
+
+from dataclasses import replace
+
+import pytest
+from megatron_cluster import Cluster
+from megatron_jobs import MegatronJob, llama
+
+from everstep.elastic.planning.megatron.guest_costs import GuestSize
+from everstep.elastic.planning.megatron.memory import (
+    guest_peak,
+    largest_group,
+    largest_guest_group,
+    profile_of,
+    whole_bytes,
+    whole_peak,
+)
+from everstep.elastic.planning.megatron.planner import MegatronPlanner
+from everstep.elastic.protocol.gpu_memory import MemoryProfile, MemoryReading
+from everstep.trainer.model.job_shape import job_shape
+from everstep.trainer.views.plan_megatron import memory_warning
+
+GB = 10**9
+SHAPE = job_shape(MegatronJob("70B", 8, 8, 4, 32, 8192, llama(80, 8192, 28672)).config())
+STATE = whole_bytes(SHAPE, 4)
+INTERLEAVED = replace(SHAPE.with_megatron(microbatch_group=8), chunks=5)
+
+
+def measured(free, resting=STATE):
+    reading = MemoryReading(1, 128, 80 * GB, 4 * GB, resting, int((76 - free) * GB))
+    plan = Cluster(SHAPE, per_node=8).plans[1]
+    return SHAPE.with_megatron(memory=profile_of(SHAPE, plan, reading))
+
+
+@pytest.mark.parametrize(
+    ("free", "words"),
+    [
+        (30, "runs as a guest at TP7"),
+        (8, "is not used: a guest of 1 x TP7 needs"),
+        (1.2, "is dropped"),
+        (0.9, "cannot run with 3 replicas: with larger optimizer shards"),
+    ],
+)
+def test_the_free_memory_decides_the_layout(free, words):
+    assert words in Cluster(measured(free), per_node=8).plan(0).reason
+
+
+def test_a_job_may_only_scale_down_as_far_as_its_measured_peak_allows():
+    planner = MegatronPlanner(measured(2))
+    assert [bool(planner.memory_problem(n)) for n in (2, 3, 8)] == [True, False, False]
+
+
+def test_frozen_weights_have_no_optimizer_shards_that_could_grow():
+    assert whole_peak(measured(1, resting=STATE * 2 // 9), 1) == pytest.approx(79 * GB)
+
+
+def test_a_guest_gets_the_largest_group_that_fits():
+    size = GuestSize(1, 7)
+    room = guest_peak(INTERLEAVED, size, 11)
+    shape = INTERLEAVED.with_megatron(memory=MemoryProfile(room, room))
+    assert largest_guest_group(shape, size) == 11
+
+
+def test_a_larger_group_is_allowed_on_a_full_gpu_if_it_needs_less_than_dummy_microbatches():
+    # 9 microbatches keep 45 forward passes, and 16 in groups of 8 would keep 47.
+    shape = replace(INTERLEAVED, replicas=16).with_megatron(memory=MemoryProfile(1, 1))
+    assert largest_group(shape, 15) >= 9 > largest_group(shape, 13)
+
+
+def test_the_dry_run_warns_unless_spares_keep_the_layout():
+    warning = memory_warning(SHAPE, Cluster(SHAPE, per_node=8).devices)
+    assert "GB in a guest" in warning and "may fall to 78%" in warning
+    assert not memory_warning(SHAPE, Cluster(SHAPE, per_node=8, spares=8).devices)
