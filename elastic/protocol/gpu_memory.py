@@ -6,7 +6,7 @@ import msgspec
 
 
 class MemoryReading(msgspec.Struct, frozen=True, array_like=True):
-    """The bytes on one rank's GPU, after a step of `samples` under the plan `generation`."""
+    """The bytes on one rank's GPU, after steps of up to `samples` under the plan `generation`."""
 
     generation: int
     samples: int

@@ -87,11 +87,13 @@ class MemoryGauge:
 
     def __init__(self, generation: int) -> None:
         self._generation = generation
-        self._steps = self._peak = 0
+        self._steps = self._peak = self._samples = 0
 
     def after_step(self, device: torch.device, peak: int, samples: int) -> MemoryReading | None:
         """Return a reading if one is due. `peak` is `peak_memory`, or 0 if that is unknown."""
         self._steps += 1
+        # The peak may be that of an earlier, larger step.
+        self._samples = max(self._samples, samples)
         is_due = peak > _NOTABLE_GROWTH * self._peak or self._steps.bit_count() == 1
         # The first step's activations are gone before the optimizer allocates its state.
         if self._steps == 1 or not peak or not is_due:
@@ -101,4 +103,4 @@ class MemoryGauge:
         free, total = torch.cuda.mem_get_info(device)
         outside = max(0, total - free - torch.cuda.memory_reserved(device))
         resting = min(self._peak, torch.cuda.memory_allocated(device))
-        return MemoryReading(self._generation, samples, total, outside, resting, self._peak)
+        return MemoryReading(self._generation, self._samples, total, outside, resting, self._peak)

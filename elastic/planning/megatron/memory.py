@@ -57,10 +57,35 @@ def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
     what = "buffers for guests" if guests else "larger optimizer shards"
     if limit and (state := whole_bytes(shape, whole, guests)) > limit:
         return f"with {what}, the full replicas need {_above_setting(state, limit)}"
-    if profile is None or (not guests and whole >= (profile.replicas or inf)):
+    if profile is None:
         return ""
-    peak, room = whole_peak(shape, whole, guests), profile.usable if guests else profile.total
-    return f"with {what}, the full replicas need {_above_gpu(peak, room)}" if peak > room else ""
+    if guests:
+        peak, room = whole_peak(shape, whole, guests), profile.usable
+    else:
+        peak, room = _lowest_peak(shape, whole), profile.total
+    if peak <= room:
+        return ""
+    return f"with {what} and activations, the full replicas need {_above_gpu(peak, room)}"
+
+
+def _lowest_peak(shape: JobShape, whole: int) -> int:
+    """Return a low estimate of the peak without guests, or 0 if so many replicas are known to fit.
+
+    A wrong refusal would stop the job, whereas a wrong attempt only costs restarts.
+    """
+    rules, profile, load = rules_of(shape), _profile(shape), _load(shape)
+    if whole >= (profile.replicas or inf):
+        return 0
+    share, largest = _share(shape, whole), largest_group(shape, whole)
+    if not rules.why_exact_batch:
+        share *= shape.fewest_samples(whole * shape.tensor) / shape.global_batch_size
+    healthy = _share(shape, max(shape.replicas, profile.replicas or 0))
+    before, after = (
+        _activations(shape, load, _schedule(shape, it, largest)) for it in (healthy, share)
+    )
+    # The measured peak may include buffers of a load or a save, which do not grow.
+    activations = profile.activations * before + min(1.0, profile.activations) * (after - before)
+    return round(_whole_at_rest(shape, whole, 0) + activations)
 
 
 def guest_memory_problem(shape: JobShape, size: GuestSize) -> str:
@@ -244,8 +269,12 @@ def allocations(shape: JobShape, plan: Plan) -> tuple[int, int, int]:
 
     The peaks predict `torch.cuda.max_memory_allocated`. The shape must have a measurement.
     """
-    profile, guests = _profile(shape), len(plan.guests)
-    schedule = _planned_schedule(shape, plan, sum(plan.batch_split))
+    profile, guests, snapshots = _profile(shape), len(plan.guests), plan.snapshots
+    assert snapshots is not None
+    # A repeated step may be larger than the plan's others.
+    deferred = min([snapshots.deferred, *(count for _, count in snapshots.deferred_before)])
+    samples = sum(plan.batch_split) + (snapshots.deferred - deferred) * shape.micro_batch_size
+    schedule = _planned_schedule(shape, plan, samples)
     outside = round(profile.outside) + _link_bytes(guests)
     of_whole = whole_peak(shape, len(plan.full_tp_replicas), guests, schedule) - outside
     of_guests = 0
@@ -257,7 +286,7 @@ def allocations(shape: JobShape, plan: Plan) -> tuple[int, int, int]:
 
 
 def _planned_schedule(shape: JobShape, plan: Plan, samples: int) -> Schedule:
-    """Return how the full replicas of `plan` run a step, which has fewer `samples` in a ramp-up."""
+    """Return how the full replicas of `plan` run a step of `samples`, even if it planned others."""
     assert plan.snapshots is not None
     batch = sum(plan.batch_split)
     microbatches = batch // shape.micro_batch_size * rules_of(shape).context

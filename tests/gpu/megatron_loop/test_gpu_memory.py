@@ -8,8 +8,8 @@ from everstep.elastic.planning.megatron.memory import STAGING_BYTES
 from tests.gpu.megatron_loop.guests import FLAGS, SETTINGS, shorten_messages
 from tests.gpu.megatron_loop.jobs import kill, run_job
 
-# The large matrices must outweigh what the estimate leaves out. A high learning rate would shift the
-# experts' load from step to step.
+# The large matrices must outweigh what the estimate leaves out. A high learning rate would shift
+# the experts' load from step to step.
 JOB = f"""{FLAGS} --hidden-size 128 --seq-length 128 --max-position-embeddings 128 --swiglu
 --use-distributed-optimizer --eval-iters 0 --train-iters 6 --lr 1e-6"""
 TP2 = "--tensor-model-parallel-size 2 --sequence-parallel --global-batch-size 4"

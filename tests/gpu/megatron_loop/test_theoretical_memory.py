@@ -4,6 +4,7 @@ from argparse import ArgumentParser
 from dataclasses import replace
 
 import pytest
+import torch
 
 from everstep.elastic.planning.megatron.memory import whole_bytes, whole_peak
 from everstep.trainer.inspection.megatron_sizes import model_sizes
@@ -15,8 +16,8 @@ GPT3 = "--num-layers 96 --hidden-size 12288 --ffn-hidden-size 49152 --num-attent
 LLAMA = """--num-layers 32 --hidden-size 4096 --ffn-hidden-size 14336 --num-attention-heads 32
 --swiglu --group-query-attention --num-query-groups 8 --untie-embeddings-and-output-weights"""
 MIXTRAL = f"{LLAMA} --num-experts 8 --moe-ffn-hidden-size 14336 --expert-model-parallel-size 8"
-COMMON = """--bf16 --accumulate-allreduce-grads-in-fp32 --use-distributed-optimizer --kv-channels 128
---sequence-parallel --seq-length 2048 --micro-batch-size 1 --expert-tensor-parallel-size 1"""
+COMMON = """--bf16 --accumulate-allreduce-grads-in-fp32 --use-distributed-optimizer
+--kv-channels 128 --sequence-parallel --expert-tensor-parallel-size 1"""
 REPLICAS, MICROBATCHES = 8, 64
 
 
@@ -34,27 +35,39 @@ def job(flags, tensor, stages, chunks=None):
         tensor_model_parallel_size=tensor,
         pipeline_model_parallel_size=stages,
         virtual_pipeline_model_parallel_size=chunks,
-        data_parallel_size=REPLICAS,
-        world_size=tensor * stages * REPLICAS,
-        padded_vocab_size=128256,
+        vocab_size=128256,
     )
     sizes = model_sizes(args)
     shape = job_shape(MegatronJob("", tensor, stages, REPLICAS, MICROBATCHES, 2048, sizes).config())
     model = replace(shape.megatron.model, mlp_matrices=sizes.get("mlp_matrices", 2))
     shape = shape.with_megatron(model=model, microbatch_group=stages if chunks else 0)
+    # With these, the flags can stand in for Megatron's configs of the model and the optimizer.
+    vars(args).update(
+        transformer=args,
+        should_pad_vocab=False,
+        share_embeddings_and_output_weights=not args.untie_embeddings_and_output_weights,
+        gated_linear_unit=args.swiglu,
+        activation_func=torch.nn.functional.silu,
+        num_moe_experts=args.num_experts,
+        num_query_groups=model.sizes.query_groups,
+    )
     return args, replace(shape, chunks=chunks or 1)
 
 
 @pytest.mark.parametrize("layout", [(GPT3, 8, 8), (LLAMA, 2, 1), (MIXTRAL, 2, 4)])
 def test_the_state_is_megatrons(theory, layout):
     args, shape = job(*layout)
-    expected = theory.compute_weight_and_optimizer_memory(args)
+    expected = theory.compute_weight_and_optimizer_memory(
+        args, args, data_parallel_size=REPLICAS, world_size=shape.workers
+    )
     assert whole_bytes(shape, REPLICAS) == pytest.approx(expected, rel=0.002)
 
 
 @pytest.mark.parametrize(("stages", "chunks"), [(1, None), (8, None), (8, 3)])
 def test_the_activations_are_megatrons_without_its_dropout_masks(theory, stages, chunks):
     args, shape = job(GPT3, 8, stages, chunks)
-    expected = theory.compute_activation_memory(args, MICROBATCHES) * 32 / 34
+    expected = theory.compute_activation_memory(
+        args, MICROBATCHES, sequence_length=2048, micro_batch_size=1
+    )
     activations = whole_peak(shape, REPLICAS) - whole_bytes(shape, REPLICAS)
-    assert activations == pytest.approx(expected, rel=0.01)
+    assert activations == pytest.approx(expected * 32 / 34, rel=0.01)

@@ -11,6 +11,9 @@ def test_readings_become_rare_but_follow_a_growing_peak(monkeypatch):
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: 200)
     gauge = MemoryGauge(1)
     # The script resets torch's statistics after each step.
-    readings = {n: gauge.after_step(None, 700 if n == 11 else 500, 8) for n in range(1, 30)}
+    readings = {
+        n: gauge.after_step(None, 700 if n == 11 else 500, 9 if n == 1 else 8) for n in range(1, 30)
+    }
     free = {step: reading.free for step, reading in readings.items() if reading}
     assert free == {2: 450, 4: 450, 8: 450, 11: 250, 16: 250}
+    assert readings[16].samples == 9

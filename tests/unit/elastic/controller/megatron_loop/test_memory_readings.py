@@ -52,10 +52,10 @@ def test_the_fullest_gpu_decides_the_microbatch_group(stage, total, group, peak)
     assert (entry["expected_peak_bytes"], entry["allocatable_bytes"]) == (peak, total - 50)
 
 
-def test_the_job_waits_if_fewer_replicas_would_not_fit(stage):
+def test_fewer_replicas_are_tried_if_it_is_unknown_how_much_of_the_peak_grows(stage):
     measure(stage, 1000)
     lose_a_gpu(stage)
-    assert "cannot run with 2 replicas" in stage.entries("waiting_for_devices")[0]["reason"]
+    assert (len(stage.ranks), stage.plan.snapshots.microbatch_group) == (4, 0)
 
 
 def test_a_measurement_outlasts_plans_without_steps_and_updates(stage):

@@ -13,6 +13,7 @@ from everstep.elastic.planning.megatron.memory import (
     largest_guest_group,
     profile_of,
     whole_bytes,
+    whole_memory_problem,
     whole_peak,
 )
 from everstep.elastic.planning.megatron.planner import MegatronPlanner
@@ -65,6 +66,14 @@ def test_a_larger_group_is_allowed_on_a_full_gpu_if_it_needs_less_than_dummy_mic
     # 9 microbatches keep 45 forward passes, and 16 in groups of 8 would keep 47.
     shape = replace(INTERLEAVED, replicas=16).with_megatron(memory=MemoryProfile(1, 1))
     assert largest_group(shape, 15) >= 9 > largest_group(shape, 13)
+
+
+def test_a_tolerance_lets_a_job_shrink_that_has_no_room_for_another_microbatch():
+    shape = replace(INTERLEAVED, replicas=16)
+    room = whole_peak(shape, 16) + GB // 2
+    shape = shape.with_megatron(memory=MemoryProfile(room, room))
+    assert whole_memory_problem(shape, 15)
+    assert not whole_memory_problem(replace(shape, batch_tolerance=0.07), 15)
 
 
 def test_the_dry_run_warns_unless_spares_keep_the_layout():
