@@ -57,6 +57,8 @@ class MegatronChoice(Choice):
     throughput: float
     step: Step | None = None
     """The split of the batch, unless the job has MIMO modules on their own GPUs."""
+    warning: str = ""
+    """A note for the plan's reason if groups span NVLink domains against the job's rules."""
 
     @property
     def gpus(self) -> int:
@@ -106,10 +108,11 @@ def choose_replicas(
     whole = regrouping.most * regrouping.locality.together
     if whole < fewest_replicas(shape):
         return _no_plan(shape, fewest_replicas(shape), len(workers))
+    warning = regrouping.locality.warning(regrouping.gpus, whole * shape.tensor * shape.stages)
     if whole == shape.replicas:
         placement = _placement(shape, regrouping.place(regrouping.most))
         return MegatronChoice(
-            placement, (), guests=(), throughput=1.0, step=plan_step(shape, whole)
+            placement, (), guests=(), throughput=1.0, step=plan_step(shape, whole), warning=warning
         )
     lack = shortage(shape, shape.replicas, len(workers))
     if problem := whole_memory_problem(shape, whole):
@@ -124,7 +127,7 @@ def choose_replicas(
     if best.guests:
         why = "megatron.damaged_replicas is guest" if rules.keeps_every_guest else "it is slower"
         alternatives.append(Alternative(Action.DROP_REPLICA, dropping.step.throughput, why))
-    elif (has_guests or why_no_guests) and leftovers.possible([GuestSize(rules.context, 1)]):
+    elif (has_guests or why_no_guests) and leftovers.possible(_sizes(shape, [1])):
         remark = why_no_guests or _why_no_guest(shape, dropping)
         fastest = max((option.step.throughput for option in options), default=0.0)
         alternatives.append(Alternative(Action.REDUCE_TP, fastest, remark))
@@ -137,6 +140,7 @@ def choose_replicas(
         guests=tuple(sorted(guests, key=lambda guest: guest.replicas)),
         throughput=best.step.throughput,
         step=best.step,
+        warning=warning,
     )
 
 

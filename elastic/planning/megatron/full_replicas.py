@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain, groupby, product, repeat, starmap
 from operator import attrgetter, itemgetter
 from typing import TypeVar
@@ -62,7 +63,8 @@ class Regrouping:
         intact_first: bool,
     ) -> None:
         self.shape, self.before, nodes = shape, before, per_node(workers)
-        self.locality = locality = Locality(shape, preferred, nodes)
+        running = partial(_in_full_groups, shape, before, workers)
+        self.locality = locality = Locality(shape, preferred, nodes, running)
         if locality.on_host > 1:
             workers = _in_whole_runs(workers, locality.on_host)
             nodes = per_node(workers)
@@ -160,6 +162,17 @@ def _survivors(
                 for place in _places(shape, replica)
             ]
         yield members
+
+
+def _in_full_groups(
+    shape: JobShape, rows: Mapping[int, Row], workers: Workers
+) -> Iterator[Assignment]:
+    """Yield the assignments of `rows` whose workers still exist, except for those of guests."""
+    together = rules_of(shape).replicas_together
+    for replicas in runs_of(range(shape.replicas), together):
+        group = list(chain.from_iterable(rows.get(replica, ()) for replica in replicas))
+        if len(group) == together * shape.tensor * shape.stages:
+            yield from (it for it in group if workers.get(it.member.device) == it.member)
 
 
 def _in_whole_runs(workers: Workers, size: int) -> Workers:

@@ -3,7 +3,9 @@
 TP groups must, unless `cluster.tensor_across_nodes` is on, and so must the ranks that DeepEP,
 HybridEP or Userbuffers take for neighbors. No failure relaxes these rules. They give way only if
 the job would not fit even without a failure, as with TP16 on nodes of 8. Neighbors then stay
-together in the pieces that torchrun would give them.
+together in the pieces that torchrun would give them. Racks can also become uneven later, when a
+node is replaced in another one, so a job on racks never splits what its previous plan kept
+together.
 
 Other ranks stay together as long as that costs no replica: as much of a TP group as fits, and the
 ranks of an expert-parallel or context-parallel group that share a domain under torchrun.
@@ -12,11 +14,12 @@ ranks of an expert-parallel or context-parallel group that share a domain under 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from math import gcd, lcm
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.domains import Domains, capacity, per_node
+from everstep.elastic.protocol.topology import Assignment
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 
@@ -55,6 +58,8 @@ class Hardware:
 class Locality:
     """The sizes of a job's blocks (`elastic.planning.megatron.domains`), on the nodes `alive`.
 
+    `survivors` yields the previous plan's ranks of full replicas whose workers still exist.
+
     Blocks of `required` ranks must share one of the `domains`, and within them, each run of
     `on_host` ranks must share a node.
 
@@ -64,7 +69,11 @@ class Locality:
     """
 
     def __init__(
-        self, shape: JobShape, preferred: Mapping[Coordinate, DeviceId], alive: Collection[int]
+        self,
+        shape: JobShape,
+        preferred: Mapping[Coordinate, DeviceId],
+        alive: Collection[int],
+        survivors: Callable[[], Iterable[Assignment]] = tuple,
     ) -> None:
         rules, hardware = shape.megatron, Hardware(shape, preferred)
         assert rules is not None
@@ -80,11 +89,23 @@ class Locality:
         domains = Domains(rules.fabrics)
         under_torchrun = gcd(run, *domains.count(hardware.used).values())
         pieces = gcd(self._neighbors, under_torchrun)
-        self.required = max(
-            size
-            for size in {self.asked, self._neighbors, lcm(self._tensor, pieces), pieces}
-            if capacity(hardware.gpus(domains, alive, size), size) >= len(preferred)
-        )
+
+        def binds(size: int) -> bool:
+            ranks = capacity(hardware.gpus(domains, alive, size), size)
+            if ranks >= len(preferred):
+                return True
+            # A split TP group is slow, but better than no training. Split neighbors do not run.
+            fewest = max(rules.fewest_replicas, self.together) * shape.tensor * shape.stages
+            if not rules.fabrics or ranks < (size if size == self._neighbors else fewest):
+                return False
+            spots = {
+                ((stage, (replica * shape.tensor + slot) // size), domains.of(member.device.node))
+                for (replica, stage, slot), member in survivors()
+            }
+            return len(spots) == len(dict(spots)) > 0
+
+        sizes = {self.asked, self._neighbors, lcm(self._tensor, pieces), pieces}
+        self.required = max(filter(binds, sizes))
         self.binds_tensor = self._tensor > 1 and self.required % self._tensor == 0
         self._wanted = lcm(self.asked, 1 if shape.rules.tensor_across_nodes else under_torchrun)
         self._whole_node = 0 if rules.fabrics else hardware.node_size
@@ -105,6 +126,14 @@ class Locality:
         sizes = range(self.required, self._wanted + 1, self.required)
         fitting = (n for n in sizes if self._wanted % n == 0 and capacity(gpus, n) >= ranks)
         return max(fitting, key=lambda size: (gcd(size, self._tensor), size))
+
+    def warning(self, gpus: Mapping[int, int], ranks: int) -> str:
+        """Say for a plan's reason that its `ranks` cannot keep their domains, or return ""."""
+        if capacity(gpus, self.asked) >= ranks:
+            return ""
+        return (
+            f"groups of {self.asked} ranks span NVLink domains, because they do not all fit inside"
+        )
 
 
 def needs_spares(shape: JobShape, preferred: Mapping[Coordinate, DeviceId]) -> bool:

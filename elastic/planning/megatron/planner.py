@@ -299,6 +299,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
     if state.is_on_disk or state.step < restart.committed:
         action = Action.RESTORE
     changes = [] if situation.is_resized and len(placement) == shape.workers else [words]
+    changes += filter(None, [choice.warning])
     resumption = _resumption(restart, situation.rollback)
     nodes = {member.device.node for _, member in placement}
     snapshots = _snapshot_plan(shape, restart, nodes, choice, refused)

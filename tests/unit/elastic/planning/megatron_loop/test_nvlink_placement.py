@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from megatron_cluster import Cluster
 from megatron_stage import shape_of
@@ -79,8 +79,24 @@ def test_ep64_takes_one_rack_of_72_for_each_group():
 def test_a_job_that_cannot_keep_its_domains_starts_as_under_torchrun_and_recovers(shape, per_node):
     cluster = Cluster(shape, per_node)
     assert cluster.ranks() == list(range(shape.workers))
-    assert len(after(cluster, 0)) == shape.workers * 2 // 3
-    assert len(after(cluster)) == shape.workers
+    assert "ranks span NVLink domains" in cluster.plans[1].reason
+    assert after(cluster) == list(range(shape.workers))
+    assert len(fewer := after(cluster, 0)) == shape.workers * 2 // 3
+    # On racks, a replica does not return if that would split a group again.
+    assert len(after(cluster)) == (len(fewer) if shape.megatron.fabrics else shape.workers)
+
+
+@pytest.mark.parametrize("racks", ["abaabb", "a?aabb"])
+def test_a_node_that_is_replaced_in_another_rack_splits_no_group(racks):
+    cluster = Cluster(job(4, 3, "aaaabb"), per_node=2)
+    fewer = after(cluster, 2, 3)
+    cluster.shape = job(4, 3, racks)
+    assert after(cluster) == fewer
+
+
+def test_stranded_gpus_that_can_form_no_smaller_group_stay_idle():
+    shape = job(1, 6, context=2, replicas_together=2, neighbors=2, guests=GuestRules((1,)))
+    assert after(Cluster(shape, per_node=2), 0, 2) == [4, 5]
 
 
 def test_tp16_replaces_a_whole_node_of_8():
@@ -140,6 +156,7 @@ def test_on_any_cluster_the_throughput_depends_only_on_the_healthy_gpus(data):
     )
     cluster, fresh = (Cluster(shape, per_node, nodes * per_node - shape.workers) for _ in "ab")
     assert len(cluster.ranks()) == shape.workers
+    assume(not (shape.megatron.fabrics and "span NVLink" in cluster.plans[1].reason))
     losses = st.sets(st.integers(0, nodes * per_node - 1), max_size=6)
     for lost in data.draw(st.lists(losses, min_size=2, max_size=4)):
         fresh.plans.clear()
