@@ -119,7 +119,9 @@ def largest_group(shape: JobShape, whole: int, guests: int = 0) -> int:
 
     # A larger group can even save memory, if it spares a short step its dummy microbatches.
     room = max(profile.usable - _whole_at_rest(shape, whole, guests), activations(groups[0]))
-    return next(group for group in reversed(groups) if activations(group) <= room)
+    if activations(groups[-1]) <= room:
+        return groups[-1]
+    return groups[bisect_right(groups, room, key=activations) - 1]
 
 
 def largest_guest_group(shape: JobShape, size: GuestSize) -> int:
@@ -136,8 +138,8 @@ def _groups(shape: JobShape) -> range:
     rules = rules_of(shape)
     if not rules.microbatch_group or rules.keeps_microbatch_group:
         return range(0)
-    # From twice the pipeline's length on, a step can have two groups.
-    return range(rules.microbatch_group, max(rules.microbatch_group + 1, 2 * shape.stages))
+    # Only very long steps could use an even larger group, and they lose little to dummies.
+    return range(rules.microbatch_group, max(rules.microbatch_group + 1, 4 * shape.stages))
 
 
 def _above_setting(state: int, limit: int) -> str:
