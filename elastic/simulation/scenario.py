@@ -97,11 +97,6 @@ class Scenario:
                     f"--cost {name}={value:g}: A time must be 0 seconds or more, and a ratio must "
                     "be above 0."
                 )
-        if self.linked > self.domain:
-            raise ValueError(
-                f"{self.linked} ranks of this job must share an NVLink domain, but a domain has "
-                f"{self.domain} GPUs. Give the GPUs of a rack with --domain."
-            )
         if (expected := source.rate / 1000 * self.nodes * max(self.days, 7)) > MOST_FAILURES:
             raise ValueError(
                 f"{self.gpus:,} GPUs would fail {expected:,.0f} times, but a seed can have at most "
@@ -130,7 +125,9 @@ class Scenario:
         shape = self.on_megatron
         tensor = 1 if shape.rules.tensor_across_nodes else shape.tensor
         rules = rules_of(shape)
-        return lcm(tensor, gcd(rules.neighbors or 1, shape.tensor * rules.replicas_together))
+        asked = lcm(tensor, gcd(rules.neighbors or 1, shape.tensor * rules.replicas_together))
+        # Like the planner, keep them together in torchrun's pieces if no domain can hold them.
+        return asked if asked <= self.domain else gcd(asked, self.domain)
 
     @property
     def stranded(self) -> int:

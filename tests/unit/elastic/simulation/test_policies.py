@@ -80,6 +80,13 @@ def test_ranks_that_need_one_rack_can_use_only_its_own_idle_hosts(policy, planne
     assert layout_after(racks, policy, range(12)).throughput < 1
 
 
+@pytest.mark.parametrize("planner", [True, False])
+def test_neighbors_that_exceed_a_domain_can_use_any_spare_node(planner):
+    shape = megatron_twin(job(256)).with_megatron(replicas_together=8, neighbors=64)
+    nodes = Scenario(shape, spares=8, planner=planner)
+    assert layout_after(nodes, Policy.MEGATRON, range(8)).throughput == 1
+
+
 def test_no_other_number_of_spares_is_clearly_better_than_the_best():
     scenario = Scenario(job(2048, stages=4), planner=False)
     trials = Trials(scenario, range(4), "", lambda _, seeds: seeds)
