@@ -176,7 +176,7 @@ class MegatronJob(Job):
             case GuestsRefused() if self.updates.is_on_trial(note.generation) and self._has_guests:
                 self._fail_trial(f"guests cannot run: {note.reason}")
             case RecoveryChecked() if is_current:
-                return self._record_check(note)
+                return self._record_check(note) + self._cut_pause_short(now)
             case GuestsRefused():
                 return self._refusal.record(note)
             case ScriptRaised():
@@ -278,7 +278,13 @@ class MegatronJob(Job):
             is_undecided = anomaly.diagnosis is Diagnosis.UNDECIDED
             outcome = "resume_to_disambiguate" if is_undecided else "failed_on_result_validation"
             self._end.begin(outcome, cause)
-        return result
+        return result + self._cut_pause_short(now)
+
+    def _cut_pause_short(self, now: float) -> list[Effect]:
+        """Stop ranks at once that were to pause after a step that they have now abandoned."""
+        if self._restart_for is None or not self.is_announced or self.stops_at_once:
+            return []
+        return self.announce(self._restart_for, True, now)
 
     def recall(
         self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
