@@ -123,12 +123,14 @@ class _Generation(NamedTuple):
     """The properties of a plan that are needed to classify the time of its steps.
 
     `size` is the number of replicas, or 0 in a job of fixed size. `defers` says whether a step may
-    run a smaller batch and leave the remaining samples to the next step.
+    run a smaller batch and leave the remaining samples to the next step. On Megatron's loop, only
+    the steps with `smaller` samples do, unlike those of a ramp and those that are repeated.
     """
 
     strength: Strength = Strength()
     size: int = 0
     defers: bool = False
+    smaller: int = 0
 
 
 class _Workload(NamedTuple):
@@ -301,7 +303,7 @@ class TimeBreakdown:
             if index and before and before.step == line["step"] - 1 and self._is_plain(before):
                 last = self._commit_of(lines[-1])
                 # Stages and batch ramps never revert, so the steps between have this workload too.
-                if last.workload == before.workload:
+                if (last.workload, last.strength) == (before.workload, before.strength):
                     self._settle_work(
                         [earlier.at for earlier in lines[index - 1 : -1]], before.strength
                     )
@@ -312,12 +314,14 @@ class TimeBreakdown:
     # Entries.
 
     def _plan(self, plan: PlanEntry) -> None:
-        batch, defers = sum(plan.batch_split), isinstance(plan.first_sample, int)
-        self._batch = max(self._batch, batch)
+        batch, deferred = sum(plan.batch_split), plan.deferred_samples or 0
+        defers = deferred > 0 or isinstance(plan.first_sample, int)
+        self._batch = max(self._batch, batch + deferred)
         share = batch / self._batch if defers else 1.0
         strength = Strength(1.0 if plan.throughput >= FULL else plan.throughput, share)
         size = plan.full_replicas or 0
-        self._generations[plan.generation] = _Generation(strength, size, defers)
+        smaller = batch if deferred else 0
+        self._generations[plan.generation] = _Generation(strength, size, defers, smaller)
         self.late_steps = LATE_STEPS if plan.snapshot_copies else 0.0
         if not self._has_begun:
             self._settled_to = min(self._launched_at, plan.at)
@@ -337,7 +341,9 @@ class TimeBreakdown:
         self._settle_next(self._commit_of(line))
 
     def _commit_of(self, line: StepLine) -> _Commit:
-        strength, size, defers = self._generations.get(line["generation"], _Generation())
+        strength, size, defers, smaller = self._generations.get(line["generation"], _Generation())
+        if smaller and line.get("samples") != smaller:
+            strength, defers = strength._replace(share=1.0), False
         batch = self._batch if defers else line.get("samples") or self._batch
         return _Commit(
             line["at"],

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.megatron.planner import State, newest_state
+from everstep.elastic.planning.megatron.repeated_steps import has_room_to_repeat, repeating
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
@@ -87,6 +88,15 @@ class RecoveryChecks:
         """Return the check that a plan needs, and the state to load for it instead of `state`."""
         if (before := self._job.plan) is None:
             return self.without_repeat(plan), state
+        check, loaded = self._wanted(before, plan, state, loadable, committed)
+        if check is None or check.known is None:
+            return check, loaded
+        fits = has_room_to_repeat(self._job.shape, plan, _deferral(before), check.known.step)
+        return (check, loaded) if fits else (Check(check.kind), state)
+
+    def _wanted(
+        self, before: Plan, plan: Plan, state: State, loadable: Sequence[State], committed: int
+    ) -> tuple[Check | None, State]:
         last = self._open_check(before, state)
         kind = self._layout_of(plan) or (RecoveryKind.SAME_LAYOUT if state.snapshot else None)
         if last is not None and self.why_not(RecoveryKind.SAME_LAYOUT):
@@ -124,21 +134,20 @@ class RecoveryChecks:
     def hand_to(self, plan: Plan, check: Check | None) -> Plan:
         """Add a check, the verdicts so far and the batches of repeated steps to a plan."""
         snapshots = replace(_of(plan), check=check, verdicts=tuple(self._verdicts.values()))
-        snapshots = replace(snapshots, deferred_before=self._repeating(plan, check).before)
-        plan = replace(plan, snapshots=snapshots)
+        plan = self._with_earlier_batches(replace(plan, snapshots=snapshots), check)
         if check is None or check.known is None:
             return plan
         why = f"step {check.known.step} is repeated to check the recovery"
         return replace(plan, reason=f"{plan.reason}; {why}")
 
-    def _repeating(self, plan: Plan, check: Check | None) -> Deferral:
-        """Return what `plan` defers if a step that it checks or reruns keeps its samples."""
-        before, own = self._job.plan, _deferral(plan)
+    def _with_earlier_batches(self, plan: Plan, check: Check | None) -> Plan:
+        """Let a step that `plan` checks or reruns keep its samples."""
+        before = self._job.plan
         if before is None or _of(before).command != self._command:
-            return own
+            return plan
         rerun = self._job.pending_reruns.open or before.pending_rerun
         last = max((it.step for it in (check.known if check else None, rerun) if it), default=-1)
-        return own.repeating(_deferral(before), plan.resume_step, last)
+        return repeating(self._job.shape, plan, _deferral(before), last)
 
     def _layout_of(self, plan: Plan) -> RecoveryKind | None:
         if plan.guests:

@@ -18,11 +18,11 @@ from tests.gpu.megatron_loop.test_reruns_from_memory import anomalies, wrong
 from tests.gpu.megatron_loop.test_updates import run_with, update
 from tests.gpu.stock_megatron.oracle import run_stock
 
-BY_SAMPLES = re.sub(r"--(train-iters|lr-warmup-iters|global-batch-size) \d+", "", guests.FLAGS)
-FLAGS = f"{BY_SAMPLES} {SHARDED} --lr-warmup-samples 20 --samples 400"
+UNSIZED = re.sub(r"--(train-iters|lr-warmup-iters|global-batch-size) \d+", "", guests.FLAGS)
+FLAGS = f"{UNSIZED} {SHARDED} --lr-warmup-samples 20 --samples 400"
 SAVES = "--save saved --load saved --save-interval 100"
 OPTIONS = {"script": SCRIPT, "transformer_engine": True}
-TOLERANCE = ["train.batch_tolerance=0.12"]
+TOLERANCE = ["train.batch_tolerance=0.13"]
 FIRST_FOR_VALIDATION = 10**6
 
 
@@ -46,7 +46,7 @@ def trained_on(run):
 
 
 def check_steps(job, runs):
-    steps = [step for run in runs for step in run.steps.values()]
+    steps = {number: step for run in runs for number, step in run.steps.items()}.values()
     for line, step in zip(job.run.steps, steps, strict=True):
         assert line["loss"] == pytest.approx(step.losses["lm loss"], abs=1e-5), line
         assert line["grad_norm"] == pytest.approx(step.grad_norm, rel=1e-4), line
@@ -121,23 +121,25 @@ def forget_abandoned_samples():
 @pytest.mark.chaos
 @pytest.mark.parametrize("loss", ["--mean-loss", "--calculate-per-token-loss"])
 def test_a_guest_takes_its_share_of_a_smaller_batch(tmp_path, loss):
-    flags = FLAGS, loss, "--tensor-model-parallel-size 2 --train-samples 50 --global-batch-size 10"
+    flags = FLAGS, loss, "--tensor-model-parallel-size 2 --train-samples 40 --global-batch-size 8"
     faults = [kill(2, "backward", 1)]
     job = guests.run_with_guests(tmp_path, *flags, gpus=4, settings=TOLERANCE, faults=faults)
     assert guests.degrees(job) == [[2, 2], [2, 1]], job.run.output
-    assert sizes(job) == [10, 10, 9, 9, 9]
+    assert sizes(job) == [8, 8, 7, 7, 7]
     check_like_stock(job, *flags, ranks=2, checkout=installed())
 
 
 @pytest.mark.chaos
 def test_deferring_begins_after_a_ramp_and_survives_a_failure_there(tmp_path):
     """The last ranks must not take the first smaller batch for a step of the ramp, and exit."""
-    flags = FLAGS, "--train-samples 54 --num-workers 1"
+    flags = UNSIZED, "--train-iters 8 --samples 400 --num-workers 1"
     ramp = "--step-batch-size-schedule 0:3,144:9"
     run = partial(run_job, tmp_path, *flags, ramp, SAVES, gpus=3, settings=TOLERANCE, **OPTIONS)
-    first = run(faults=[kill(1, "backward", 1)])
+    # Faults that have fired are remembered by their place in the list.
+    faults = [kill(1, "backward", 1), kill(3, "backward", 1), kill(4, "backward", heal_at_step=0)]
+    first = run(faults=faults)
     assert (first.run.summary["outcome"], sizes(first)) == ("saved", [3, 3, 3]), first.run.output
-    job = run(faults=[kill(3, "backward", 1), kill(4, "backward", heal_at_step=0)])
+    job = run(faults=faults)
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert sizes(job) == [3, 3, 3, 8, 8, 8, 8, 8]
 
@@ -178,7 +180,7 @@ def test_a_bridge_recipe_takes_smaller_batches(tmp_path):
     scheduler.lr_warmup_samples=20 train.global_batch_size=9"""
     job = run_recipe(tmp_path, given, gpus=3, settings=TOLERANCE, faults=[kill(2, "backward", 1)])
     assert sizes(job) == [9, 9, 8, 8, 8, 8], job.run.output
-    more = (f"train.global_batch_size={n} train.exit_interval={last}" for n, last in stretches(job))
+    more = "checkpoint.save_interval=2", "train.global_batch_size=8 checkpoint.ckpt_step=2"
     check_steps(job, [run_stock(tmp_path / "stock", given, each, **STOCK) for each in more])
 
 

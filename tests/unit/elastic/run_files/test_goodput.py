@@ -138,6 +138,12 @@ def test_a_step_that_defers_samples_counts_for_those_that_it_took(goodput):
     assert goodput(run) == (30 * 2 + 50 * 1.8) / (10 + 160 + 2)
 
 
+def test_a_repeated_step_counts_in_full_under_a_plan_that_defers_samples(goodput):
+    run = Run().steps(20, 2.0, samples=100).plan(0.9, batch=90, deferred_samples=10)
+    run.steps(2, 2.5, samples=100).steps(50, 2.0, samples=90)
+    assert goodput(run) == (22 * 2 + 50 * 1.8) / (10 + 145 + 1)
+
+
 @pytest.mark.parametrize("lines_are_gone", [False, True])
 def test_steps_that_a_rollback_took_back_do_not_count(goodput, lines_are_gone):
     run = Run().steps(50, 2.0).plan(action="RESTORE").entry("taken_back", generation=2, step=30)
