@@ -7,7 +7,7 @@ from itertools import groupby
 from pathlib import Path
 from statistics import fmean
 
-from rich.console import RenderableType, group
+from rich.console import Group, RenderableType, group
 from rich.table import Column, Table
 from rich.text import Text
 
@@ -56,14 +56,15 @@ def render(
             "effect on training is not counted as a cost. To keep the batch, use --batch keep."
         )
     yield from (Text(f"{NAMES[key]} cannot run: {why}") for key, why in found.cannot_run.items())
-    yield from ["", _breakdown(found), "", _savings(found)]
+    for table in _breakdown(found), _savings(found):
+        yield Group("", table)
     for title, sweep in (("single-GPU share", found.by_share), ("GPUs", found.by_size)):
         table = _table(title, NAMES)
         for key, comparison in sweep.items():
             table.add_row(f"{key:,}", *(_paid(comparison.get(policy)) for policy in NAMES))
         heading = Text(f"\nGoodput by {title} (a dash if the job cannot run)", style="bold")
         if sweep:
-            yield from [heading, table, ""]
+            yield Group(heading, table, "")
     for policy, rivals in found.wins.items():
         for rival, sizes in rivals.items():
             if ranges := " and ".join(_ranges(sizes, found.by_size)):
