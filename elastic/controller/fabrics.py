@@ -7,7 +7,6 @@ keeps its domain, which is where its ranks belong, and a new leader finds that i
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.journal.job import NvlinkDomainEntry
@@ -26,7 +25,7 @@ class Fabrics:
     def recall(self, journaled: Journaled) -> None:
         """Restore what earlier leaders knew, since a recovery cannot wait for the labels."""
         for entry in journaled.of(NvlinkDomainEntry):
-            self._entries[entry.node] = entry
+            self._entries[entry.node], self._listed = entry, None
             if entry.label_of:
                 self.labels[entry.label_of] = entry.domain
 
@@ -47,8 +46,7 @@ class Fabrics:
 
     def added_to(self, shape: JobShape) -> JobShape:
         """Return `shape` with the present domains. It is the same object if it already has them."""
-        if not self._entries or shape.megatron is None or shape.megatron.fabrics is self._listed:
-            return shape
-        named = ((node, entry.domain) for node, entry in self._entries.items() if entry.domain)
-        self._listed = tuple(sorted(named))
-        return replace(shape, megatron=replace(shape.megatron, fabrics=self._listed))
+        if self._listed is None:
+            named = ((node, entry.domain) for node, entry in self._entries.items() if entry.domain)
+            self._listed = tuple(sorted(named))
+        return shape.with_fabrics(self._listed) if self._entries else shape

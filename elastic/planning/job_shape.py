@@ -276,6 +276,12 @@ class JobShape:
         assert self.megatron is not None
         return replace(self, megatron=replace(self.megatron, **changes))
 
+    def with_fabrics(self, fabrics: tuple[tuple[int, str], ...]) -> JobShape:
+        """Return the shape with these NVLink domains, which only Megatron's loop considers."""
+        if self.megatron is None or self.megatron.fabrics is fabrics:
+            return self
+        return self.with_megatron(fabrics=fabrics)
+
     def copies_in(self, replicas: Iterable[int]) -> int:
         """Count the copies of the model that these replicas train. Backups of experts do not count.
 

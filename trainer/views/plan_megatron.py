@@ -109,9 +109,8 @@ def memory_warning(shape: JobShape, devices: Sequence[DeviceId]) -> str:
         return ""
     text = "WARNING: This forecast assumes enough GPU memory, which only a running job can measure."
     if rules_of(shape).model is not None:
-        if not outcome.guests and whole_peak(shape, outcome.whole) <= whole_peak(
-            shape, shape.replicas
-        ):
+        grows = whole_peak(shape, outcome.whole) > whole_peak(shape, shape.replicas)
+        if not (grows or outcome.guests):
             return ""
         text += f" With activations, {_peaks(shape, outcome)}."
     plain = plan_step(shape.with_megatron(keeps_microbatch_group=True), outcome.whole).throughput
@@ -125,7 +124,8 @@ def _peaks(shape: JobShape, outcome: Outcome) -> str:
     schedule = Schedule(step.whole_microbatches, step.group)
     after = whole_peak(shape, outcome.whole, len(outcome.guests), schedule)
     before = whole_peak(shape, shape.replicas)
-    text = f"a GPU needs about {amount(after)} instead of {amount(before)}"
+    change = "as before" if amount(after) == amount(before) else f"instead of {amount(before)}"
+    text = f"a GPU needs about {amount(after)} {change}"
     if outcome.guests:
         counts = zip(outcome.guests, step.microbatches, strict=True)
         largest = max(guest_peak(shape, size, guest_group(shape, count)) for size, count in counts)
