@@ -95,7 +95,9 @@ def node_states() -> dict[str, SlurmNode] | None:
     for name, state, why in re.findall(r"^([^|\n]+)\|([^|\n]+)\|(.*)", listed, re.M):
         is_drained = state.startswith(("drain", "fail")) and not why.startswith(REPORTED)
         is_lost = state.startswith("down") or state.endswith("*")
-        states[name] = SlurmNode(name, why if is_drained else "", is_lost, state.startswith("fail"))
+        states[name] = SlurmNode(
+            name, why if is_drained else "", is_lost, is_failing=state.startswith("fail")
+        )
     return states
 
 
