@@ -8,6 +8,7 @@
 - nan: the update of iteration 4 leaves a NaN in a master weight of rank 1, the first time.
 """
 
+import gc
 import os
 import runpy
 import threading
@@ -71,6 +72,7 @@ def build(model, *given, **named):
 def forward(model, *given, **named):
     logits = plain_forward(model, *given, **named)
     if TROUBLE == "raise" and get_train_state().iteration == 3:
+        await_snapshots()
         look_up_the_label()
     if (TROUBLE, get_train_state().iteration, torch.distributed.get_rank()) == ("assert", 3, 0):
         raise RuntimeError("CUDA error: device-side assert triggered")
@@ -81,6 +83,14 @@ def forward(model, *given, **named):
     if TROUBLE == "drift":
         logits = logits * (model.counting() + model.scaling(logits))
     return logits
+
+
+def await_snapshots():
+    """The first error ends all ranks, and would race with the background copy of the last step."""
+    for each in gc.get_objects():
+        if type(each).__name__ == "Snapshots":
+            each.wait()
+    torch.distributed.barrier()
 
 
 def look_up_the_label():
