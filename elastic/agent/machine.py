@@ -62,6 +62,7 @@ from everstep.elastic.protocol.messages import (
     GuestsRefused,
     HealRequested,
     Hung,
+    InPlaceFailed,
     LeaderAlive,
     Leave,
     NewFault,
@@ -73,6 +74,7 @@ from everstep.elastic.protocol.messages import (
     ProbeChanged,
     Quiesce,
     Quiesced,
+    RankStarted,
     Ready,
     RecoveryChecked,
     RemoveOld,
@@ -92,6 +94,8 @@ from everstep.elastic.protocol.messages import (
     StopRequested,
     StoreMessage,
     UserCodeSlow,
+    WarmedUp,
+    WarmSpares,
     WholePlan,
     WorkerHeartbeat,
     WorkerMessage,
@@ -304,6 +308,9 @@ class AgentMachine:
                 return [events.SendToWorkers(event, self.devices.members)]
             case SaveRequested() | Finalize() | CheckUpdate() | ProfileRequested():
                 return [self._send_to_ready(event)]
+            case WarmSpares():
+                idle = tuple(member for member in self.devices.ready if member in event.members)
+                return [events.SendToWorkers(event, idle)]
             case HealRequested(number):
                 return [self._send_to_ready(event), *self.devices.heal_now(number)]
             case RemoveOld():
@@ -523,6 +530,8 @@ class AgentMachine:
             case ScriptEnded() | ScriptRaised() | SnapshotInterval() | GuestsRefused():
                 return self._add_report(member, message)
             case UpdateChecked() | ProfileProgress() | RecoveryChecked():
+                return self._add_report(member, message)
+            case RankStarted() | InPlaceFailed() | WarmedUp():
                 return self._add_report(member, message)
             case Finalized(tier=Tier.LOCAL):
                 return [events.LookAtDisk()]

@@ -18,9 +18,11 @@ from everstep.elastic.protocol.messages import (
     FaultFired,
     Finalized,
     GuestsRefused,
+    InPlaceFailed,
     NodeNotice,
     NodeProgress,
     PhaseDone,
+    RankStarted,
     RecoveryChecked,
     RecoveryPhase,
     SaveReport,
@@ -30,6 +32,7 @@ from everstep.elastic.protocol.messages import (
     ShardWritten,
     StepDone,
     UserCodeSlow,
+    WarmedUp,
     WorkerStatus,
 )
 from everstep.elastic.protocol.profiles import ProfileProgress
@@ -137,6 +140,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, guests_refused=report)
         case RecoveryChecked():
             return replace(status, checked=report)
+        case InPlaceFailed() | WarmedUp():
+            return replace(status, process=report)
         case Finalized():
             return replace(status, finalized=report)
         case Anomaly(needs_controller=True):
@@ -153,7 +158,9 @@ def is_awaited(report: WorkerReport) -> bool:
     all ranks (`elastic.run_files.steps`). The other ranks' step reports reach the controller at the
     latest when it next stops the workers, and may be missing for a worker that died.
     """
-    return report.awaited if isinstance(report, StepDone) else not isinstance(report, UserCodeSlow)
+    if isinstance(report, StepDone):
+        return report.awaited
+    return not isinstance(report, UserCodeSlow | RankStarted)
 
 
 def _phases(status: WorkerStatus, generation: int) -> tuple[RecoveryPhase, ...]:

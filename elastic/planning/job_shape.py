@@ -165,6 +165,8 @@ class MegatronRules:
     NVLink domain, or 0."""
     neighbors_share_host: bool = False
     """Whether each block of `neighbors` must even be on one host, because it uses CUDA IPC."""
+    why_new_processes: str = "megatron.recovery is restart"
+    """The reason why no rank keeps its process through a recovery, or "" if healthy ones may."""
 
     @property
     def keeps_every_guest(self) -> bool:

@@ -40,6 +40,7 @@ from everstep.elastic.protocol.messages import (
     Stop,
     StopRequested,
     StoreMessage,
+    WarmSpares,
     WholePlan,
     WriteSnapshot,
 )
@@ -61,6 +62,7 @@ _PATHS: Mapping[type[StoreMessage], str] = {
     RemoveOld: "commands/remove",
     WriteSnapshot: "commands/write-snapshot",
     CheckUpdate: "commands/check-update",
+    WarmSpares: "commands/warm-up",
     Stop: "commands/stop",
     StopRequested: "requests/stop",
     DrainRequested: "requests/drain/{0.node}",

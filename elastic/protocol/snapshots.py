@@ -1,9 +1,8 @@
 """The values that describe snapshots of the training state in plans and messages.
 
-On Megatron's loop, no training process survives a failure. Instead, after every step each rank
-copies its shard of the state into memory that its agent owns, and the agent copies the shard to a
-second node, its buddy (`elastic.snapshots`). A plan says which snapshot the new processes load, and
-where it is.
+On Megatron's loop, no state on a GPU survives a failure. Instead, after every step each rank copies
+its shard of the state into memory that its agent owns, and the agent copies the shard to a second
+node, its buddy (`elastic.snapshots`). A plan says which snapshot its ranks load, and where it is.
 """
 
 from __future__ import annotations
@@ -115,6 +114,14 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     (`elastic.protocol.deferral`)."""
     memory: MemoryProfile | None = None
     """What the ranks of earlier plans have measured of their GPUs' memory."""
+    in_place: bool = False
+    """Whether processes that have already run the script may become the plan's ranks."""
+    stage_seconds: float = 0.0
+    """The time that such a process gets for each phase of its start."""
+    failed_in_place: int = 0
+    """The number of recoveries in place that have failed in a row."""
+    restarts_until: float = 0.0
+    """The time on the job's clock until which these failures rule out another attempt."""
 
     @property
     def digested(self) -> tuple[object, ...]:

@@ -32,9 +32,9 @@ from everstep.elastic.protocol.messages import (
     HealRequested,
     NewFault,
     Quiesce,
+    RankMessage,
     SaveRequested,
     Stop,
-    WorkerMessage,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
@@ -48,22 +48,29 @@ Received = (
 """
 
 
+class Assigned(msgspec.Struct, frozen=True, tag="Assigned", array_like=True):
+    """The next rank that a worker on Megatron's loop gives to a process that has left its last."""
+
+    pickled: bytes
+
+
 class AgentLink:
     """A worker's connection to its agent. Any thread may call `send` and `send_later`.
 
-    The reader thread passes a `CheckUpdate` only to `on_check`, and a `ProfileRequested` only to
-    `on_profile`. Both callbacks must return at once.
+    The reader thread passes a `CheckUpdate` only to `on_check`, a `ProfileRequested` only to
+    `on_profile`, and an `Assigned` only to `on_assigned`. Later messages wait for these callbacks.
     """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._inbox: queue.SimpleQueue[Received] = queue.SimpleQueue()
         self._sending = threading.Lock()
-        self._kept: deque[WorkerMessage] = deque()
-        self._decoder = msgspec.msgpack.Decoder(AgentMessage)
+        self._kept: deque[RankMessage] = deque()
+        self._decoder = msgspec.msgpack.Decoder(AgentMessage | Assigned)
         self._plans = PlanHistory()
         self.on_check: Callable[[CheckUpdate], None] = lambda _: None
         self.on_profile: Callable[[ProfileRequested], None] = lambda _: None
+        self.on_assigned: Callable[[Assigned], None] = lambda _: None
 
     def start(self, on_message: Callable[[Received], None]) -> None:
         """Start the reader thread."""
@@ -72,7 +79,7 @@ class AgentLink:
         )
         reader.start()
 
-    def send(self, message: WorkerMessage) -> None:
+    def send(self, message: RankMessage) -> None:
         """Send all buffered messages, followed by `message`.
 
         The call returns once the kernel has the bytes, so they arrive even if this process dies.
@@ -81,7 +88,7 @@ class AgentLink:
             kept = [self._kept.popleft() for _ in range(len(self._kept))]
             self._connection.send_bytes(msgspec.msgpack.encode([*kept, message]))
 
-    def send_later(self, message: WorkerMessage) -> None:
+    def send_later(self, message: RankMessage) -> None:
         """Buffer a message for the next `send`. The message is lost if the process exits first."""
         self._kept.append(message)
 
@@ -101,6 +108,9 @@ class AgentLink:
                     continue
                 if isinstance(message, ProfileRequested):
                     self.on_profile(message)
+                    continue
+                if isinstance(message, Assigned):
+                    self.on_assigned(message)
                     continue
                 received = self._whole(message)
                 on_message(received)

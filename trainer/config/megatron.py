@@ -154,14 +154,18 @@ class ModuleConfig(Settings):
 class MegatronConfig(Settings):
     """The settings of a job on Megatron's loop (docs/fault-tolerance.md).
 
-    You may set `protection`, `snapshots`, `damaged_replicas` and `network_gbps`. `everstep
-    megatron` derives the others from the script's flags.
+    You may set `protection`, `recovery`, `snapshots`, `damaged_replicas` and `network_gbps`.
+    `everstep megatron` derives the others from the script's flags.
     """
 
     protection: Literal["auto", "restarts", "trusted"] = "auto"
     """How everstep chooses the level of protection (docs/forks.md). With `auto`, a sign of trouble
     or a failed check lowers the level, and with `trusted` it only causes a warning. With
     `restarts`, everstep neither reads nor hooks the script, and only restarts it."""
+    recovery: Literal["auto", "restart"] = "auto"
+    """What happens to healthy ranks in a recovery (docs/in-place.md). With `auto`, they keep their
+    processes, compiled kernels and intact communicators where they can, and spares warm up. With
+    `restart`, every rank gets a new process."""
     snapshots: bool = True
     """Copy the training state to host memory after every step. Without these snapshots, a recovery
     loads Megatron's newest checkpoint, and a planned restart saves a checkpoint first.
@@ -213,6 +217,9 @@ class MegatronConfig(Settings):
     why_not_fewer: Text | None = None
     """Reason why the job cannot run on fewer replicas, or null if it can. `everstep megatron`
     derives it from the script's flags."""
+    why_not_in_place: Text | None = None
+    """Reason why every recovery needs new processes, or null if healthy ranks can keep theirs.
+    `everstep megatron` derives it from the script's flags and the installed torch."""
     why_exact_batch: Text | None = None
     """Reason why train.batch_tolerance cannot apply to the script, or null if it can."""
     why_no_snapshots: Text | None = None
@@ -241,6 +248,18 @@ class MegatronConfig(Settings):
             return "megatron.snapshots is false"
         sign = None if self.is_trusted else self.sign_of_trouble
         return self.why_no_hooks or self.why_no_snapshots or sign or ""
+
+    @property
+    def why_new_processes(self) -> str:
+        """The reason why no rank keeps its process through a recovery, as a clause, or ""."""
+        if self.recovery == "restart":
+            return "megatron.recovery is restart"
+        return self.why_no_hooks or self.why_not_in_place or ""
+
+    @property
+    def may_stay(self) -> bool:
+        """Whether healthy ranks may keep their processes through a recovery."""
+        return not self.why_new_processes
 
     @property
     def is_trusted(self) -> bool:

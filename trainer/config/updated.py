@@ -33,6 +33,7 @@ BY_FLAGS: Final = (
     "megatron.neighbors",
     "megatron.neighbors_share_host",
     "megatron.why_not_fewer",
+    "megatron.why_not_in_place",
     "megatron.why_exact_batch",
     "megatron.guests",
 )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+import queue
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -12,6 +14,7 @@ from everstep.elastic.protocol.messages import PhaseDone, RecoveryPhase, SaveReq
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.worker.link import AgentLink, Assigned
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
 
@@ -102,3 +105,25 @@ class Assignment:
     def phase_done(self, phase: RecoveryPhase) -> PhaseDone:
         """Return the message that this rank has just finished a phase of its startup."""
         return PhaseDone(self.plan.generation, self.spec.member, phase, self.spec.clock.now())
+
+
+@dataclass(frozen=True)
+class WarmUp:
+    """The order that a spare runs the script alone, with the job's present settings and code."""
+
+    spec: WorkerSpec
+    config: RunConfig
+    changed_files: bytes
+
+
+class Assignments:
+    """The ranks that a process gets after it has reported `Left`. The `link` must be started."""
+
+    def __init__(self, link: AgentLink) -> None:
+        self._arrived: queue.SimpleQueue[Assigned] = queue.SimpleQueue()
+        link.on_assigned = self._arrived.put
+
+    def next(self) -> tuple[Gpu, Assignment]:
+        """Wait until a plan has a place for this process."""
+        start: tuple[Gpu, Assignment] = pickle.loads(self._arrived.get().pickled)
+        return start

@@ -71,6 +71,7 @@ def shape_from_flags(config: RunConfig) -> JobShape:
             model=_megatron_model(config),
             modules=module_grids(config),
             shares_save=_shares_save(config),
+            why_new_processes=megatron.why_new_processes,
             only_restarts=bool(megatron.why_no_hooks),
         ),
         start_seconds=cluster.start_timeout_seconds,

@@ -180,6 +180,73 @@ class ResumedEntry(JournalEntry, frozen=True, kw_only=True, tag="resumed"):
     """The first step that was committed under the new plan."""
 
 
+class RanksKeptEntry(JournalEntry, frozen=True, kw_only=True, tag="ranks_kept"):
+    """A recovery on Megatron's loop has led to a committed step, and kept this much of the job.
+
+    The entry is missing if the leader changed during the recovery.
+    """
+
+    identified_by = ("generation",)
+
+    generation: int
+    """The generation number of the new plan."""
+    ranks: int
+    """The number of ranks in the plan."""
+    kept_ranks: int
+    """The number of ranks that survived in their process."""
+    warm_spares: int
+    """The number of ranks that warm spares took. All others are new processes."""
+    communicators: int
+    """The number of communicators before the first step, or 0 if the job never keeps any."""
+    kept_communicators: int
+    """The number of them that did not have to connect again."""
+    reasons: Sequence[str]
+    """The main reasons why no more was kept, as clauses."""
+    seconds: Mapping[str, float]
+    """The duration of each stage on its slowest rank: `leave` (the old step), `rebuild` (process
+    groups and model), `reshard` (loading the state), `resume` and `first_step`."""
+
+
+class InPlaceFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="in_place_failed"):
+    """A recovery in the surviving processes committed no step, so all ranks get new processes.
+
+    No GPU is blamed for it.
+    """
+
+    identified_by = ("generation",)
+
+    generation: int
+    """The recovery generation that failed."""
+    reason: str
+    """The first sign of the failure."""
+    restarts_seconds: float
+    """The time for which later recoveries use new processes too, or 0."""
+
+    def __str__(self) -> str:
+        how_long = f" for {duration(self.restarts_seconds)}" if self.restarts_seconds else ""
+        return f"the recovery in place failed, so ranks get new processes{how_long}: {self.reason}"
+
+
+class SpareWarmedEntry(JournalEntry, frozen=True, kw_only=True, tag="spare_warmed"):
+    """An idle GPU has run the script alone so that it can join quickly, or has failed to."""
+
+    identified_by = ("generation", "member", "why_not")
+
+    generation: int
+    """The generation that was running."""
+    member: str
+    """The idle worker."""
+    seconds: float
+    """The duration of the warm-up, or 0 if the process is warm because it has been a rank."""
+    why_not: str | None
+    """The reason why the spare is cold, or null if it is warm."""
+
+    def __str__(self) -> str:
+        if self.why_not:
+            return f"{self.member} is a cold spare, because {self.why_not}"
+        return f"{self.member} is a warm spare"
+
+
 class RestoredEntry(JournalEntry, frozen=True, kw_only=True, tag="restored"):
     """All workers resumed from a checkpoint, from an older snapshot, or from the beginning of
     training."""
@@ -264,7 +331,8 @@ class RecoveryCheckedEntry(JournalEntry, frozen=True, kw_only=True, tag="recover
     generation: int
     """The recovery generation that made the check."""
     kind: str
-    """The kind of recovery: `reduced_tp`, `fewer_replicas`, `same_layout` or `checkpoint`."""
+    """The kind of recovery: `in_place`, `reduced_tp`, `fewer_replicas`, `same_layout` or
+    `checkpoint`."""
     outcome: str
     """`verified`, `not_verified` (the job is random or nondeterministic), `postponed` (there was
     nothing to compare), `retried` (the result differs, and is computed once more), `mismatch`, or

@@ -49,6 +49,7 @@ from everstep.elastic.protocol.messages.commands import (
     SaveRequested,
     ScaleState,
     Stop,
+    WarmSpares,
     WholePlan,
     WriteSnapshot,
 )
@@ -62,12 +63,17 @@ from everstep.elastic.protocol.messages.requests import (
 from everstep.elastic.protocol.messages.worker_reports import (
     Anomaly,
     CheckpointRefused,
+    CommunicatorCounts,
     ConnectionLost,
     FaultFired,
     Finalized,
     GuestsRefused,
+    InPlaceFailed,
+    Left,
+    Origin,
     PhaseDone,
     Quiesced,
+    RankStarted,
     Ready,
     RecoveryChecked,
     RecoveryPhase,
@@ -82,6 +88,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
     StepDone,
     StepMetrics,
     UserCodeSlow,
+    WarmedUp,
     WorkerHeartbeat,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
@@ -96,6 +103,7 @@ __all__ = [
     "AgentRecord",
     "Anomaly",
     "CheckpointRefused",
+    "CommunicatorCounts",
     "ComponentFault",
     "ConnectionLost",
     "DeviceNotice",
@@ -113,18 +121,23 @@ __all__ = [
     "HandedIn",
     "HealRequested",
     "Hung",
+    "InPlaceFailed",
     "LeaderAlive",
     "Leave",
+    "Left",
     "NewFault",
     "NodeAlive",
     "NodeNotice",
     "NodeProgress",
     "NodeReport",
     "Order",
+    "Origin",
     "PhaseDone",
     "ProbeChanged",
     "Quiesce",
     "Quiesced",
+    "RankMessage",
+    "RankStarted",
     "Ready",
     "RecoveryChecked",
     "RecoveryPhase",
@@ -151,6 +164,8 @@ __all__ = [
     "StopRequested",
     "StoreMessage",
     "UserCodeSlow",
+    "WarmSpares",
+    "WarmedUp",
     "WholePlan",
     "WorkerHeartbeat",
     "WorkerMessage",
@@ -178,6 +193,8 @@ WorkerMessage = (
     | ProfileProgress
     | ScriptReport
 )
+RankMessage = WorkerMessage | Left | CommunicatorCounts
+"""The messages of a rank on Megatron's loop. Its worker passes on all but the last two kinds."""
 AgentMessage = (
     Quiesce
     | Adopt
@@ -188,6 +205,7 @@ AgentMessage = (
     | FaultFiredNotice
     | NewFault
     | CheckUpdate
+    | WarmSpares
     | HealRequested
     | ProfileRequested
 )
@@ -204,6 +222,7 @@ Order = (
     | RemoveOld
     | WriteSnapshot
     | CheckUpdate
+    | WarmSpares
     | ScaleState
     | Stop
 )

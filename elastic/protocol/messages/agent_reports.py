@@ -13,6 +13,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
     FaultFired,
     Finalized,
     GuestsRefused,
+    InPlaceFailed,
     PhaseDone,
     Quiesced,
     RecoveryChecked,
@@ -24,6 +25,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
     ShardWritten,
     StepDone,
     UserCodeSlow,
+    WarmedUp,
 )
 from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
@@ -240,6 +242,8 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     checked: RecoveryChecked | None = None
     memory: MemoryReading | None = None
     """On Megatron's loop, the latest reading of the worker's GPU memory."""
+    process: InPlaceFailed | WarmedUp | None = None
+    """On Megatron's loop, the latest news of a process that the worker meant to keep."""
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=True):

@@ -31,6 +31,11 @@ class Quiesce(msgspec.Struct, frozen=True, tag="Quiesce", array_like=True):
     cause: str = ""
     """The event that led to this order to stop the workers. It is `reason` without the part that
     says how to stop."""
+    in_place: bool = False
+    """On Megatron's loop, whether ranks may keep their processes. Otherwise they are killed."""
+    replaced: tuple[Member, ...] = ()
+    """The healthy workers that kill their ranks all the same, because these share DeepEP's or
+    Userbuffers' memory with a lost one."""
 
 
 class Adopt(msgspec.Struct, frozen=True, tag="Adopt", array_like=True):
@@ -148,6 +153,18 @@ class WriteSnapshot(msgspec.Struct, frozen=True, tag="WriteSnapshot", array_like
     snapshot: SnapshotId
     writers: tuple[int, ...]
     folder: str
+
+
+class WarmSpares(msgspec.Struct, frozen=True, tag="WarmSpares", array_like=True):
+    """The order that idle workers run the script alone, so that they can join quickly later.
+
+    It applies while plan `generation` runs. Each of the `members` answers with `WarmedUp` within
+    `seconds`. Key ``commands/warm-up``.
+    """
+
+    generation: int
+    members: tuple[Member, ...]
+    seconds: float
 
 
 class ScaleState(msgspec.Struct, frozen=True, tag="ScaleState", array_like=True):

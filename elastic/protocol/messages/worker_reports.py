@@ -276,8 +276,78 @@ class RecoveryChecked(msgspec.Struct, frozen=True, tag="RecoveryChecked", array_
     verdicts: tuple[Verdict, ...]
 
 
+class Left(msgspec.Struct, frozen=True, tag="Left", array_like=True):
+    """A rank's notice to its worker that it has left the script, and waits for its next rank.
+
+    If the process cannot run the script again, `why_not` is a clause that fits after "because".
+    """
+
+    why_not: str = ""
+
+
+class CommunicatorCounts(msgspec.Struct, frozen=True, tag="CommunicatorCounts", array_like=True):
+    """A rank's notice to its worker of how many communicators it has kept and created in its start.
+
+    Only the first member of a communicator counts it, so that the ranks' counts add up.
+    """
+
+    kept: int = 0
+    new: int = 0
+    why_not_more: str = ""
+
+
+class Origin(StrEnum):
+    """Where the process of a rank comes from."""
+
+    NEW = "new"
+    KEPT = "kept"
+    WARM_SPARE = "warm_spare"
+
+
+class RankStarted(msgspec.Struct, frozen=True, tag="RankStarted", array_like=True):
+    """A report of what a rank has kept through the recovery `generation`, once it can train."""
+
+    generation: int
+    member: Member
+    origin: Origin
+    why_new: str = ""
+    """The reason why the worker gave up a process that the controller would have let it keep."""
+    leave_seconds: float = 0.0
+    """The time that the worker's previous rank took to leave the script, or to be killed."""
+    communicators: CommunicatorCounts = CommunicatorCounts()
+
+
+class InPlaceFailed(msgspec.Struct, frozen=True, tag="InPlaceFailed", array_like=True):
+    """A report that a kept process crashed or missed a deadline before its first step.
+
+    The process is gone, and its worker is ready for another plan.
+    """
+
+    generation: int
+    member: Member
+    reason: str
+
+
+class WarmedUp(msgspec.Struct, frozen=True, tag="WarmedUp", array_like=True):
+    """A report that an idle worker has a process that has run the script, or else `why_not`."""
+
+    generation: int
+    member: Member
+    why_not: str = ""
+    seconds: float = 0.0
+    """The duration of the warm-up, or 0 if the process has been a rank."""
+
+
 ScriptReport = (
-    RecoveryChecked | ScriptEnded | ScriptRaised | SnapshotInterval | GuestsRefused | UpdateChecked
+    RecoveryChecked
+    | ScriptEnded
+    | ScriptRaised
+    | SnapshotInterval
+    | GuestsRefused
+    | UpdateChecked
+    | RankStarted
+    | InPlaceFailed
+    | WarmedUp
 )
 """The reports that only workers on Megatron's loop send."""
 
