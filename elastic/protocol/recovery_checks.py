@@ -15,6 +15,8 @@ import msgspec
 class RecoveryKind(StrEnum):
     """The ways to continue after a failure, each safer than the one before it."""
 
+    IN_PLACE = "in_place"
+    """In processes that have run the script before. It goes together with one of the layouts."""
     REDUCED_TP = "reduced_tp"
     FEWER_REPLICAS = "fewer_replicas"
     SAME_LAYOUT = "same_layout"
@@ -24,6 +26,7 @@ class RecoveryKind(StrEnum):
     def phrase(self) -> str:
         """The words that follow "the recovery" in a message."""
         return {
+            RecoveryKind.IN_PLACE: "in place",
             RecoveryKind.REDUCED_TP: "at reduced TP",
             RecoveryKind.FEWER_REPLICAS: "on fewer replicas",
             RecoveryKind.SAME_LAYOUT: "from a snapshot",
@@ -40,7 +43,7 @@ class Outcome(StrEnum):
     POSTPONED = "postponed"
     """There was nothing to compare, so the next recovery of this kind is checked."""
     RETRIED = "retried"
-    """The result differs, and new ranks try again to see whether the job is deterministic."""
+    """The result differs, and new processes try again to find out why."""
     MISMATCH = "mismatch"
     OLD_RESULT_SUSPECT = "old_result_suspect"
     """Two kinds of recovery agree with each other, but not with the GPUs before the failure."""
@@ -55,6 +58,13 @@ class StepResult(msgspec.Struct, frozen=True, array_like=True):
     tokens: int
 
 
+class Reentry(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """The circumstances of a recovery in place, each of which can reveal other stale state."""
+
+    layout: RecoveryKind
+    has_warm_spare: bool = False
+
+
 class Check(msgspec.Struct, frozen=True, array_like=True):
     """A plan's request to check the recovery before any new step is committed."""
 
@@ -63,6 +73,10 @@ class Check(msgspec.Struct, frozen=True, array_like=True):
     """The result that a repeated step must have, or None if no step can be repeated."""
     has_other_layout: bool = False
     """Whether the layout has changed since that result, and with it the dropout masks."""
+    reentry: Reentry | None = None
+    """Set if the recovery is in place, which is then checked together with `kind`."""
+    is_known_unproven: bool = False
+    """Whether the known result follows a recovery in place that could not be checked."""
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
@@ -72,6 +86,8 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
     outcome: Outcome
     reason: str
     result: StepResult | None = None
+    covers: tuple[Reentry, ...] = ()
+    """The recoveries in place that have been checked so far."""
 
     @property
     def stops_ranks(self) -> bool:

@@ -78,7 +78,7 @@ class RecoveryCheck:
             return
         self._check = None
         if check.known is not None and step > check.known.step:
-            check = Check(check.kind)
+            check = Check(check.kind, reentry=check.reentry)
         verdicts = judge(
             check,
             self._gather(check, lambda: result_of(step), state),

@@ -3,7 +3,7 @@
 A snapshot is committed late, so after a failure the agents usually hold the states before and after
 an uncommitted step, and its result. The plan then loads the earlier state. A kind of recovery that
 gives another result is not used until the job's next start, and the next safer kind repeats the
-same step.
+same step. A recovery in place is checked with each layout, and once more when a warm spare joins.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from everstep.elastic.protocol.recovery_checks import (
     Check,
     Outcome,
     RecoveryKind,
+    Reentry,
     StepResult,
     why_unusable,
 )
@@ -44,11 +45,26 @@ class RecoveryChecks:
         latest = job.plan.snapshots if job.plan else None
         self._verdicts = {verdict.kind: verdict for verdict in latest.verdicts} if latest else {}
         self._command = latest.update if latest else None
-        self._reported_in = 0
+        self._reported_in = self._stopped_in = 0
 
     def why_not(self, kind: RecoveryKind) -> str:
         """Return why the job may not use this kind of recovery, or "" if it may."""
         return why_unusable(kind, self._verdicts.values())
+
+    @property
+    def why_new_processes(self) -> str:
+        """The reason why the next plan may use no process that has run the script, or ""."""
+        # Without snapshots, no step could be repeated to check such processes.
+        if why := self.why_not(RecoveryKind.IN_PLACE) or self.why_not(RecoveryKind.SAME_LAYOUT):
+            return why
+        has_stopped = self._job.plan is not None and self._job.plan.generation == self._stopped_in
+        is_open = has_stopped or self._doubts_in_place
+        return "new processes repeat a step that did not pass its check" if is_open else ""
+
+    @property
+    def _doubts_in_place(self) -> bool:
+        verdict = self._verdicts.get(RecoveryKind.IN_PLACE)
+        return verdict is not None and verdict.outcome is Outcome.RETRIED
 
     def restricting(self, situation: Situation) -> Situation:
         """Add the layouts that have failed their checks to the planner's input."""
@@ -63,11 +79,13 @@ class RecoveryChecks:
         if checked.generation == self._reported_in:
             return []
         self._reported_in = generation = checked.generation
-        own, *withdrawals = checked.verdicts
+        own, *others = checked.verdicts
+        if own.stops_ranks:
+            self._stopped_in = generation
         if own.stops_ranks and not self.why_not(own.kind):
             # The next attempt is not the same as this one.
             self._job.recoveries.forget_fruitless()
-        self._job.members.changes += bool(withdrawals)
+        self._job.members.changes += any(it.kind is not RecoveryKind.IN_PLACE for it in others)
         self._verdicts |= {verdict.kind: verdict for verdict in checked.verdicts}
         return [
             RecoveryCheckedEntry(
@@ -83,36 +101,70 @@ class RecoveryChecks:
             self._verdicts = {k: it for k, it in self._verdicts.items() if self.why_not(k)}
 
     def choose(
-        self, plan: Plan, state: State, loadable: Sequence[State], committed: int
+        self,
+        plan: Plan,
+        state: State,
+        loadable: Sequence[State],
+        committed: int,
+        *,
+        has_warm_spare: bool = False,
     ) -> tuple[Check | None, State]:
         """Return the check that a plan needs, and the state to load for it instead of `state`."""
         if (before := self._job.plan) is None:
             return self.without_repeat(plan), state
-        check, loaded = self._wanted(before, plan, state, loadable, committed)
-        if check is None or check.known is None:
-            return check, loaded
-        fits = has_room_to_repeat(self._job.shape, plan, _deferral(before), check.known.step)
-        return (check, loaded) if fits else (Check(check.kind), state)
+        last = self._open_check(before, state)
+        check = self._wanted(plan, state, last, self._reentry(plan, has_warm_spare))
+        if check is None:
+            return None, state
+        if last is None:
+            repeat, loaded = self._with_known(check, before, plan, state, loadable, committed)
+        else:
+            has_moved = last.has_other_layout or _ranks(before) != _ranks(plan)
+            repeat = replace(
+                last, kind=check.kind, reentry=check.reentry, has_other_layout=has_moved
+            )
+            loaded = state
+        known = repeat.known
+        if known and has_room_to_repeat(self._job.shape, plan, _deferral(before), known.step):
+            return repeat, loaded
+        says_nothing_new = check.kind is RecoveryKind.IN_PLACE and check.kind in self._verdicts
+        return None if says_nothing_new else check, state
 
     def _wanted(
-        self, before: Plan, plan: Plan, state: State, loadable: Sequence[State], committed: int
-    ) -> tuple[Check | None, State]:
-        last = self._open_check(before, state)
+        self, plan: Plan, state: State, last: Check | None, reentry: Reentry | None
+    ) -> Check | None:
+        """Return what `plan` has yet to prove, if anything."""
         kind = self._layout_of(plan) or (RecoveryKind.SAME_LAYOUT if state.snapshot else None)
         if last is not None and self.why_not(RecoveryKind.SAME_LAYOUT):
             kind = RecoveryKind.CHECKPOINT
+        if kind is None:
+            return None
         # Even a verified kind must show whether the known result or a mismatch was right.
-        is_disputed = last is not None and bool(self.why_not(last.kind))
-        if kind is None or (self._is_settled(kind) and not is_disputed):
-            return None, state
-        if last is not None:
-            has_moved = last.has_other_layout or _ranks(before) != _ranks(plan)
-            return Check(kind, last.known, has_moved), state
+        is_disputed = self._doubts_in_place or (last is not None and self.why_not(last.kind))
+        if is_disputed or not self._is_settled(kind):
+            return Check(kind, reentry=reentry)
+        if reentry is not None and reentry not in self._checked_reentries:
+            return Check(RecoveryKind.IN_PLACE, reentry=reentry)
+        return None
+
+    def _with_known(
+        self,
+        check: Check,
+        before: Plan,
+        plan: Plan,
+        state: State,
+        loadable: Sequence[State],
+        committed: int,
+    ) -> tuple[Check, State]:
+        """Give `check` an uncommitted step to repeat, if any, and return the state before it."""
         # A checkpoint commits its step too, even before the ranks have reported that.
         committed = max([committed, *(it.step for it in loadable if it.is_on_disk)])
         origin = self._job.plans.get(state.snapshot.generation) if state.snapshot else None
         if origin is None or not state.holders or not self._is_reliable(origin):
-            return Check(kind), state
+            return check, state
+        is_unproven = _of(origin).in_place and not self._checked_reentries
+        if is_unproven and check.reentry is None:
+            return check, state
         known = {result.step: result for result in self._results_of(origin)}
         earlier = newest_state(
             it
@@ -123,13 +175,16 @@ class RecoveryChecks:
             if _deferral(origin).at(it.step + 1) == _deferral(before).at(it.step + 1)
         )
         if earlier is None:
-            return Check(kind), state
-        return Check(kind, known[earlier.step + 1], _ranks(origin) != _ranks(plan)), earlier
+            return check, state
+        result, has_moved = known[earlier.step + 1], _ranks(origin) != _ranks(plan)
+        return Check(check.kind, result, has_moved, check.reentry, is_unproven), earlier
 
     def without_repeat(self, plan: Plan, *, is_trial: bool = False) -> Check | None:
         """Return the check of a plan that may repeat no step, but can count its microbatches."""
         kind = self._layout_of(plan)
-        return Check(kind) if kind and (is_trial or not self._is_settled(kind)) else None
+        if kind is None or (self._is_settled(kind) and not is_trial):
+            return None
+        return Check(kind, reentry=self._reentry(plan))
 
     def hand_to(self, plan: Plan, check: Check | None) -> Plan:
         """Add a check, the verdicts so far and the batches of repeated steps to a plan."""
@@ -154,10 +209,20 @@ class RecoveryChecks:
             return RecoveryKind.REDUCED_TP
         return RecoveryKind.FEWER_REPLICAS if len(plan.placement) != self._world_size else None
 
+    def _reentry(self, plan: Plan, has_warm_spare: bool = False) -> Reentry | None:
+        layout = self._layout_of(plan) or RecoveryKind.SAME_LAYOUT
+        return Reentry(layout, has_warm_spare) if _of(plan).in_place else None
+
+    @property
+    def _checked_reentries(self) -> tuple[Reentry, ...]:
+        verdict = self._verdicts.get(RecoveryKind.IN_PLACE)
+        return verdict.covers if verdict else ()
+
     def _is_settled(self, kind: RecoveryKind) -> bool:
         outcomes = {each: verdict.outcome for each, verdict in self._verdicts.items()}
         if kind is RecoveryKind.SAME_LAYOUT and outcomes.get(kind) in (None, Outcome.POSTPONED):
             # The other layouts load a snapshot too.
+            outcomes.pop(RecoveryKind.IN_PLACE, None)
             return Outcome.VERIFIED in outcomes.values()
         return outcomes.get(kind) in _SETTLED
 

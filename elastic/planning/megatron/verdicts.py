@@ -3,6 +3,10 @@
 All ranks apply these rules to the same inputs, so they agree without asking the controller. A
 result that differs is computed a second time by new ranks, because only a difference that repeats
 is the fault of the recovery.
+
+That rule cannot judge a recovery in place, where a wrapper that is applied once more on each entry
+gives a new value each time. It is compared with new processes instead, and its result never counts
+against a layout or the snapshots.
 """
 
 from __future__ import annotations
@@ -15,6 +19,7 @@ from everstep.elastic.protocol.recovery_checks import (
     Check,
     Outcome,
     RecoveryKind,
+    Reentry,
     StepResult,
     Verdict,
 )
@@ -38,6 +43,11 @@ TOLERANCES: Final = {
 """By the lowest precision in which the job multiplies matrices."""
 NOISE: Final = 1 / 20
 """A difference is noise if two runs that should be equal differ by this fraction of it."""
+NOISE_IN_PLACE: Final = 1 / 4
+"""The same for a recovery in place, where a false alarm only makes recoveries slower."""
+OTHER_MASKS: Final = Tolerance(5e-2, 3e-1)
+"""What other dropout masks may explain. Beyond that, new processes must confirm the result."""
+_SHARED_DEFECT: Final = Verdict(RecoveryKind.IN_PLACE, Outcome.POSTPONED, "new processes fail too")
 
 
 class Evidence(NamedTuple):
@@ -59,7 +69,80 @@ def differs(check: Check, result: StepResult, precision: str) -> bool:
 def judge(
     check: Check, seen: Evidence, earlier: Sequence[Verdict], *, is_trusted: bool = False
 ) -> tuple[Verdict, ...]:
-    """Return the verdict on a recovery, followed by any that withdraw `earlier` mismatches."""
+    """Return the verdict on a recovery, followed by what that means for other kinds."""
+    on_processes = next((it for it in earlier if it.kind is RecoveryKind.IN_PLACE), None)
+    on_layouts = [it for it in earlier if it is not on_processes]
+    verdicts = _on_layout(check, seen, on_layouts, is_trusted)
+    if check.reentry is not None:
+        own = _in_place(check, seen, on_processes.covers if on_processes else ())
+        return (own,) if own.stops_ranks or check.kind is own.kind else (*verdicts, own)
+    if on_processes is not None and on_processes.outcome is Outcome.RETRIED:
+        return _in_new_processes(check, seen, verdicts, on_processes)
+    return verdicts
+
+
+def judge_restore(
+    layout: RecoveryKind, error: str, earlier: Sequence[Verdict], *, is_in_place: bool
+) -> tuple[Verdict, ...]:
+    """Return the verdicts on a recovery whose restored state is not that of the snapshot."""
+    if is_in_place:
+        return (Verdict(RecoveryKind.IN_PLACE, Outcome.RETRIED, error),)
+    failed = {it.kind: it.outcome for it in earlier if it.stops_ranks}
+    # A transient error, such as a missing mount, must not cost the snapshots.
+    verdict = Verdict(layout, Outcome.MISMATCH if layout in failed else Outcome.RETRIED, error)
+    is_shared = failed.get(RecoveryKind.IN_PLACE) is Outcome.RETRIED
+    return (verdict, _SHARED_DEFECT) if is_shared else (verdict,)
+
+
+def _in_place(check: Check, seen: Evidence, covered: tuple[Reentry, ...]) -> Verdict:
+    """Judge processes that have run the script before. In doubt, new ones repeat the step."""
+    kind, known, reentry = RecoveryKind.IN_PLACE, check.known, check.reentry
+    assert reentry is not None
+    if seen.defect:
+        return Verdict(kind, Outcome.RETRIED, seen.defect)
+    outcome, reason, _ = _finding(check, seen, {})
+    if known is None or outcome is Outcome.POSTPONED:
+        return Verdict(kind, outcome, reason, None, covered)
+    is_blurred = check.has_other_layout and seen.why_random
+    if _apart(known, seen.result, OTHER_MASKS if is_blurred else TOLERANCES[seen.precision]) > 1:
+        outcome, reason = Outcome.RETRIED, _comparison(known, seen.result)
+    layouts = {reentry.layout}
+    if outcome is Outcome.VERIFIED:
+        layouts.add(RecoveryKind.SAME_LAYOUT)
+    shown = {Reentry(it, spare) for it in layouts for spare in (False, reentry.has_warm_spare)}
+    return Verdict(kind, outcome, reason, seen.result, tuple(sorted(shown.union(covered))))
+
+
+def _in_new_processes(
+    check: Check, seen: Evidence, verdicts: tuple[Verdict, ...], attempt: Verdict
+) -> tuple[Verdict, ...]:
+    """Add to the `verdicts` on new processes what they show about the `attempt` in place."""
+
+    def found(outcome: Outcome, clause: str) -> Verdict:
+        return Verdict(attempt.kind, outcome, f"{attempt.reason}, {clause}", None, attempt.covers)
+
+    known, theirs, outcome = check.known, attempt.result, verdicts[0].outcome
+    if seen.defect:
+        return *verdicts, _SHARED_DEFECT
+    mismatch = found(Outcome.MISMATCH, "which new processes did not reproduce")
+    if known is None or theirs is None or theirs.step != seen.result.step:
+        return *verdicts, mismatch
+    apart, noise = (_distance(it, seen.result, seen.precision) for it in (theirs, known))
+    if apart <= 1:
+        return *verdicts, found(Outcome.VERIFIED, "and so it has in new processes")
+    if outcome is Outcome.NOT_VERIFIED and apart * NOISE_IN_PLACE <= noise:
+        return *verdicts, found(outcome, "but new processes do not reproduce the step either")
+    if check.is_known_unproven and noise > 1:
+        why = "the known result followed an unchecked recovery in place, and may be wrong too"
+        return Verdict(check.kind, Outcome.POSTPONED, why), mismatch
+    # One more attempt shows whether the job is deterministic.
+    return verdicts if outcome is Outcome.RETRIED else (*verdicts, mismatch)
+
+
+def _on_layout(
+    check: Check, seen: Evidence, earlier: Sequence[Verdict], is_trusted: bool
+) -> tuple[Verdict, ...]:
+    """Return the verdict on `check.kind`, followed by any that withdraw `earlier` mismatches."""
     attempts = {
         verdict.kind: verdict.result
         for verdict in earlier
@@ -118,10 +201,13 @@ def _finding(
 
 
 def _distance(known: StepResult, result: StepResult, precision: str) -> float:
+    return _apart(known, result, TOLERANCES[precision])
+
+
+def _apart(known: StepResult, result: StepResult, tolerance: Tolerance) -> float:
     """Return the largest difference between two results, as a multiple of its tolerance."""
     if known.tokens != result.tokens:
         return math.inf
-    tolerance = TOLERANCES[precision]
     # The rounding error of a loss comes from the logits, and does not vanish with the loss.
     loss = _relative(known.loss, result.loss, least=1.0) / tolerance.loss
     return max(loss, _relative(known.grad_norm, result.grad_norm) / tolerance.grad_norm)
