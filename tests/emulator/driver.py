@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import torch._C as _C
 
+from tests.emulator import start_costs
 from tests.emulator.library import Hold, library
 
 CUDA = 1
@@ -121,6 +122,12 @@ def set_device(device):
     library.set_device(device)
 
 
+def choose_device(device):
+    """Since CUDA 12, `torch.cuda.set_device` creates the context."""
+    set_device(device)
+    start_costs.charge_context()
+
+
 def set_stream(stream_id, device_index, device_type):
     library.set_device(device_index)
     library.set_stream(device_index, stream_id)
@@ -165,7 +172,7 @@ def install():
         _cuda_hasPrimaryContext=lambda device: bool(library.has_context(device)),
         _cuda_getDeviceCount=lambda: library.get_device_count(),
         _cuda_getDevice=lambda: library.get_device(),
-        _cuda_setDevice=set_device,
+        _cuda_setDevice=choose_device,
         _cuda_exchangeDevice=exchange_device,
         _cuda_maybeExchangeDevice=lambda device: exchange_device(device),
         _cuda_getArchFlags=lambda: "sm_90",

@@ -10,6 +10,7 @@ PARTS = (
     ("torch", "torch_python"),
     ("torch", "nccl.c10d"),
     ("torch", "recurrent"),
+    ("torch", "start_costs"),
     ("megatron.core", "megatron_kernels"),
 )
 """After the module on the left is imported, `install` of the part on the right is called."""

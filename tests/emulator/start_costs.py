@@ -1,0 +1,52 @@
+"""Makes a process wait for what is slow at the start of a large job, if its environment asks to.
+
+The seconds are from TrainMover (OSDI 2026). On 8,192 GPUs, Megatron needs 65 s for all NCCL groups,
+and 108 s for the CUDA context, allocations, JIT compilation and data loader (section 2.3). These
+are split as on the paper's 64 GPUs, where a job has seven groups (5.1), and the first iteration
+takes 44 of 150 s (4.1).
+"""
+
+import os
+import threading
+import time
+from functools import cache
+
+VARIABLE = "EMULATED_START_COSTS"
+"""The factor by which the seconds are multiplied. Without it, nothing waits."""
+COMMUNICATOR_SECONDS = 65 / 7
+FIRST_STEP_SECONDS = 108 * 44 / 150
+CONTEXT_SECONDS = 108 - FIRST_STEP_SECONDS
+"""This includes allocations and the data loader, for which there is no separate figure."""
+
+_connecting = threading.Lock()
+
+
+def install():
+    """Charge a process for its first step when it first calls a module."""
+    if _scale():
+        from torch.nn.modules.module import register_module_forward_pre_hook
+
+        register_module_forward_pre_hook(lambda *_: _charge_once(os.getpid(), FIRST_STEP_SECONDS))
+
+
+def charge_context():
+    """Wait, unless this process has chosen a GPU before."""
+    _charge_once(os.getpid(), CONTEXT_SECONDS)
+
+
+def charge_communicator(size, aborted):
+    """Wait for a communicator whose `size` ranks have met, or until the event `aborted` is set."""
+    if size > 1 and _scale():
+        # Nothing published says that a process gains by connecting several at once.
+        with _connecting:
+            aborted.wait(COMMUNICATOR_SECONDS * _scale())
+
+
+@cache
+def _charge_once(_pid, seconds):
+    if _scale():
+        time.sleep(seconds * _scale())
+
+
+def _scale():
+    return float(os.environ.get(VARIABLE) or 0)
