@@ -23,6 +23,14 @@ class Paused(BaseException):
     """
 
 
+class Interrupted(BaseException):
+    """Raised wherever a rank is when it must leave its plan at once, as after a peer's failure."""
+
+
+class CannotStay(Exception):
+    """Raised when a process cannot run another plan. The message fits after "because"."""
+
+
 class Dismissed(BaseException):
     """Raised in a reduced-TP guest replica when the full-TP replicas have finished the script."""
 

@@ -60,10 +60,12 @@ class Generation(ABC):
 
     def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch) -> None:
         self._assignment, self._link, self._watch = assignment, link, watch
+        self._interruption = watch.interruption
         self._world, self._resources = World(assignment), ExitStack()
 
     def activate(self) -> None:
         """Make this process the plan's rank. Any earlier generation must be closed."""
+        self._resources.callback(self._watch.detach)
         self._resources.callback(hooks.detach_all)
         is_updated = self._assignment.snapshots.command is not None
         hooks.attach(library.current(), Hyperparameters(is_updated=is_updated))
@@ -77,6 +79,10 @@ class Generation(ABC):
     @abstractmethod
     def receive(self, message: Received) -> None:
         """Handle a message from the node's agent. This runs in the connection's thread."""
+
+    def interrupt(self) -> None:
+        """End the rank's waits and its votes. Any thread may call this, before it aborts anything."""
+        self._interruption.set()
 
     def close(self) -> None:
         """Release all that belongs to the plan, once all of its ranks have stopped."""

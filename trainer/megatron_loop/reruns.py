@@ -8,7 +8,6 @@ rerun. `verdict` then derives the diagnosis from Megatron's checks.
 
 from __future__ import annotations
 
-import threading
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
@@ -16,7 +15,6 @@ from everstep.elastic.protocol.messages import Anomaly
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink
-from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding, RerunMachine
 from everstep.trainer.megatron_loop.assignment import Assignment
@@ -127,7 +125,7 @@ class Reruns:
             )
             self._report(step, 0, kind, found._replace(reason=begins + found.reason))
         if ends:
-            self._await_end()
+            self._watch.await_end()
 
     def weights_differ(self, step: int, sound_before: int) -> NoReturn:
         """Request a rollback because the weights differ between replicas.
@@ -144,7 +142,7 @@ class Reruns:
         )
         found = Verdict(Diagnosis.UNDECIDED, Remedy.ROLLBACK, (), reason)
         self._report(step, 1, AnomalyKind.WEIGHTS, found, sound_before)
-        self._await_end()
+        self._watch.await_end()
 
     def _agree(self, checked: Checked) -> tuple[AnomalyKind, dict[int, Member]]:
         """Poll all ranks, and return the worst kind of anomaly and the ranks that reported one."""
@@ -165,8 +163,3 @@ class Reruns:
         times = self._steps.step_began, spec.clock.now()
         rest = sound_before, found.remedy not in (Remedy.CONTINUE, Remedy.FENCE)
         self._link.send(Anomaly(generation, spec.member, step, number, kind, *found, *times, *rest))
-
-    def _await_end(self) -> NoReturn:
-        self._watch.show(Activity.AWAITING_PLAN)
-        while True:
-            threading.Event().wait()

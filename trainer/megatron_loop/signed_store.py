@@ -7,13 +7,22 @@ or deleting a key that is in use only makes the ranks restart.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+import socket
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final
 
 import torch.distributed as dist
 
 from everstep.elastic.wire.server import HEADER, frame
 from everstep.elastic.wire.signatures import SIGNATURE_BYTES, Signer
+from everstep.trainer.megatron_loop.interruption import Interruption, in_background
+from everstep.trainer.megatron_loop.variables import FOREVER
+
+CONNECT_TIMEOUT: Final = timedelta(seconds=30)
+"""The length of one attempt to connect, and so the time for which it outlives an interruption."""
 
 
 class Tampered(dist.DistStoreError):
@@ -34,6 +43,28 @@ class SignedStore:
         self._store: Any = store
         self._token, self._generation = token, generation
         self._names = Signer(token, f"keys of generation {generation}")
+        self._sockets: Iterable[int] = ()
+
+    @classmethod
+    def connect(
+        cls, address: str, token: str, generation: int, interruption: Interruption
+    ) -> SignedStore:
+        """Connect to the TCPStore at host:port. The `interruption` makes all calls fail at once."""
+        host, _, port = address.rpartition(":")
+
+        def attempt() -> dist.TCPStore | None:
+            with suppress(dist.DistError):
+                return dist.TCPStore(host, int(port), None, False, CONNECT_TIMEOUT)
+            return None
+
+        others = _sockets_to(int(port))
+        while (store := interruption.result(in_background(attempt, "store-connect"))) is None:
+            interruption.wait(seconds=1.0)
+        store.set_timeout(FOREVER)
+        own = cls(store, token, generation)
+        own._sockets = {number for number, _ in _sockets_to(int(port)) - others}
+        interruption.then(own._cut)
+        return own
 
     def set(self, name: str, value: bytes) -> None:
         """Write a value. The ranks must not reuse a name, as its older value would stay valid."""
@@ -76,6 +107,12 @@ class SignedStore:
         """Return a store on which to build a process group. torch does not sign its keys."""
         return dist.PrefixStore(self._key(name), self._store)
 
+    def _cut(self) -> None:
+        # torch has no call that ends a wait for a key, and a lost host never answers.
+        for descriptor in self._sockets:
+            with suppress(OSError), _borrowed(descriptor) as connection:
+                connection.shutdown(socket.SHUT_RDWR)
+
     def _key(self, name: str) -> str:
         return f"everstep/{self._names.sign(name.encode()).hex()}"
 
@@ -84,3 +121,24 @@ class SignedStore:
 
     def _signed(self, name: str, value: bytes) -> bytes:
         return frame(self._signer(name).sign(value) + value)
+
+
+def _sockets_to(port: int) -> set[tuple[int, int]]:
+    """Return the descriptor and the local port of each of this process's connections to `port`."""
+    found = set()
+    for path in Path("/proc/self/fd").iterdir():
+        with suppress(OSError), _borrowed(int(path.name)) as connection:
+            is_tcp = connection.family in (socket.AF_INET, socket.AF_INET6)
+            if is_tcp and connection.getpeername()[1] == port:
+                found.add((connection.fileno(), connection.getsockname()[1]))
+    return found
+
+
+@contextmanager
+def _borrowed(descriptor: int) -> Iterator[socket.socket]:
+    # With this type, Python leaves the socket's mode alone even if there is a default timeout.
+    connection = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+    try:
+        yield connection
+    finally:
+        connection.detach()

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import torch
 from msgspec import structs
@@ -41,6 +41,7 @@ from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
 from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
 from everstep.trainer.megatron_loop.faults import RankFaults
 from everstep.trainer.megatron_loop.host_copies import current_stream
+from everstep.trainer.megatron_loop.interruption import Interruption
 from everstep.trainer.megatron_loop.own_time import OwnTime
 from everstep.trainer.megatron_loop.stack_snapshot import Locator, identity_of
 from everstep.trainer.process.profiler import Profiler
@@ -48,6 +49,7 @@ from everstep.trainer.process.profiler import Profiler
 COLD_STEPS: Final = 2
 """The number of first steps that compile kernels and open connections, so that their duration does
 not predict later steps."""
+_IDLE: Final = (Activity.AWAITING_PLAN, Activity.AWAITING_STEP)
 ENVIRONMENT: Final = {
     # NCCL's watchdog would abort the ranks that wait for a lost or stuck one, and their GPUs would
     # be blamed. everstep ends such waits.
@@ -120,12 +122,12 @@ class Watch:
     """A process's heartbeats, injected faults and profiles. Creating it starts the heartbeats."""
 
     def __init__(self, gpu: Gpu, assignment: Assignment, link: AgentLink) -> None:
-        os.environ.update(ENVIRONMENT)
         self._link, self._gpu, spec = link, gpu.index, assignment.spec
         self._faults, self._own_time = RankFaults(gpu, assignment, link), OwnTime()
         self._profiler = Profiler(spec, link, has_gpu=True)
         self._log = RankLog(assignment, self._patience)
         self._locator = Locator(gpu.index, spec.health.heartbeat_seconds)
+        self._fault_points: FaultPoints | None = None
         self.follow(assignment)
         seconds = spec.health.heartbeat_seconds, spec.health.slow_user_code_seconds
         heartbeats = HeartbeatSender(spec.member, link, *seconds)
@@ -138,6 +140,8 @@ class Watch:
 
     def follow(self, assignment: Assignment) -> None:
         """Report as the rank of a new plan, which is starting."""
+        os.environ.update(ENVIRONMENT)
+        self.interruption = Interruption()
         self._assignment, self._log.identity = assignment, identity_of(assignment)
         self._faults.follow(assignment)
         self._waits = Waits(self._log.reading, self._step_returned)
@@ -152,12 +156,22 @@ class Watch:
         self._fault_points = FaultPoints(self._faults, self.step)
         hooks.attach(self._fault_points, self._waits)
 
+    def detach(self) -> None:
+        """Drop what belongs to the plan that has ended, and report that the rank is idle."""
+        self.show(Activity.AWAITING_PLAN)
+        self._profiler.plan_ends()
+        self._own_time, self._locator.stream = OwnTime(), None
+        self._fault_points = None
+        # The callbacks of the old one refer to the plan's objects.
+        self.interruption = Interruption()
+
     def with_faults(self, schedule: Callable[..., Any]) -> Callable[..., Any]:
         """Add fault injection to Megatron's forward-backward function, `schedule`.
 
         Faults normally fire in `train_step`, which replicas at a reduced TP degree never call. Call
         the returned function with keyword arguments.
         """
+        assert self._fault_points is not None
         return self._fault_points.in_schedule(schedule, self.step)
 
     def time_model(self, chunks: Sequence[nn.Module]) -> None:
@@ -173,7 +187,12 @@ class Watch:
         self._profiler.step_begins(step, self._assignment.plan, self._assignment.rank)
 
     def show(self, activity: Activity, step: int | None = None) -> None:
-        """Report that the training thread begins an activity, and a new step if `step` is given."""
+        """Report that the training thread begins an activity, and a new step if `step` is given.
+
+        An interrupted rank begins no more work, so this raises Interrupted instead.
+        """
+        if activity not in _IDLE:
+            self.interruption.check()
         # A guest has no optimizer step or vote, so those faults fire when it starts to wait.
         ends_guests_step = activity is Activity.AWAITING_STEP and self._steps_begun > 0
         if ends_guests_step:
@@ -202,6 +221,11 @@ class Watch:
         yield
         self.show(before)
 
+    def await_end(self) -> NoReturn:
+        """Wait for the end of the plan, after a report that makes the controller end it."""
+        self.show(Activity.AWAITING_PLAN)
+        self.interruption.stand_by()
+
     def own_seconds(self) -> Callable[[], float]:
         """Stop timing the step, and return a function that reads the time for straggler detection.
 
@@ -223,8 +247,7 @@ class Watch:
         seconds = waits.timeout_after_first_step if is_later else waits.timeout_at_start
         if self._activity is Activity.SAVING:
             return max(seconds, self._assignment.spec.health.progress_initial_seconds)
-        is_idle = self._activity in (Activity.AWAITING_PLAN, Activity.AWAITING_STEP)
-        return 0.0 if is_idle or self._in_step_since else seconds
+        return 0.0 if self._activity in _IDLE or self._in_step_since else seconds
 
     def _report_patience(self) -> None:
         """Report a change at once, as a write that stalls with the GIL stops the heartbeats."""

@@ -61,7 +61,7 @@ class Profiler:
         """Start, advance or export the profile. The training thread calls this before each step."""
         generation = plan.generation
         if self._note is not None and self._note.generation != generation:
-            self._give_up("a new generation of the job interrupted the profile")
+            self.plan_ends()
         while self._requests:
             self._take(self._requests.popleft(), generation, rank)
         if (note := self._note) is None or step < note.first_step:
@@ -77,6 +77,10 @@ class Profiler:
                 self._step_range.enter_context(profiler.record_function(f"ProfilerStep#{step}"))
         except Exception as error:
             self._give_up(f"{type(error).__name__}: {error}")
+
+    def plan_ends(self) -> None:
+        """Drop the profile that is being recorded, if any. This waits for the GPU."""
+        self._give_up("a new generation of the job interrupted the profile")
 
     def _take(self, request: ProfileRequested, generation: int, rank: int) -> None:
         if request.id in self._seen or request.generation != generation:
