@@ -1,0 +1,71 @@
+"""What everstep uses of Megatron to warm up a spare. No other process installs these hooks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NoReturn
+
+from everstep.trainer.megatron_loop.adapter import hooks, library
+from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
+from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
+from everstep.trainer.megatron_loop.adapter.hooks import Feature, Table
+from everstep.trainer.megatron_loop.adapter.names import in_module
+from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
+from everstep.trainer.megatron_loop.adapter.warm_up.single_step import SingleStep
+from everstep.trainer.megatron_loop.errors import CannotStay
+
+_BRIDGE = "megatron.bridge.training"
+_COLD = "Spares stay cold."
+_IN_BOTH_LOOPS: Final[Table] = {
+    "train_step": SingleStep.train_step,
+    "save_checkpoint": SingleStep.skip,
+    # Rank 0 has run `make` already.
+    "megatron.core.datasets.utils:compile_helpers?": SingleStep.skip,
+    # The invented activations may well lead to a NaN.
+    "megatron.core.rerun_state_machine:RerunStateMachine.validate_result": SingleStep.skip,
+    "torch.distributed.checkpoint.filesystem:FileSystemReader.read_data": SingleStep.refuse_load,
+}
+_SERVICES: Final = (
+    "megatron.training.initialize:init_persistent_async_worker?",
+    *in_module(
+        "megatron.training.global_vars",
+        *("_set_tensorboard_writer?", "_set_wandb_writer?", "_set_one_logger?", "_set_telemetry?"),
+    ),
+)
+
+WARM_UP: Final = Feature(
+    "warming up spares",
+    without=_COLD,
+    hooks={
+        SingleStep: {
+            **_IN_BOTH_LOOPS,
+            **dict.fromkeys(_SERVICES, SingleStep.skip),
+            VALIDATE: SingleStep.validate,
+            "load_checkpoint": SingleStep.load,
+            "megatron.training.checkpointing:load_checkpoint": SingleStep.load,
+        }
+    },
+)
+
+BRIDGE_WARM_UP: Final = Feature(
+    "warming up spares on Bridge's loop",
+    without=_COLD,
+    hooks={
+        SingleStep: {
+            **_IN_BOTH_LOOPS,
+            bridge_config.VALIDATE: SingleStep.validate_bridge,
+            f"{_BRIDGE}.initialize:compile_helpers": SingleStep.skip,
+            f"{_BRIDGE}.setup:_should_load_checkpoint": SingleStep.skip,
+            f"{_BRIDGE}.setup:_load_checkpoint_from_path": SingleStep.skip,
+        }
+    },
+)
+
+
+def attach(refuse: Callable[[str], NoReturn]) -> None:
+    """Make the script that is starting end after one step. Raises CannotStay."""
+    feature = BRIDGE_WARM_UP if isinstance(library.current(), Bridge) else WARM_UP
+    if why := feature.why_off():
+        raise CannotStay(why)
+    hooks.install([feature])
+    hooks.attach(library.current(), SingleStep(refuse))

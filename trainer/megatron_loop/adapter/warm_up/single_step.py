@@ -1,0 +1,58 @@
+"""Makes Megatron take one step from new weights, without checkpoints, loggers or profilers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NoReturn
+
+import torch
+
+from everstep.trainer.megatron_loop.adapter.snapshots import audit
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.errors import Interrupted
+
+_FLAGS_OFF: Final = (
+    *("moe_use_upcycling", "log_straggler", "run_workload_inspector_server"),
+    *("profile", "use_nsys_profiler", "use_pytorch_profiler", "record_memory_history"),
+)
+_BRIDGE_LOGGERS: Final = ("tensorboard_dir", "wandb_project", "mlflow_experiment", "comet_project")
+
+
+class SingleStep:
+    """The hooks of a warm-up. `refuse` ends it, with what the script was about to do."""
+
+    def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
+        self._refuse = refuse
+
+    def validate(self, call: Call) -> Any:
+        _switch_off(call.arguments["args"])
+        return call()
+
+    def validate_bridge(self, call: Call) -> None:
+        config = call.arguments["cfg"]
+        vars(config.logger).update(dict.fromkeys(_BRIDGE_LOGGERS))
+        config.checkpoint.async_save = False
+        for section in config.profiling, config.straggler:
+            _switch_off(section)
+        call()
+
+    def skip(self, _: Call) -> None:
+        """Leave out a call whose result nothing needs."""
+
+    def load(self, _: Call) -> tuple[int, ...]:
+        """Return what Megatron returns when it finds no checkpoint."""
+        return (0,) * audit.results_of_load()
+
+    def refuse_load(self, _: Call) -> NoReturn:
+        self._refuse("loads a distributed checkpoint by itself")
+
+    def train_step(self, call: Call) -> NoReturn:
+        call()
+        torch.cuda.synchronize()
+        raise Interrupted
+
+
+def _switch_off(settings: object) -> None:
+    for name in _FLAGS_OFF:
+        if getattr(settings, name, False):
+            setattr(settings, name, False)

@@ -1,0 +1,270 @@
+"""Keeps a script from affecting anything outside its process, while it pretends to be a rank.
+
+The script reads the real files, but its output and its changes to files are discarded. What cannot
+be discarded, such as a connection or another program, is refused before it happens. Temporary files
+are exempt, and so are compilers, whose caches on disk serve the node's later processes too.
+
+This guards against ordinary scripts, and is no sandbox: Python does not see what native code does.
+The module does not import torch.
+"""
+
+from __future__ import annotations
+
+import builtins
+import io
+import multiprocessing.spawn
+import os
+import re
+import shlex
+import sys
+import tempfile
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial, update_wrapper
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final, NoReturn
+from unittest.mock import patch
+
+import psutil
+
+from everstep.elastic.linux.system_calls import memfd_create
+from everstep.elastic.run_files.output import STDERR, STDOUT
+from everstep.trainer.script.file_changes import WRITING, changed_paths
+
+_COMPILER: Final = re.compile(
+    r"(torch\._(inductor|dynamo|functorch)|triton|transformer_engine|cutlass|tilelang)\b"
+)
+_ACTS_FOR_CALLER: Final = sys.stdlib_module_names | {"filelock", "setuptools"}
+_ONLY_ASKS: Final = re.compile(
+    r"(\S*/)?(git (-C \S+ )?(rev-parse|describe|log|show|version)\b[^;&|>`$\n]*"
+    r"|nvidia-smi( (-L|-q|topo -m|--(query|format|id)[\w=,.-]*))*"
+    r"|ldconfig -p|lscpu|hostname|uname( -\w)?|file -b \S+|\S+ --version|nvcc -V)"
+)
+"""The commands with which scripts and libraries learn about their code and their machine."""
+_NATIVE_CLIENTS: Final = frozenset(
+    {"h5py", "tables", "netCDF4", "lmdb", "mpi4py", "psycopg", "psycopg2", "MySQLdb", "pycurl"}
+)
+"""Common packages that write or send where Python cannot see it."""
+_DISCARDED: Final = "discarded "
+"""The start of the name of a file in memory that stands in for a real one."""
+
+
+class Refused(BaseException):
+    """Ends a script that cannot run alone. A script's own handlers do not catch it."""
+
+
+class _Thread(threading.local):
+    is_exempt = False
+
+
+class Isolation:
+    """Isolates this process and its forks, from its creation until `end`.
+
+    `refusal` says what the script was first kept from doing, even if another thread tried it.
+    """
+
+    def __init__(self) -> None:
+        self.refusal, self.is_active = "", True
+        self._thread, self._undo = _Thread(), ExitStack()
+        # The directory is not settled yet, since the script may set TMPDIR.
+        self._undo.enter_context(patch.object(tempfile, "tempdir", tempfile.tempdir))
+        self._temporary_roots = {_real(tempfile.gettempdir()), _real("/dev/shm")}
+        self._temporary: set[Path] = set()
+        self._discard_output()
+        self._discard_file_changes()
+        # Unlike a fork, such a process would not be isolated.
+        self.forbid(multiprocessing.spawn, "get_preparation_data", "spawns a Python process")
+        sys.addaudithook(self._audit)
+
+    def end(self) -> None:
+        """Let the process act again. Raises Refused if the isolation may have left a trace."""
+        if self.refusal:
+            raise Refused(self.refusal)
+        for link in Path("/proc/self/fd").iterdir():
+            with suppress(FileNotFoundError):
+                found = re.match(rf"/memfd:{_DISCARDED}(.*) \(deleted\)", str(link.readlink()))
+                # What the real rank writes there would be lost.
+                if found and int(link.name) > STDERR:
+                    self.refuse(f"keeps {found[1]} open")
+        self._undo.close()
+        self.is_active = False
+
+    def refuse(self, deed: str) -> NoReturn:
+        """End the script, which does `deed`."""
+        self.refusal = self.refusal or f"the script {deed}"
+        raise Refused(self.refusal)
+
+    def intercept(self, owner: object, name: str, handler: Callable[..., Any]) -> None:
+        """Pass a module's function and the arguments of each call to `handler`, until `end`."""
+        intercepted = _Intercepted(self, getattr(owner, name), handler)
+        self._undo.enter_context(patch.object(owner, name, intercepted))
+
+    def forbid(self, owner: object, name: str, deed: str) -> None:
+        """Refuse the calls of a function or method until `end`."""
+        self.intercept(owner, name, lambda *_, **__: self.refuse(deed))
+
+    def may_change(self, path: Any, folder: int | None = None) -> bool:
+        """Return whether the caller may change a file. `folder` is a call's `dir_fd`."""
+        if isinstance(path, int):
+            return True
+        real = _real(path, folder)
+        is_temporary = not self._temporary.isdisjoint((real, *real.parents))
+        is_bytecode = "__pycache__" in real.parts or ".pyc" in real.suffixes
+        return is_temporary or is_bytecode or _is_compiling()
+
+    def _discard_output(self) -> None:
+        _flush_output()
+        for stream in STDOUT, STDERR:
+            real, stand_in = os.dup(stream), _stand_in_for("its output")
+            os.dup2(stand_in, stream)
+            os.close(stand_in)
+            self._undo.callback(os.close, real)
+            self._undo.callback(os.dup2, real, stream)
+        self._undo.callback(_flush_output)
+
+    def _discard_file_changes(self) -> None:
+        self.intercept(builtins, "open", self._open_file)
+        self.intercept(io, "open", self._open_file)
+        self.intercept(os, "open", self._open_descriptor)
+        for name in "mkdir", "rmdir", "remove", "unlink", "truncate", "chmod", "utime":
+            self.intercept(os, name, self._change)
+        for name in "rename", "replace", "link", "symlink":
+            self.intercept(os, name, self._move)
+
+    def _open_file(self, plain: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        named["opener"] = named.get("opener") or partial(os.open, mode=0o666)
+        with self._exempt():
+            return plain(*given, **named)
+
+    def _open_descriptor(
+        self, plain: Callable[..., int], path: Any, flags: int, *given: Any, **named: Any
+    ) -> int:
+        folder = named.get("dir_fd")
+        has_name = flags & os.O_TMPFILE != os.O_TMPFILE
+        if flags & WRITING and has_name and not self.may_change(path, folder):
+            real = _real(path, folder)
+            reads = flags & os.O_RDWR and not flags & os.O_TRUNC
+            if reads and real.is_file() and real.stat().st_size:
+                self.refuse(f"edits {real}")
+            if real != Path(os.devnull):
+                return _stand_in_for(str(real))
+        with self._exempt():
+            return plain(path, flags, *given, **named)
+
+    def _change(self, plain: Callable[..., None], path: Any, *given: Any, **named: Any) -> None:
+        if self.may_change(path, named.get("dir_fd")):
+            with self._exempt():
+                plain(path, *given, **named)
+
+    def _move(
+        self, plain: Callable[..., None], src: Any, dst: Any, *given: Any, **named: Any
+    ) -> None:
+        if self.may_change(src) and self.may_change(dst):
+            plain(src, dst, *given, **named)
+
+    @contextmanager
+    def _exempt(self) -> Iterator[None]:
+        before, self._thread.is_exempt = self._thread.is_exempt, True
+        try:
+            yield
+        finally:
+            self._thread.is_exempt = before
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        # Python cannot remove an audit hook.
+        if not self.is_active:
+            return
+        match event:
+            case "tempfile.mkstemp" | "tempfile.mkdtemp":
+                if (path := _real(arguments[0])).parent in self._temporary_roots:
+                    self._temporary.add(path)
+            case "socket.connect" | "socket.sendto" | "socket.sendmsg" | "socket.bind":
+                self._check_address(arguments[1])
+            case "subprocess.Popen" | "os.posix_spawn" | "os.exec":
+                self._check_command([*map(os.fsdecode, arguments[1])])
+            case "os.system":
+                self._check_command(["/bin/sh", "-c", os.fsdecode(arguments[0])])
+            case "os.kill" | "os.killpg" if arguments[1] and not _is_own_process(arguments[0]):
+                self.refuse(f"sends a signal to process {arguments[0]}")
+            case "sqlite3.connect" if arguments[0] != ":memory:":
+                self._check_change(arguments[0])
+            case "import" if arguments[0] in _NATIVE_CLIENTS and find_spec(arguments[0]):
+                self.refuse(f"imports {arguments[0]}, whose writes everstep cannot discard")
+            # `rmtree` removes each file through `os`.
+            case _ if event != "shutil.rmtree" and not self._thread.is_exempt:
+                for changed in changed_paths(event, arguments):
+                    self._check_change(changed)
+
+    def _check_change(self, path: Any) -> None:
+        if not self.may_change(path):
+            self.refuse(f"changes {_real(path)} in a way that everstep cannot discard")
+
+    def _check_address(self, address: Any) -> None:
+        if isinstance(address, tuple) and address[1]:
+            if any(module.startswith("huggingface_hub") for module in _callers()):
+                # It then takes the tokenizer from its cache.
+                raise ConnectionRefusedError("A spare warms up without the network.")
+            self.refuse(f"uses the network ({address[0]}:{address[1]})")
+        elif isinstance(address, str | bytes):
+            # A data loader's workers have their sockets in a temporary directory.
+            name = os.fsdecode(address).replace("\0", "@")
+            if not (name.startswith("@listener-") or "/pymp-" in name or self.may_change(name)):
+                self.refuse(f"uses the socket {name}")
+
+    def _check_command(self, words: list[str]) -> None:
+        line = words[2] if words[:2] == ["/bin/sh", "-c"] else shlex.join(words)
+        if not (_ONLY_ASKS.fullmatch(line) or _is_compiling() or "ctypes.util" in _callers()):
+            # The arguments may hold a secret.
+            self.refuse(f"runs {line.partition(' ')[0]}")
+
+
+class _Intercepted:
+    """A function's replacement, which a module may import by name and keep after the isolation.
+
+    Like a built-in function, it does not become a method when a class stores it.
+    """
+
+    def __init__(
+        self, isolation: Isolation, plain: Callable[..., Any], handler: Callable[..., Any]
+    ) -> None:
+        update_wrapper(self, plain)
+        self._isolation, self._plain, self._handler = isolation, plain, handler
+
+    def __call__(self, /, *given: Any, **named: Any) -> Any:
+        if self._isolation.is_active:
+            return self._handler(self._plain, *given, **named)
+        return self._plain(*given, **named)
+
+
+def _stand_in_for(name: str) -> int:
+    # The kernel limits the name to 249 bytes.
+    return memfd_create(_DISCARDED + name.encode("ascii", "replace").decode()[-200:])
+
+
+def _flush_output() -> None:
+    sys.stdout.flush()
+    sys.stderr.flush()
+
+
+def _real(path: Any, folder: int | None = None) -> Path:
+    start = "" if folder is None else f"/proc/self/fd/{folder}"
+    return Path(os.path.realpath(Path(start, os.fsdecode(path))))
+
+
+def _callers() -> Iterator[str]:
+    """Yield the modules on this thread's stack, from the innermost to the outermost."""
+    frames = traceback.walk_stack(sys._getframe())
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in frames)
+    return (module for module in modules if module not in (__name__, "torch.utils._filelock"))
+
+
+def _is_compiling() -> bool:
+    actors = (module for module in _callers() if module.partition(".")[0] not in _ACTS_FOR_CALLER)
+    return bool(_COMPILER.match(next(actors, "")))
+
+
+def _is_own_process(pid: int) -> bool:
+    return pid == os.getpid() or any(pid == it.pid for it in psutil.Process().children(True))

@@ -1,0 +1,120 @@
+"""Runs the script's start-up and first step alone, once for each kind of pipeline stage.
+
+That leaves the process with its CUDA context, its libraries' kernels and its compiled functions, so
+the other ranks need not wait for those when it takes a rank. This module does not import torch,
+because the script may have to import it first.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from everstep.health.formatting import gist
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.megatron_loop import variables
+from everstep.trainer.megatron_loop.adapter.imports import when_imported
+from everstep.trainer.megatron_loop.warm_up.isolation import Isolation
+
+VARIABLE: Final = "EVERSTEP_WARM_UP"
+"""The environment variable that tells a script that it only pretends to be its rank."""
+
+RunScript = Callable[[Callable[[], None]], None]
+"""Runs the script until `Interrupted` and frees it. Its argument attaches hooks to Megatron."""
+
+
+def warm_up(config: RunConfig, gpu: int, run_script: RunScript) -> str:
+    """Warm this process up, and return why that failed, or "".
+
+    After a failure the process stays isolated, since the script's threads may still be running. It
+    must then be killed.
+    """
+    isolation = Isolation()
+    try:
+        when_imported("torch", lambda: _isolate_torch(isolation))
+        for rank in ranks_to_play(config):
+            with _playing(rank, config, gpu):
+                run_script(lambda: _attach_hooks(isolation))
+        isolation.end()
+    except BaseException as error:
+        return isolation.refusal or _describe(error)
+    return ""
+
+
+def ranks_to_play(config: RunConfig) -> list[int]:
+    """Return a rank of the first, a middle and the last pipeline stage of each of a job's models.
+
+    Rank 0 comes first, because the others need its broadcasts. All have TP rank 0, and so get their
+    batches from the data set and not from a peer.
+    """
+    parallel, megatron = config.parallel, config.megatron
+    stage_ranks = parallel.tensor * (megatron.adjacent_replicas or parallel.replicas)
+    modules = [(it.first, it.stages, it.width * it.replicas) for it in megatron.modules]
+    return sorted(
+        first + stage * stride
+        for first, stages, stride in modules or [(0, parallel.pipeline, stage_ranks)]
+        for stage in {0, stages // 2, stages - 1}
+    )
+
+
+@contextmanager
+def _playing(rank: int, config: RunConfig, gpu: int) -> Iterator[None]:
+    """Set the variables of a rank in the job without failures."""
+    nodes = [each // config.cluster.devices_per_node for each in range(config.parallel.devices)]
+    added = {VARIABLE: "1", "WANDB_MODE": "disabled"} | variables.of_rank(
+        rank=rank,
+        node=nodes[rank],
+        nodes=nodes,
+        local_rank=gpu,
+        address="127.0.0.1:0",
+        job=config.job,
+        restarts=0,
+        most_restarts=0,
+    )
+    before = {name: os.environ[name] for name in added if name in os.environ}
+    os.environ.update(added)
+    yield
+    if (wandb := sys.modules.get("wandb")) is not None:
+        # It would remember that it is disabled.
+        wandb.teardown()
+    for name in added:
+        os.environ.pop(name, None)
+    os.environ.update(before)
+
+
+def _isolate_torch(isolation: Isolation) -> None:
+    """Cover what torch and safetensors send and write from native code."""
+    import safetensors.torch
+    import torch
+
+    from everstep.trainer.megatron_loop.warm_up.local_groups import Peers
+
+    def open_archive(plain: Callable[..., Any], file: Any) -> Any:
+        is_discarded = isinstance(file, str | os.PathLike) and not isolation.may_change(file)
+        return plain(os.devnull if is_discarded else file)
+
+    Peers().replace_backends(isolation)
+    isolation.intercept(torch.serialization, "_open_zipfile_writer", open_archive)
+    isolation.intercept(safetensors.torch, "serialize_file", lambda *_, **__: None)
+    isolation.forbid(torch.autograd.profiler, "_prepare_profiler", "starts torch's profiler")
+
+
+def _attach_hooks(isolation: Isolation) -> None:
+    from everstep.trainer.megatron_loop.adapter.warm_up import feature
+
+    feature.attach(isolation.refuse)
+
+
+def _describe(error: BaseException) -> str:
+    from everstep.trainer.megatron_loop.errors import CannotStay, describe
+    from everstep.trainer.script.tracebacks import users_frames
+
+    if isinstance(error, CannotStay):
+        return str(error)
+    frames = users_frames(error)[-1:]
+    where = "".join(f" in line {it.lineno} of {Path(it.filename).name}" for it in frames)
+    return f"the script failed{where} as rank {os.environ.get('RANK')}: {gist(describe(error))}"
