@@ -16,18 +16,16 @@ has no sentinels. A rank that is stuck in one of them is killed if it does not s
 
 from __future__ import annotations
 
-import os
 import socket
-import stat
 from collections.abc import Sequence
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
 
 from everstep.ntp.comm.communicator import Communicator, GroupSettings
+from everstep.ntp.comm.sockets import connections, open_sockets
 from everstep.ntp.comm.star import star_all_reduce
 
 STAR_LIMIT_BYTES = 4 * 1024 * 1024
@@ -89,7 +87,7 @@ def connect(
     build = timedelta(seconds=settings.build_timeout_seconds)
     operation = timedelta(seconds=settings.operation_timeout_seconds)
     store.set_timeout(build)
-    before = _socket_descriptors()
+    before = open_sockets()
     options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
     # This timeout applies while the constructor waits for peers. Operations get their own below.
     options._timeout = build
@@ -97,31 +95,5 @@ def connect(
     options._devices = [dist.ProcessGroupGloo.create_device(hostname=settings.host)]
     group = dist.ProcessGroupGloo(store, rank, len(members), options)
     group._set_default_timeout(operation)
-    sockets = _connections(_socket_descriptors() - before)
+    sockets = list(connections(open_sockets() - before))
     return GlooCommunicator(group, members, operation, sockets)
-
-
-def _socket_descriptors() -> set[int]:
-    found = set()
-    for entry in Path("/proc/self/fd").iterdir():
-        try:
-            if stat.S_ISSOCK(os.fstat(int(entry.name)).st_mode):
-                found.add(int(entry.name))
-        except OSError:
-            # This descriptor belongs to the directory listing, or was closed in the meantime.
-            continue
-    return found
-
-
-def _connections(descriptors: set[int]) -> list[socket.socket]:
-    """Return duplicates of the connected sockets among `descriptors`, without gloo's listener."""
-    connected = []
-    for descriptor in sorted(descriptors):
-        duplicate = socket.socket(fileno=os.dup(descriptor))
-        try:
-            duplicate.getpeername()
-        except OSError:
-            duplicate.close()
-            continue
-        connected.append(duplicate)
-    return connected

@@ -105,19 +105,17 @@ def in_planned_order(*flows: Iterable[Route]) -> list[Route]:
 
 
 class Link:
-    """The NCCL communicator between a pipeline stage's full-TP and reduced-TP replicas.
+    """The NCCL communicator between a pipeline stage's full-TP and reduced-TP replicas."""
 
-    All `size` ranks create it together. `peers` are the ranks that this rank exchanges messages
-    with.
-    """
-
-    def __init__(self, store: dist.Store, rank: int, size: int, peers: Iterable[int]) -> None:
+    def __init__(self, store: dist.Store, rank: int, size: int) -> None:
         options = dist.ProcessGroupNCCL.Options()
         # The health monitor ends a wait that takes too long, and identifies the faulty rank.
         options._timeout = timedelta(days=365)
-        group: Any = dist.ProcessGroupNCCL(store, rank, size, options)
-        self._group = group
-        group.allreduce([torch.zeros(1, device="cuda")], dist.AllreduceOptions()).wait()
+        self._group: Any = dist.ProcessGroupNCCL(store, rank, size, options)
+
+    def connect(self, peers: Iterable[int]) -> None:
+        """Connect together with all other ranks. This one exchanges messages with `peers`."""
+        self._group.allreduce([torch.zeros(1, device="cuda")], dist.AllreduceOptions()).wait()
         # NCCL blocks the host in the first message between two ranks, so that is sent now.
         peers = sorted(peers)
         sends, receives = ([Message(p, torch.zeros(1, device="cuda")) for p in peers] for _ in "sr")

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from setproctitle import setproctitle
 
 from everstep.elastic.rendezvous.client import RendezvousStore
+from everstep.trainer.megatron_loop import communicators
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.signed_store import SignedStore
 from everstep.trainer.megatron_loop.variables import FOREVER, store_address, store_key
@@ -31,7 +32,8 @@ class World:
 
     def _join(self, key: str) -> SignedStore:
         assignment = self._assignment
-        host, _, port = store_address(assignment, key).rpartition(":")
+        communicators.disconnect_at_end(address := store_address(assignment, key))
+        host, _, port = address.rpartition(":")
         store = dist.TCPStore(host, int(port), None, False, FOREVER)
         return SignedStore(store, assignment.spec.token, assignment.plan.generation)
 

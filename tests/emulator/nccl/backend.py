@@ -77,8 +77,11 @@ class ProcessGroupNCCL:
         return "nccl"
 
     def _get_sequence_number_for_group(self):
-        """How many collectives were enqueued. A batch is one, and a single message is none."""
+        """How many collectives were enqueued. A batch of them is one, and messages are none."""
         return self._collectives
+
+    def _set_default_timeout(self, timeout):
+        self.options._timeout = timeout
 
     def allreduce(self, tensors, opts=None):
         return self.allreduce_coalesced(tensors, opts or dist.AllreduceOptions())
@@ -177,7 +180,7 @@ class ProcessGroupNCCL:
             return None
         if _OPEN.depth or not operations:
             return Work(torch.cuda.current_stream())
-        self._collectives += 1
+        self._collectives += any(each.name not in ("send", "recv") for each in operations)
         # Before torch 2.8, every collective ran on the stream of its communicator.
         asynchronous = getattr(opts, "asyncOp", True) or torch.__version__.startswith("2.7.")
         stream = self._communicator().launch(operations, asynchronous=asynchronous)

@@ -11,6 +11,7 @@ METHODS = {
     **{name: name for name in ("allgather", "reduce_scatter", "alltoall", "gather", "scatter")},
     **{name: name for name in ("send", "recv", "barrier", "name", "abort", "shutdown")},
     "_get_sequence_number_for_group": "_get_sequence_number_for_group",
+    "_set_default_timeout": "_set_default_timeout",
     "all_gather_single": "_allgather_base",
     "all_gather_single_coalesced": "allgather_into_tensor_coalesced",
     "reduce_scatter_single": "_reduce_scatter_base",
@@ -68,12 +69,11 @@ def batch_isend_irecv(operations, one_by_one=distributed_c10d.batch_isend_irecv)
     group = operations[0].group or dist.group.WORLD
     if not isinstance(group, Group):
         return one_by_one(operations)
-    group._backend._start_coalescing()
-    try:
-        one_by_one(operations)
-    finally:
-        work = group._backend._end_coalescing()
-    return [work]
+    device = operations[0].tensor.device
+    group._start_coalescing(device)
+    # As in torch, an exception leaves the batch open.
+    one_by_one(operations)
+    return [group._end_coalescing(device)]
 
 
 def install():

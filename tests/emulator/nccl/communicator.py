@@ -10,6 +10,7 @@ from dataclasses import replace
 import torch
 from torch.distributed import DistBackendError
 
+from tests.emulator import start_costs
 from tests.emulator.driver import MEMORY
 from tests.emulator.library import Hold
 from tests.emulator.nccl.links import Interrupted, Links, Mismatch
@@ -55,7 +56,7 @@ class Communicator:
     """It connects through `store`, to the other ranks of its `size`, in its first `launch`."""
 
     def __init__(self, store, rank, size, *, blocking):
-        self.rank, self._store, self._blocking = rank, store, blocking
+        self.rank, self._size, self._store, self._blocking = rank, size, store, blocking
         self._links = Links(rank, size)
         self._stream = self._thread = None
         self._kernels = queue.SimpleQueue()
@@ -121,6 +122,7 @@ class Communicator:
         try:
             if not self._thread:
                 self._links.meet(self._store, deadline)
+                start_costs.charge_communicator(self._size, self._aborted)
                 self._thread = threading.Thread(target=self._run, name="NCCL", daemon=True)
                 self._thread.start()
             self._links.connect(*missing, deadline)

@@ -73,7 +73,8 @@ class Operations:
     def all_reduce(self, tensor, op):
         data = bytes_of(tensor)
         algorithm = "tree" if len(data) < TREE_BYTES else "ring"
-        messages = _messages("all_reduce", algorithm, tensor, self._all(data))
+        # NCCL discards an empty one, so it connects no algorithm.
+        messages = _messages("all_reduce", algorithm, tensor, self._all(data) if data else [])
         reduction = _reduction(op, tensor, range(1, self.size + 1))
         return Operation("all_reduce", [], [tensor], messages, messages, reduction)
 

@@ -1,0 +1,134 @@
+"""Ranks without Megatron or a worker, which a test orders to create groups, stop and settle."""
+
+import asyncio
+import multiprocessing
+import os
+import threading
+from types import SimpleNamespace
+
+import torch
+import torch.distributed as dist
+
+from everstep.elastic.linux.system_calls import end_with
+from everstep.elastic.protocol.messages import Quiesce
+from everstep.elastic.protocol.topology import DeviceId, Member
+from everstep.elastic.rendezvous.server import RendezvousServer
+from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.megatron_loop import communicators
+from everstep.trainer.megatron_loop.worlds import serve_store
+
+HOST, TOKEN = "127.0.0.1", "token"
+GROUPS = {}
+"""In a rank, its process groups by description."""
+
+
+class Process:
+    """It calls functions in its training thread, and stops in another."""
+
+    def __init__(self, gpu):
+        self.member = Member(DeviceId(0, gpu), 1)
+        (self._orders, orders), (self.link, link) = multiprocessing.Pipe(), multiprocessing.Pipe()
+        parent, self._pid = os.getpid(), os.fork()
+        if self._pid == 0:
+            try:
+                end_with(parent)
+                torch.cuda.set_device(gpu)
+                threading.Thread(target=_listen, args=[link], daemon=True).start()
+                _train(orders)
+            finally:
+                os._exit(1)
+
+    def start(self, function, *arguments):
+        self._orders.send((function, arguments))
+
+    def outcome(self):
+        """What the function has returned or raised."""
+        assert self._orders.poll(60), f"{self.member} hangs"
+        return self._orders.recv()
+
+    def run(self, function, *arguments):
+        return together([self], function, *arguments)[0]
+
+    def kill(self):
+        os.kill(self._pid, 9)
+        os.waitpid(self._pid, 0)
+
+
+def together(processes, function, *arguments):
+    for process in processes:
+        process.start(function, *arguments)
+    outcomes = [process.outcome() for process in processes]
+    assert not any(isinstance(it, BaseException) for it in outcomes), outcomes
+    return outcomes
+
+
+class Job:
+    """An agent's rendezvous store, and a TCPStore that ends with each generation."""
+
+    def __init__(self, processes):
+        self.processes = [Process(gpu) for gpu in range(processes)]
+        loop, self._generation = asyncio.new_event_loop(), 0
+        self._agent = loop.run_until_complete(RendezvousServer(TOKEN).start(HOST))
+        threading.Thread(target=loop.run_forever, daemon=True).start()
+
+    def begin(self, world, groups):
+        """Let the processes `world` create `groups`. Returns how many are kept and connected."""
+        self._generation += 1
+        self._store, members = serve_store(HOST), [it.member for it in world]
+        arguments = self._generation, members, self._agent, self._store.port, groups
+        counts = together(world, _begin, *arguments)
+        self.reasons = {it.why_not_more for it in counts} - {""}
+        return sum(it.kept for it in counts), sum(it.new for it in counts)
+
+    def stop(self, survivors, lost=(), **more):
+        quiesce = Quiesce(self._generation + 1, True, tuple(it.member for it in lost), "", **more)
+        for process in survivors:
+            process.link.send(quiesce)
+            process.link.recv()
+
+
+def _train(orders):
+    while True:
+        function, arguments = orders.recv()
+        try:
+            orders.send(function(*arguments))
+        except BaseException as error:
+            orders.send(Exception(f"{type(error).__name__}: {error}"))
+
+
+def _listen(link):
+    while True:
+        link.send(communicators.stop(link.recv()))
+
+
+def _begin(generation, members, agent, port, groups):
+    rank = [it.device.index for it in members].index(torch.cuda.current_device())
+    plan = SimpleNamespace(
+        generation=generation,
+        rendezvous=agent,
+        full_tp_replicas=range(len(members)),
+        rows=[[(Coordinate(replica, 0, 0), it)] for replica, it in enumerate(members)],
+        rank_in_world=lambda place: place.replica,
+    )
+    assignment = SimpleNamespace(
+        plan=plan,
+        place=Coordinate(rank, 0, 0),
+        guest=None,
+        spec=SimpleNamespace(token=TOKEN),
+        snapshots=SimpleNamespace(in_place=generation > 1, rendezvous={0: agent}),
+    )
+    os.environ.update(MASTER_ADDR=HOST, MASTER_PORT=str(port), GLOO_SOCKET_IFNAME="lo")
+    os.environ.update(TORCHELASTIC_USE_AGENT_STORE="True")
+    GROUPS.clear()
+    communicators.begin(assignment)
+    dist.init_process_group("nccl", rank=rank, world_size=len(members))
+    GROUPS["world"] = dist.group.WORLD
+    for name, partition in groups.items():
+        for ranks in partition:
+            group = dist.new_group(
+                ranks, backend="gloo" if name == "gloo" else None, group_desc=name
+            )
+            if rank in ranks:
+                GROUPS[name] = group
+    communicators.evict()
+    return communicators.counts()

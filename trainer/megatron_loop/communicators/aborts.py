@@ -1,0 +1,39 @@
+"""Aborts communicators concurrently, because each abort may wait for the kernels of the others."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from everstep.trainer.megatron_loop.errors import CannotStay, describe
+
+
+class Aborts:
+    """Aborts that are under way. Any thread may start one."""
+
+    def __init__(self) -> None:
+        self._threads: dict[object, threading.Thread] = {}
+        self._starting, self._failure = threading.Lock(), ""
+
+    def start(self, owner: object, abort: Callable[[], None]) -> None:
+        """Call `abort` in a new thread, unless that was already done for `owner`."""
+        with self._starting:
+            if owner not in self._threads:
+                thread = threading.Thread(target=self._run, args=[abort], name="abort", daemon=True)
+                self._threads[owner] = thread
+                thread.start()
+
+    def wait(self) -> None:
+        """Wait for all that have been started. Raises CannotStay if one has failed."""
+        with self._starting:
+            threads = list(self._threads.values())
+        for thread in threads:
+            thread.join()
+        if self._failure:
+            raise CannotStay(f"aborting a communicator raised {self._failure}")
+
+    def _run(self, abort: Callable[[], None]) -> None:
+        try:
+            abort()
+        except Exception as error:
+            self._failure = describe(error).splitlines()[0]

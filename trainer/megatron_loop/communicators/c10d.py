@@ -1,0 +1,170 @@
+"""All that this package needs of torch's private names, and its patches of them.
+
+The groups and backends remain torch's own. Their Python methods are wrapped, because hooks of
+process groups exist only since torch 2.14, and see neither a batch nor its end.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, Protocol
+
+import torch
+import torch.distributed as dist
+
+from everstep.ntp.comm.nccl import ENVIRONMENT
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
+
+START_BATCH, END_BATCH, SHUTDOWN = "_start_coalescing", "_end_coalescing", "shutdown"
+MESSAGES: Final = frozenset({"send", "recv"})
+ALL_TO_ALL: Final = frozenset({"alltoall_base", "all_to_all_single"})
+SAME_SIZE: Final = frozenset(
+    {"allreduce", "allreduce_coalesced", "broadcast", "reduce"}
+    | {"_allgather_base", "allgather_into_tensor_coalesced"}
+    | {"all_gather_single", "all_gather_single_coalesced"}
+    | {"_reduce_scatter_base", "reduce_scatter_tensor_coalesced"}
+    | {"reduce_scatter_single", "reduce_scatter_single_coalesced"}
+)
+"""The collectives whose first tensor has the same size on all ranks, by their old and new names."""
+_METHODS: Final = (
+    *(START_BATCH, END_BATCH, SHUTDOWN, *MESSAGES, *ALL_TO_ALL, *SAME_SIZE),
+    *("allgather", "allgather_coalesced", "alltoall", "barrier", "gather", "gather_single"),
+    *("reduce_scatter", "scatter"),
+)
+_PARAMETERS: Final = ("group_size", "group_rank", "global_ranks_in_group", "backend", "store")
+_OPTIONAL_PARAMETERS: Final = ("device_id", "group_desc")
+_MARK: Final = "_everstep_intercepts"
+
+_torch: Any = dist.distributed_c10d
+
+
+class Interceptor(Protocol):
+    """The receiver of the calls that create and use process groups."""
+
+    def create(self, call: Call) -> Any:
+        """Handle a call of `_new_process_group_helper`."""
+
+    def launch(self, group: Any, name: str, given: tuple[Any, ...], run: Callable[[], Any]) -> Any:
+        """Handle a call of a group's method, which `run` carries out."""
+
+
+_interceptor: Interceptor | None = None
+
+
+def what_torch_lacks() -> str:
+    """Return why ranks cannot keep their processes with this torch, as a clause, or ""."""
+    helper = getattr(_torch, "_new_process_group_helper", None)
+    parameters = inspect.signature(helper).parameters if helper else {}
+    needed = (*_PARAMETERS, *_OPTIONAL_PARAMETERS)
+    missing = [f"_new_process_group_helper({name})" for name in needed if name not in parameters]
+    methods = {"ProcessGroup": ["abort", SHUTDOWN, START_BATCH, END_BATCH]}
+    # A login node's torch may have no NCCL.
+    if dist.is_nccl_available():
+        methods["ProcessGroupNCCL"] = ["_get_sequence_number_for_group", "_set_default_timeout"]
+    for kind, names in methods.items():
+        missing += [f"{kind}.{name}" for name in names if not hasattr(getattr(dist, kind), name)]
+    if missing:
+        return f"torch {torch.__version__} lacks {missing[0]}"
+    if dist.get_debug_level() == dist.DebugLevel.DETAIL:
+        return "TORCH_DISTRIBUTED_DEBUG=DETAIL ends a process whose collective is aborted"
+    return ""
+
+
+def intercept(interceptor: Interceptor | None) -> None:
+    """Pass the creation of all process groups to `interceptor`, or to nobody."""
+    global _interceptor
+    _interceptor = interceptor
+    if interceptor and not hasattr(helper := _torch._new_process_group_helper, _MARK):
+        helper = wrap(helper, lambda call: _interceptor.create(call) if _interceptor else call())
+        setattr(helper, _MARK, True)
+        _torch._new_process_group_helper = helper
+
+
+def intercept_launches(kind: type) -> None:
+    """Pass the operations of all groups of this class to the interceptor too."""
+    for name in _METHODS:
+        if (method := vars(kind).get(name)) and not isinstance(method, _Intercepted):
+            setattr(kind, name, _Intercepted(kind, name, method))
+
+
+@dataclass(frozen=True, slots=True)
+class _Intercepted:
+    """A method of the class `kind`. In a subclass, pybind11 would take it for an override."""
+
+    kind: type
+    name: str
+    method: Any
+
+    def __get__(self, group: Any, owner: type | None = None) -> Any:
+        bound, interceptor = self.method.__get__(group, owner), _interceptor
+        if interceptor is None or type(group) is not self.kind:
+            return bound
+        return lambda *given, **named: interceptor.launch(
+            group, self.name, given, partial(bound, *given, **named)
+        )
+
+
+@contextmanager
+def nccl_backends_from(make: Callable[..., Any]) -> Iterator[None]:
+    """Let torch call `make(ProcessGroupNCCL, store, rank, size, options)` for a new backend.
+
+    A group ignores a second backend, and before torch 2.14 NCCL's has no factory to replace.
+    """
+    native = _torch.ProcessGroupNCCL
+
+    class Factory:
+        Options = native.Options
+
+        def __call__(self, *given: Any) -> Any:
+            return make(native, *given)
+
+        def __instancecheck__(self, backend: object) -> bool:
+            return isinstance(backend, native)
+
+    _torch.ProcessGroupNCCL = Factory()
+    try:
+        yield
+    finally:
+        _torch.ProcessGroupNCCL = native
+
+
+def settings_of(options: Any) -> str:
+    """Return those of a backend's options that are fixed once it has connected."""
+    values = {name: getattr(options.config, name) for name in dir(options.config) if name[0] != "_"}
+    # torch writes `blocking` into options that it has used.
+    values.pop("blocking", None)
+    plain = {name: value for name, value in values.items() if isinstance(value, int | str)}
+    return repr((options.is_high_priority_stream, plain))
+
+
+def set_environment() -> None:
+    """Keep torch's watchdog from ending the process, or delaying it, after an abort.
+
+    None of these variables reaches NCCL itself, so a step is as fast as without them.
+    """
+    for name in "ASYNC_ERROR_HANDLING", "DESYNC_DEBUG", "ENABLE_MONITORING", "RETHROW_CUDA_ERRORS":
+        # Threads of other groups read the environment, so it is written only if it must change.
+        if os.environ.get(name := f"TORCH_NCCL_{name}") != ENVIRONMENT[name]:
+            os.environ[name] = ENVIRONMENT[name]
+    if os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0") == "0":
+        os.environ.setdefault("TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "1")
+
+
+def all_groups() -> list[Any]:
+    """Return the process groups that torch knows."""
+    return list(_torch._world.pg_map)
+
+
+def destroy_all_groups() -> None:
+    """Make torch forget its groups, even if `init_process_group` was interrupted."""
+    if groups := all_groups():
+        if not dist.is_initialized():
+            _torch._update_default_pg(groups[0])
+        dist.destroy_process_group()
+    # The names of groups, which must be the same as in a new process, come from this counter.
+    _torch._world.group_count = 0

@@ -1,0 +1,177 @@
+"""One of torch's NCCL backends, which may serve a process group in several runs of the script."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, Final, NamedTuple
+from weakref import WeakSet
+
+import torch
+import torch.distributed as dist
+
+from everstep.elastic.protocol.topology import Member
+from everstep.trainer.megatron_loop.communicators import c10d
+from everstep.trainer.megatron_loop.communicators.tally import Tally, digest
+from everstep.trainer.megatron_loop.variables import FOREVER
+
+Channel = tuple[int, ...]
+"""What torch connects separately: `WHOLE`, or the source and destination of unbatched messages."""
+WHOLE: Final[Channel] = ()
+
+
+class Key(NamedTuple):
+    """What must be the same for a backend to serve another process group."""
+
+    description: str
+    members: tuple[Member, ...]
+    number: int
+    """How many groups with this description and these members the script has created before."""
+
+
+class _Relay(dist.Store):
+    """A backend's store for life, which forwards to the store of its present process group.
+
+    A backend connects through its store at any time, such as for its first message to some rank.
+    """
+
+    target: Any = None
+
+    def set(self, key: str, value: str | bytes) -> None:
+        self._present().set(key, value)
+
+    def get(self, key: str) -> Any:
+        return self._present().get(key)
+
+    def multi_get(self, keys: list[str]) -> Any:
+        return self._present().multi_get(keys)
+
+    def add(self, key: str, amount: int) -> Any:
+        return self._present().add(key, amount)
+
+    def check(self, keys: list[str]) -> bool:
+        return (target := self.target) is not None and bool(target.check(keys))
+
+    def wait(self, keys: list[str], *timeout: timedelta) -> None:  # type: ignore[override]
+        self._present().wait(keys, *timeout)
+
+    def clone(self) -> _Relay:
+        return self
+
+    def _present(self) -> Any:
+        if (target := self.target) is None:
+            raise dist.DistStoreError("The process group was destroyed for a recovery.")
+        return target
+
+
+class Communicator:
+    """A backend of the class `native`, and what this process has launched in it."""
+
+    def __init__(
+        self, key: Key, generation: int, native: Callable[..., Any], rank: int, options: Any
+    ) -> None:
+        self.key, self.generation, self.rank, self.size = key, generation, rank, len(key.members)
+        self.identity = digest(generation, key)
+        """The same for all members. A new process of the same worker has none of the old ones."""
+        self.settings, self.purpose = c10d.settings_of(options), ""
+        self.channels: set[Channel] = set()
+        self.is_in_doubt = False
+        """Whether a launch has failed or is stuck, so that the tally may be wrong."""
+        self._tally, self._store = Tally(rank, self.size), _Relay()
+        self._works: WeakSet[Any] = WeakSet()
+        self._held_works: list[Any] = []
+        self.backend = native(self._store, rank, self.size, options)
+
+    def serve(self, purpose: str, store: dist.Store, timeout: timedelta) -> None:
+        """Become the backend of a new process group."""
+        self.purpose, self._store.target = purpose, store
+        self.backend._set_default_timeout(timeout)
+
+    @property
+    def connected(self) -> set[Channel]:
+        """The channels in use. Compiled code and DTensor launch collectives from C++."""
+        return self.channels | ({WHOLE} if self._collectives else set())
+
+    @property
+    def share(self) -> int:
+        """This member's share (see `tally`)."""
+        return digest("in doubt") if self.is_in_doubt else self._tally.share(self._collectives)
+
+    def launch(
+        self, name: str, given: tuple[Any, ...], run: Callable[[], Any], *, is_batched: bool
+    ) -> Any:
+        """Count a call of the process group's method `name`, and `run` it."""
+        channel, tally = WHOLE, self._tally
+        if name in c10d.MESSAGES and len(given) < 2:
+            self.is_in_doubt = True
+            return run()
+        if name in c10d.MESSAGES:
+            pair = (self.rank, int(given[1])) if name == "send" else (int(given[1]), self.rank)
+            tally.add_message(*pair, _bytes(given[0]))
+            channel = WHOLE if is_batched else pair
+        elif name in c10d.SAME_SIZE and given:
+            tally.common_bytes += _bytes(given[0])
+        elif name in c10d.ALL_TO_ALL and len(given) > 1:
+            tally.surplus_bytes += _bytes(given[1]) - _bytes(given[0])
+        if channel not in self.channels:
+            self._meet(channel)
+        if (work := run()) is not None and name not in c10d.MESSAGES:
+            self._works.add(work)
+        return work
+
+    def connect(self, group: Any, channels: Iterable[Channel]) -> None:
+        """Connect `channels` now. In a step, each pipeline stage would wait for the one before.
+
+        NCCL discards an empty collective, and allocates no buffers for it.
+        `eager_connect_single_device` would make torch serialize the group's messages.
+        """
+        # All members follow one order, in which neighbors in a pipeline pair up at the same time.
+        for channel in sorted(channels, key=lambda it: (len(it), min(it, default=0) % 2, it)):
+            if channel == WHOLE:
+                work = group.allreduce([torch.empty(0, device="cuda")], dist.AllreduceOptions())
+            elif channel.count(self.rank) == 1:
+                method = group.send if channel[0] == self.rank else group.recv
+                work = method([torch.zeros(1, device="cuda")], sum(channel) - self.rank, 0)
+            else:
+                continue
+            work.wait()
+
+    def hold_works(self) -> None:
+        """Remember the collectives for which the script has yet to wait."""
+        # The training thread may be adding one.
+        self._held_works += [it for weak in self._works.data.copy() if (it := weak())]  # type: ignore[attr-defined]
+
+    def release(self) -> None:
+        """Let go of the process group's store and of the script's tensors.
+
+        Until somebody waits for a collective, the backend keeps its tensors, such as all gradients.
+        """
+        self._store.target = None
+        while self._held_works:
+            with suppress(RuntimeError):
+                self._held_works.pop().wait()
+
+    @property
+    def _collectives(self) -> int:
+        return int(self.backend._get_sequence_number_for_group())
+
+    def _meet(self, channel: Channel) -> None:
+        """Wait until all who connect `channel` are here, since no abort ends a wait in NCCL's init.
+
+        Nonblocking communicators would allow that, but change how NCCL launches each operation.
+        """
+        ranks = sorted(set(channel))
+        expected, name = len(ranks) or self.size, f"everstep/{self.key.number}/{ranks}"
+        if expected > 1 and channel[::-1] not in self.connected:
+            if self._store.add(name, 1) == expected:
+                self._store.set(f"{name}/met", b"1")
+            else:
+                self._store.wait([f"{name}/met"], FOREVER)
+        self.channels.add(channel)
+
+
+def _bytes(tensors: Any) -> int:
+    if isinstance(tensors, torch.Tensor):
+        return tensors.numel() * tensors.element_size()
+    return _bytes(tensors[0]) if tensors else 0
