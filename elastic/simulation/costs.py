@@ -14,11 +14,11 @@ LOW_OVERHEAD = 0.003
 
 # The parts of a restart, in seconds. `SOURCES` says where they come from.
 _IMPORTS, _COMMUNICATORS, _SET_UP, _LOAD_SHARED, _LOAD_LOCAL = 20, 65, 108, 94, 5
-_RESTART_AT_98K = 600
+_RESTART_AT_98K, _WARM_SWAP = 600, 20
 
 
 class Costs(NamedTuple):
-    """The costs that a simulation assumes, in seconds except for the two ratios.
+    """The costs that a simulation assumes, in seconds except for `fallback` and the two ratios.
 
     `SOURCES` describes each cost and its source.
     """
@@ -32,6 +32,9 @@ class Costs(NamedTuple):
     restart: float
     local_restart: float
     rank_restart: float
+    in_place: float
+    cold_rank: float
+    fallback: float
     regroup: float
     drop_rejoin: float
     nccl: float
@@ -60,6 +63,10 @@ SOURCES = {
     "MLPerf 5.0 logs, and growing above 16K GPUs as in FT-HSDP (second-hand)",
     "local_restart": "the same from a node-local checkpoint, which is assumed to load in 5 s",
     "rank_restart": "the same from a snapshot, without the imports",
+    "in_place": "a recovery in which the other ranks keep running; TrainMover's swap of a warm "
+    "spare, plus one communicator over all ranks from FT-HSDP",
+    "cold_rank": "what a new process or a new guest adds to that; TrainMover, 2.3",
+    "fallback": "the share of those attempts that end in a restart of all ranks; assumed",
     "regroup": "dropping a replica; ncclCommShrink in NVIDIA-NeMo/RL, pull request 3334, "
     "extrapolated above 1,024 ranks",
     "drop_rejoin": "adding a replica for drop; FT-HSDP (arXiv 2602.00277, second-hand)",
@@ -74,6 +81,7 @@ SOURCES = {
     "megatron_ratio": "the step time of Megatron's loop with snapshots relative to stock Megatron; "
     "assumed until it is measured on GPUs",
 }
+UNITLESS = "fallback", "everstep_ratio", "megatron_ratio"
 FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}
 """The cost overrides that remove all overheads, so that only missing GPUs reduce the goodput."""
 
@@ -81,7 +89,8 @@ FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}
 def costs_at(gpus: int, replicas: int, overrides: Mapping[str, float]) -> Costs:
     """Return the published costs for a job of this size, with `overrides` applied.
 
-    An override of `restart` scales the other two restarts, and one of `nccl` also sets `regroup`.
+    An override of `restart` scales the other two restarts, one of `rank_restart` scales the
+    recovery in place, and one of `nccl` also sets `regroup`.
     """
 
     def by_size(at_16k: float, at_98k: float) -> float:
@@ -92,6 +101,8 @@ def costs_at(gpus: int, replicas: int, overrides: Mapping[str, float]) -> Costs:
     start = (_COMMUNICATORS + _SET_UP) * growth
     restart = _IMPORTS + start + _LOAD_SHARED * growth
     scale = overrides.get("restart", restart) / restart
+    rank_restart = overrides.get("rank_restart", scale * (start + _LOAD_LOCAL))
+    rank_scale = rank_restart / (start + _LOAD_LOCAL)
     return Costs(
         step=(step := overrides.get("step", 10.0)),
         redo=step / 2,
@@ -101,7 +112,10 @@ def costs_at(gpus: int, replicas: int, overrides: Mapping[str, float]) -> Costs:
         ideal_timeout=30.0,
         restart=restart,
         local_restart=scale * (_IMPORTS + start + _LOAD_LOCAL),
-        rank_restart=scale * (start + _LOAD_LOCAL),
+        rank_restart=rank_restart,
+        in_place=rank_scale * (_WARM_SWAP + by_size(17, 200)),
+        cold_rank=rank_scale * _SET_UP,
+        fallback=0.1,
         regroup=overrides.get("nccl", 3.2 + 0.0025 * replicas),
         drop_rejoin=100.0,
         nccl=by_size(_COMMUNICATORS, 200),

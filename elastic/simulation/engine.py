@@ -161,7 +161,7 @@ class _Run:
             if self._stretches[-1].seconds:
                 self._stretches.append(_Stretch())
             return
-        self._stall_for("recovery", job.detect + costs.redo + job.recovery)
+        self._stall_for("recovery", job.detect + costs.redo + job.recovery_from(hits))
         if job.replica_restart and self._replica_back_at == inf:
             self._most_replicas = sum(count for _, count in layout.degrees) - 1
             self._replica_back_at = self._now + job.detect + job.replica_restart

@@ -19,8 +19,9 @@ from everstep.elastic.planning.shard_holders import shard_count
 from everstep.elastic.simulation.costs import FREE
 from everstep.elastic.simulation.damage import changes
 from everstep.elastic.simulation.estimates import EverstepEstimate, MegatronEstimate, rank_of
-from everstep.elastic.simulation.failures import Failure
+from everstep.elastic.simulation.failures import DAY, Failure
 from everstep.elastic.simulation.layouts import (
+    Degrees,
     Layout,
     PlannedLayouts,
     megatron_cluster,
@@ -57,6 +58,10 @@ class Strategy(ABC):
     """Whether the state survives a failure that ends every rank."""
     step_ratio = 1.0
     """The step time relative to stock Megatron."""
+
+    def recovery_from(self, hits: Collection[Failure]) -> float:
+        """Return the pause after these failures are detected."""
+        return self.recovery
 
     @abstractmethod
     def layout(self, replicas: int) -> Layout:
@@ -121,9 +126,10 @@ class EverstepLoop(Strategy):
 
 
 class MegatronLoop(Strategy):
-    """The policy of Megatron's loop: all ranks restart from a snapshot in host memory.
+    """The policy of Megatron's loop: the ranks resume from a snapshot in host memory.
 
-    Replicas that lost a GPU may continue at a reduced TP degree.
+    Healthy ranks keep their processes, and replicas that lost a GPU may continue at a reduced TP
+    degree. Attempts that fall back to new processes are not drawn, but enter each pause as a mean.
     """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
@@ -137,17 +143,41 @@ class MegatronLoop(Strategy):
         self.detect = costs.detection(costs.hang)
         self.restart, self.write = costs.restart, costs.write
         self._nodes = scenario.nodes
-        # A snapshot is committed a step late, so a failure costs one more step.
-        self.recovery, self.rejoin = costs.rank_restart + costs.step, costs.save + costs.restart
         self.has_snapshots, self.interval = scenario.snapshots, scenario.megatron_interval
+        self._costs, self._tried = costs, _share_tried_in_place(scenario)
+        self._guests: Degrees = ()
+        self.rejoin = costs.save + costs.restart
         if self.has_snapshots:
-            self.step_ratio, self.rejoin = costs.megatron_ratio, costs.rank_restart
+            self.step_ratio, self.rejoin = costs.megatron_ratio, self._pause(is_warm=True)
+
+    def _pause(self, *, is_warm: bool) -> float:
+        costs = self._costs
+        in_place = costs.in_place
+        if not is_warm:
+            in_place = max(in_place, min(in_place + costs.cold_rank, costs.rank_restart))
+        attempt = in_place + costs.fallback * costs.rank_restart
+        return self._tried * attempt + (1 - self._tried) * costs.rank_restart
+
+    def recovery_from(self, hits: Collection[Failure]) -> float:
+        """Return the pause, with one more step, because a snapshot is committed a step late."""
+        costs, rules = self._costs, rules_of(self._shape)
+        if any(not hit.gpus for hit in hits):
+            return costs.step + costs.rank_restart
+        # The survivors of a DeepEP or Userbuffers group need new processes too.
+        group = self._shape.tensor * (rules.replicas_together // rules.context)
+        loses_neighbors = bool(rules.neighbors) and any(hit.gpus < group for hit in hits)
+        restarts_a_rank = any(not hit.seconds for hit in hits) and not self._scenario.spares
+        return costs.step + self._pause(is_warm=not (loses_neighbors or restarts_a_rank))
 
     def layout(self, replicas: int) -> Layout:
-        return self._layouts().final
+        layout = self._layouts().final
+        # Nobody has compiled the kernels for a new guest's shapes.
+        is_warm, self._guests = set(layout.degrees[1:]) <= set(self._guests), layout.degrees[1:]
+        self.second_stall = self._pause(is_warm=is_warm) - self._pause(is_warm=True)
+        return layout
 
     def grows(self, present: Layout, possible: Layout) -> bool:
-        """Return whether a better layout gains enough to restart all ranks.
+        """Return whether a better layout gains enough to pause all ranks.
 
         The rules are the controller's. GPUs that it refuses join with the next recovery.
         """
@@ -169,6 +199,18 @@ class MegatronLoop(Strategy):
         lost = {gpu // node for gpu in _gpus(e for e in failures if e.gpus >= node and e.seconds)}
         is_lost = any((number + nodes // 2) % nodes in lost for number in lost)
         return is_lost or not self.has_snapshots
+
+
+def _share_tried_in_place(scenario: Scenario) -> float:
+    """Return the share of recoveries that are tried in place.
+
+    After two failed attempts in a row, a job uses new processes for a day.
+    """
+    if not (scenario.in_place and scenario.snapshots):
+        return 0.0
+    fallback = scenario.all_costs.fallback
+    pairs_per_day = DAY * scenario.failures_per_second * fallback**2 / (1 + fallback)
+    return 1 / (1 + pairs_per_day)
 
 
 class WholeReplicas(Strategy):

@@ -74,6 +74,7 @@ class Scenario:
     batch: Batch = Batch.SHRINK
     lowest_degree: int = 1  # estimates count a smaller TP group as lost
     snapshots: bool = True  # whether Megatron's loop keeps snapshots in host memory
+    in_place: bool = True  # whether its healthy ranks keep their processes
     planner: bool | None = None  # whether the real planner chooses the layouts; None: if it is fast
 
     def __post_init__(self) -> None:
@@ -97,6 +98,8 @@ class Scenario:
                     f"--cost {name}={value:g}: A time must be 0 seconds or more, and a ratio must "
                     "be above 0."
                 )
+        if (fallback := self.costs.get("fallback", 0)) > 1:
+            raise ValueError(f"--cost fallback={fallback:g} is a share, and must be from 0 to 1.")
         if (expected := source.rate / 1000 * self.nodes * max(self.days, 7)) > MOST_FAILURES:
             raise ValueError(
                 f"{self.gpus:,} GPUs would fail {expected:,.0f} times, but a seed can have at most "

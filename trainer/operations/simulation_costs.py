@@ -13,7 +13,10 @@ import msgspec
 
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
-from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.elastic.protocol.journal.recovery import (
+    PlanEntry,
+    RanksKeptEntry,
+)
 from everstep.elastic.run_files.time_breakdown import WORTH, Recovery, State, TimeBreakdown
 from everstep.trainer.views.status import open_run
 
@@ -50,6 +53,7 @@ def _measure(run_dir: Path) -> dict[str, float]:
     time_breakdown, measured, plans = TimeBreakdown(), defaultdict[str, list[float]](list), []
     started_at: float | None = None
     starts: list[float] = []  # the seconds from each start to its first commit
+    in_place: set[int] = set()  # the generations in which ranks kept their processes
     for batch in open_run(run_dir).batches():
         if isinstance(batch, list):
             time_breakdown.add_steps(batch)
@@ -63,6 +67,8 @@ def _measure(run_dir: Path) -> dict[str, float]:
                 started_at = batch.at
             case PlanEntry():
                 plans.append(batch)
+            case RanksKeptEntry() if batch.kept_ranks:
+                in_place.add(batch.generation)
             case CheckpointEntry() if batch.stall_seconds:
                 measured["save"].append(batch.stall_seconds)
     if not (step := time_breakdown.usual_seconds):
@@ -74,13 +80,17 @@ def _measure(run_dir: Path) -> dict[str, float]:
         )
     for recovery in time_breakdown.recoveries:
         plan = plans[bisect_right(plans, recovery.ended_at, key=attrgetter("at")) - 1]
-        for name, seconds in _costs_of(recovery, plan, step):
+        for name, seconds in _costs_of(
+            recovery, plan, step, is_in_place=plan.generation in in_place
+        ):
             measured[name].append(seconds)
     measured["step"], measured["restart"] = [step], [seconds - step for seconds in starts]
     return {name: max(0.0, fmean(values)) for name, values in measured.items() if values}
 
 
-def _costs_of(recovery: Recovery, plan: PlanEntry, step: float) -> Iterator[tuple[str, float]]:
+def _costs_of(
+    recovery: Recovery, plan: PlanEntry, step: float, *, is_in_place: bool
+) -> Iterator[tuple[str, float]]:
     """Yield the name and the duration in seconds of each phase of one recovery.
 
     The return of a GPU to the job also counts as a recovery. `plan` describes the layout in which
@@ -92,7 +102,8 @@ def _costs_of(recovery: Recovery, plan: PlanEntry, step: float) -> Iterator[tupl
         yield "detect", seconds[State.DETECT]
     warm_up = sum(seconds[state] for state in WORTH) - step / plan.throughput
     if plan.snapshot_copies:
-        yield "rank_restart", recovery.total - seconds[State.DETECT] + warm_up
+        name = "in_place" if is_in_place else "rank_restart"
+        yield name, recovery.total - seconds[State.DETECT] + warm_up
     elif plan.action != "RESTORE":
         if recovery.failures:
             yield "redo", seconds[State.REDO]

@@ -107,6 +107,7 @@ def scenario_of(
         "node": min(8, host),
         "spares": cluster.spare_devices if spare_nodes is None else spare_nodes * host,
         "snapshots": not config.megatron.without_snapshots,
+        "in_place": config.megatron.may_stay,
         "megatron_interval": every if isinstance(every, float) else LONGEST_SECONDS,
     }
     scenario = Scenario(shape, other=other, **(own | fields))

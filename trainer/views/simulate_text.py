@@ -14,7 +14,7 @@ from rich.text import Text
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.simulation.answers import Answer, Comparison, Summary
-from everstep.elastic.simulation.costs import LOW_OVERHEAD, SOURCES
+from everstep.elastic.simulation.costs import LOW_OVERHEAD, SOURCES, UNITLESS
 from everstep.elastic.simulation.engine import LOSSES
 from everstep.elastic.simulation.failures import Scope, Trace
 from everstep.elastic.simulation.layouts import Layout
@@ -171,7 +171,7 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
         "Results are the mean and 95 % interval of "
         f"{found.seeds} seeds. A GPU-hour costs ${found.price:g}.",
     } | {
-        name: f"{value:.3g}{' s' * ('ratio' not in name)}: {(SOURCES | given)[name]}"
+        name: f"{value:.3g}{' s' * (name not in UNITLESS)}: {(SOURCES | given)[name]}"
         for name, value in scenario.all_costs._asdict().items()
     }
 

@@ -107,7 +107,7 @@ def test_dropping_replicas_of_one_node_for_free_keeps_the_share_of_whole_nodes()
     ("policy", "stall"), [(Policy.EVERSTEP, 100 + 200 + 300 + 400), (Policy.MEGATRON, 100 + 1500)]
 )
 def test_job_trains_whenever_no_process_has_died_for_as_long_as_a_recovery(policy, stall):
-    costs = {"detect": 100, "nccl": 200, "warm_up": 300, "reshard": 400, "rank_restart": 1500}
+    costs = {"detect": 100, "nccl": 200, "warm_up": 300, "reshard": 400, "in_place": 1500}
     crashes = Poisson(100, (Cause("crash", 1, Scope.GPU),))
     scenario = Scenario(job(1024), crashes, days=5, costs=FREE | costs)
     assert_mean(goodputs(scenario, policy), exp(-per_second(scenario) * stall), 0.01)

@@ -60,13 +60,34 @@ def test_stalls_of_dropping_a_replica(policy, stalls):
 def test_repaired_node_rejoins_if_it_pays_and_else_with_the_next_recovery(pause, rejoins_at):
     """A failure is expected every 356,000 s, in which one more replica gains 5,650 s."""
     failures = Failure(1000, 0, 8, 19_000), Failure(50_000, 0, 0, 0)
-    at, layout = play(Policy.TOLERANT, *failures, rank_restart=pause).timeline[-1]
+    at, layout = play(Policy.TOLERANT, *failures, in_place=pause).timeline[-1]
     assert (at, layout.throughput) == (rejoins_at, 1)
+
+
+@pytest.mark.parametrize(
+    ("failure", "spares", "fallback", "seconds"),
+    [
+        pytest.param(NODE_OUT, 8, 0, 30, id="a warm spare"),
+        pytest.param(Failure(1000, 0, 1, 0), 0, 0, 130, id="one new process"),
+        pytest.param(Failure(1000, 0, 0, 0), 8, 0, 200, id="every rank dies"),
+        pytest.param(NODE_OUT, 8, 0.05, 40, id="some attempts fall back"),
+    ],
+)
+def test_pause_of_a_recovery_in_place(failure, spares, fallback, seconds):
+    costs = {"in_place": 30, "cold_rank": 100, "rank_restart": 200, "fallback": fallback}
+    result = play(Policy.MEGATRON, failure, spares=spares, **costs)
+    assert result.seconds["recovery"] == pytest.approx(seconds, abs=0.2)
+
+
+def test_job_that_rules_out_a_recovery_in_place_restarts_all_ranks():
+    scenario = replace(JOB, in_place=False, spares=8, costs=FREE | {"rank_restart": 200})
+    result = simulate(scenario, [NODE_OUT], [Policy.MEGATRON])[Policy.MEGATRON]
+    assert result.seconds["recovery"] == 200
 
 
 def test_refused_node_rejoins_together_with_the_next_one():
     failures = Failure(1000, 0, 8, 39_000), Failure(1000, 8, 8, 49_000)
-    result = play(Policy.TOLERANT, *failures, rank_restart=20_000)
+    result = play(Policy.TOLERANT, *failures, in_place=20_000)
     assert [at for at, _ in result.timeline] == [0, 1000, 50_000]
 
 
