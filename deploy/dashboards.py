@@ -168,6 +168,19 @@ FLEET = Board(
                     "{{job}}: allowed": "max by (job) (everstep_guests_allowed{JOB})",
                 },
             ),
+            Panel(
+                "Recoveries in place",
+                "What recoveries on Megatron's loop have kept so far. everstep status says why "
+                "the last one kept no more.",
+                {
+                    "{{job}}: {{origin}} ranks": "max by (job, origin) "
+                    "(everstep_recovered_ranks_total{JOB})",
+                    "{{job}}: {{origin}} communicators": "max by (job, origin) "
+                    "(everstep_recovered_communicators_total{JOB})",
+                    "{{job}}: fallbacks": "max by (job) (everstep_in_place_fallbacks_total{JOB})",
+                    "{{job}}: warm spares": "max by (job) (everstep_warm_spares{JOB})",
+                },
+            ),
         )
     },
 )

@@ -43,7 +43,12 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.job import FilesWrittenLateEntry, RestartEntry, TookOverEntry
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice
-from everstep.elastic.protocol.journal.recovery import PlanEntry, TakenBackEntry
+from everstep.elastic.protocol.journal.recovery import (
+    InPlaceFailedEntry,
+    PlanEntry,
+    RanksKeptEntry,
+    TakenBackEntry,
+)
 from everstep.elastic.protocol.journal.training import (
     NonFiniteEntry,
     ReplicasDifferEntry,
@@ -125,6 +130,7 @@ class JobMetrics:
                 *self._devices(),
                 *self._snapshots(),
                 *self._guests(),
+                *self._in_place(),
                 *self._names(),
             ]
 
@@ -159,6 +165,12 @@ class JobMetrics:
                 self._degrees |= {min(stages) for stages in entry.degrees}
             case TakenBackEntry():
                 self._lose(entry.generation, entry.steps)
+            case RanksKeptEntry():
+                counted["kept ranks"] += entry.kept_ranks
+                counted["warm_spare ranks"] += entry.warm_spares
+                counted["new ranks"] += entry.ranks - entry.kept_ranks - entry.warm_spares
+                counted["kept communicators"] += entry.kept_communicators
+                counted["new communicators"] += entry.communicators - entry.kept_communicators
             case RollbackEntry():
                 self._rolls_back = True
             case CheckpointGivenUpEntry():
@@ -170,7 +182,7 @@ class JobMetrics:
             case FilesWrittenLateEntry():
                 counted[entry.event] += 1 + int(entry.seconds / MINUTE)
                 self._minutes_waiting = 0
-            case ReplicasDifferEntry() | TookOverEntry() | NonFiniteEntry():
+            case ReplicasDifferEntry() | TookOverEntry() | NonFiniteEntry() | InPlaceFailedEntry():
                 counted[entry.event] += 1
 
     def _lose(self, generation: int, steps: int) -> None:
@@ -365,6 +377,23 @@ class JobMetrics:
                 "TP degree (1) or is dropped (0). `everstep status` shows the reason for a 0."
             )
             yield gauge("guests_allowed", text, int(not stats.why_no_guests))
+
+    def _in_place(self) -> Iterator[Metric]:
+        stats, counted = self._stats, self._counted
+        if stats.plan is None or not stats.plan.snapshot_copies:
+            return
+        text = (
+            "Number of ranks after recoveries on Megatron's loop, by whether their process was "
+            "kept, was a warm spare or is new. `everstep status` says why no more were kept."
+        )
+        ranks = (((it,), counted[f"{it} ranks"]) for it in ("kept", "warm_spare", "new"))
+        yield counters("recovered_ranks", text, ("origin",), ranks)
+        text = "Number of communicators after recoveries, by whether they were kept or are new."
+        communicators = (((it,), counted[f"{it} communicators"]) for it in ("kept", "new"))
+        yield counters("recovered_communicators", text, ("origin",), communicators)
+        text = "Number of recoveries in place that fell back to new processes for all ranks."
+        yield counter("in_place_fallbacks", text, counted["in_place_failed"])
+        yield gauge("warm_spares", "Number of idle GPUs that are warm.", len(stats.warm_spares))
 
     def _devices(self) -> Iterator[Metric]:
         stats, plan = self._stats, self._stats.plan

@@ -46,9 +46,11 @@ from everstep.elastic.protocol.journal.recovery import (
     PhaseDoneEntry,
     PlanEntry,
     QuiesceEntry,
+    RanksKeptEntry,
     RecoveryCheckedEntry,
     ResumedEntry,
     RunningEntry,
+    SpareWarmedEntry,
     WaitingForDevicesEntry,
 )
 from everstep.elastic.protocol.journal.requests import (
@@ -178,6 +180,10 @@ class JobStats:
     """What limited the level of protection at the job's last start."""
     checks: dict[RecoveryKind, RecoveryCheckedEntry] = field(default_factory=dict)
     """The latest check of each kind of recovery since then."""
+    kept: RanksKeptEntry | None = None
+    """What the latest recovery on Megatron's loop has kept."""
+    warm_ups: dict[str, SpareWarmedEntry] = field(default_factory=dict)
+    """The outcome of each idle worker's warm-up."""
     updated: Mapping[str, Any] = field(default_factory=dict)
     """The settings that `everstep update` has changed, by their dotted names."""
     replicas: int | None = None
@@ -201,6 +207,12 @@ class JobStats:
     def sees_steps(self) -> bool:
         """Whether everstep follows the job's steps, instead of only restarting its command."""
         return not (self.obstacles and self.obstacles.hooks)
+
+    @property
+    def warm_spares(self) -> list[str]:
+        """The idle workers that have run the script, and so can join quickly."""
+        warm = {member for member, entry in self.warm_ups.items() if not entry.why_not}
+        return [member for ready in self.ready.values() for member in ready if member in warm]
 
     @property
     def protection(self) -> Protection | None:
@@ -299,6 +311,10 @@ class JobStats:
                 self.reason = f"{self.plan.reason}; {entry}"
             case NvlinkDomainEntry():
                 self.domains[entry.node] = entry.domain
+            case RanksKeptEntry():
+                self.kept = entry
+            case SpareWarmedEntry():
+                self.warm_ups[entry.member] = entry
             case PodTroubleEntry():
                 self.pods[entry.node] = entry.reason
             case QuarantinedEntry():
@@ -354,10 +370,11 @@ class JobStats:
             self.domains,
             self.slow,
             self.slowest,
+            self.warm_ups,
         ):
             known.clear()
         self.active, self.slow_user_code = 0, None
-        self.replicas = self.asked = None
+        self.replicas = self.asked = self.kept = None
         self._enter(Condition.STARTING, entry.at, reason, PHASES[0])
 
     def _enter(self, condition: Condition, at: float, reason: str, phase: str) -> None:
@@ -373,6 +390,7 @@ class JobStats:
         for slot, member in plan.slots.items():
             self.active += (member is not None) - (self.members.get(slot) is not None)
             self.members[slot] = member
+            self.warm_ups.pop(member or "", None)
         if self.replicas:
             self.members = of_size(self.members, self.replicas)
         if self.replicas == self._first_replicas:

@@ -12,7 +12,10 @@ from typing import Any
 import msgspec
 
 from everstep.elastic.planning.protection import Protection
-from everstep.elastic.protocol.journal.recovery import PlannedGuest
+from everstep.elastic.protocol.journal.recovery import (
+    PlannedGuest,
+    RanksKeptEntry,
+)
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.summary import summarize_failures
@@ -107,6 +110,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The outcome of the latest check of each kind of recovery that the job has used."""
     sees_steps: bool = True
     """Whether everstep follows the job's steps, instead of only restarting its command."""
+    last_recovery: RanksKeptEntry | None = None
+    """The ranks and communicators that the latest recovery kept, as in the journal."""
+    warm_spares: tuple[str, ...] = ()
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -182,6 +188,8 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         protection=stats.protection,
         recovery_checks={kind.value: check.outcome for kind, check in stats.checks.items()},
         sees_steps=stats.sees_steps,
+        last_recovery=stats.kept,
+        warm_spares=tuple(stats.warm_spares),
     )
 
 

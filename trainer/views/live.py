@@ -73,12 +73,15 @@ from everstep.elastic.protocol.journal.recovery import (
     DisksAwaitedEntry,
     GrowthPostponedEntry,
     GuestsRefusedEntry,
+    InPlaceFailedEntry,
     PlanEntry,
     PlannedGuest,
+    RanksKeptEntry,
     RecoveryCheckedEntry,
     ReplacementAwaitedEntry,
     RestoredEntry,
     RunningEntry,
+    SpareWarmedEntry,
     TakenBackEntry,
     WaitingForDevicesEntry,
 )
@@ -121,6 +124,7 @@ from everstep.trainer.views.progress_text import (
     snapshots_of,
     with_period,
 )
+from everstep.trainer.views.recoveries_text import what_was_kept
 from everstep.trainer.views.update_text import sentence_of
 
 RESTARTS = "restarts"
@@ -523,6 +527,12 @@ def _sentence(entry: JournalEntry, loop: str) -> str | None:
         case ReplacementAwaitedEntry():
             devices = ", ".join(entry.devices)
             return f"The job is waiting up to {entry.seconds:.0f} s for new workers on {devices}"
+        case RanksKeptEntry() if entry.kept_ranks:
+            return f"The recovery kept {what_was_kept(entry)}"
+        case InPlaceFailedEntry():
+            return f"WARNING: The{str(entry).removeprefix('the')}"
+        case SpareWarmedEntry() if entry.why_not:
+            return str(entry)
         case GrowthPostponedEntry():
             return str(entry)
         case ScaleRequestedEntry():

@@ -35,14 +35,14 @@ from everstep.trainer.views.plan_text import row_table
 Row = tuple[str, str]
 
 MODEL = (
-    "After any failure, all ranks restart from the last snapshot in host memory. Throughput follows"
+    "After any failure, all ranks resume from the last snapshot in host memory. Throughput follows"
     " from the number of microbatches that each replica runs. A guest is a replica that continues"
     " at a reduced TP degree. Its speed is estimated from its matmuls, its collectives and its"
     " transfers at megatron.network_gbps. Memory is an estimate for the fullest GPU. A running job"
     " corrects it by its measured peak, and avoids layouts that do not fit."
 )
 OF_MODULES = (
-    "After any failure, all ranks restart from the last snapshot in host memory. The throughput is"
+    "After any failure, all ranks resume from the last snapshot in host memory. The throughput is"
     " a lower bound, because it assumes that the encoders are as busy as the language model."
 )
 

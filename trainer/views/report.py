@@ -20,7 +20,10 @@ from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import HangEntry
 from everstep.elastic.protocol.journal.job import StartEntry
-from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.elastic.protocol.journal.recovery import (
+    PlanEntry,
+    RanksKeptEntry,
+)
 from everstep.elastic.protocol.journal.training import ScriptErrorEntry
 from everstep.elastic.run_files.job_stats import JobStats, Told
 from everstep.elastic.run_files.restart_cost import RestartCost, restart_cost
@@ -44,6 +47,7 @@ from everstep.trainer.views.progress_text import (
     snapshots_of,
     with_period,
 )
+from everstep.trainer.views.recoveries_text import stage_times, what_was_kept
 from everstep.trainer.views.status import open_run, status_now
 
 NO_WORK = (
@@ -125,7 +129,7 @@ CAUSES = (
     "checkpoint saves",
 )
 """The labels of the causes of lost time, in the order of the fields of `Cost`."""
-KEPT = Told | StartEntry | CheckpointEntry
+KEPT = Told | StartEntry | CheckpointEntry | RanksKeptEntry
 
 
 @dataclass(slots=True)
@@ -205,6 +209,7 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         _section("Hangs", _table(("step", "cause", "details"), (0,), hangs)),
         _section("Slowest GPUs", _table(("GPU", "relative compute time", ""), (1,), slowest)),
         _section("Recoveries", _recoveries(stats.time_breakdown.recoveries), NO_WORK),
+        _section("Kept through recoveries", _kept(run.told)),
         _section("Plans", _plans(plans, is_megatrons) + drawings),
         _configuration(run_dir),
     ]
@@ -394,6 +399,15 @@ def _time_to_recover(failures: Sequence[dict[str, Any]]) -> str:
         failure["recover_seconds"] for failure in failures if failure["recover_seconds"] is not None
     ]
     return duration(sum(took) / len(took)) if took else ""
+
+
+def _kept(entries: Sequence[JournalEntry]) -> str:
+    rows = [
+        (entry.generation, what_was_kept(entry), "; ".join(entry.reasons), stage_times(entry))
+        for entry in entries
+        if isinstance(entry, RanksKeptEntry)
+    ]
+    return _table(("generation", "kept", "why not more", "stages"), (0,), rows)
 
 
 def _recoveries(recoveries: Sequence[Recovery]) -> str:

@@ -35,6 +35,7 @@ from everstep.trainer.views.progress_text import (
     size_of,
     snapshots_of,
 )
+from everstep.trainer.views.recoveries_text import stage_times, what_was_kept
 
 if TYPE_CHECKING:
     from everstep.trainer.config.run import RunConfig
@@ -199,7 +200,12 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
     elif status.vacant:
         yield "vacant", ", ".join(few(status.vacant))
     if status.spares:
-        yield "spare", ", ".join(few(status.spares))
+        warm = f" ({len(status.warm_spares)} warm)" if status.warm_spares else ""
+        yield "spare", ", ".join(few(status.spares)) + warm
+    if (recovery := status.last_recovery) is not None:
+        yield "last recovery", f"kept {what_was_kept(recovery)} ({stage_times(recovery)})"
+        if recovery.reasons:
+            yield "why not more", "; ".join(recovery.reasons)
     if sizes := Counter(status.nvlink_domains.values()):
         alike = Counter(sizes.values()).most_common()
         yield "NVLink domains", ", ".join(f"{n} of {counted(size, 'node')}" for size, n in alike)

@@ -29,6 +29,7 @@ from everstep.trainer.model.megatron_shape import obstacles_of
 from everstep.trainer.views.plan_formatting import after_a_loss
 from everstep.trainer.views.plan_megatron import memory_warning
 from everstep.trainer.views.progress_text import no_snapshots
+from everstep.trainer.views.recoveries_text import how_ranks_recover
 
 
 class MegatronLoop(Loop[MegatronStart]):
@@ -103,6 +104,7 @@ class MegatronLoop(Loop[MegatronStart]):
         """Name the level of protection, and say what a lost GPU would cost."""
         config = self.config
         yield str(obstacles_of(config).protection)
+        yield how_ranks_recover(config.megatron)
         shape, devices = job_shape(config), cluster_devices(config)
         yield after_a_loss(shape, devices, config.checkpoint.is_on)
         if warning := memory_warning(shape, devices):

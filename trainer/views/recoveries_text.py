@@ -1,0 +1,34 @@
+"""Describes what a recovery on Megatron's loop will keep, or has kept."""
+
+from __future__ import annotations
+
+from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
+from everstep.health.formatting import counted, duration
+from everstep.trainer.config.megatron import MegatronConfig
+
+
+def how_ranks_recover(megatron: MegatronConfig) -> str:
+    """Say whether healthy ranks will keep their processes, for a dry run."""
+    if why := megatron.why_new_processes:
+        return f"Every recovery starts all ranks as new processes, because {why}."
+    neighbors = " Those that share DeepEP or Userbuffers with a lost rank get new ones."
+    return (
+        "Healthy ranks keep their processes through a recovery, but not through an update."
+        + neighbors * bool(megatron.neighbors)
+    )
+
+
+def what_was_kept(entry: RanksKeptEntry) -> str:
+    """Count the ranks and communicators that survived a recovery, and the warm spares."""
+    text = f"{entry.kept_ranks:,} of {counted(entry.ranks, 'rank')}"
+    if entry.communicators:
+        text += (
+            f" and {entry.kept_communicators:,} of {counted(entry.communicators, 'communicator')}"
+        )
+    return f"{text}, with {counted(entry.warm_spares, 'warm spare')}" if entry.warm_spares else text
+
+
+def stage_times(entry: RanksKeptEntry) -> str:
+    """List the duration of each stage of a recovery."""
+    stages = entry.seconds.items()
+    return ", ".join(f"{name.replace('_', ' ')} {duration(seconds)}" for name, seconds in stages)
