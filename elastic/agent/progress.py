@@ -32,7 +32,6 @@ from everstep.elastic.protocol.messages import (
     ShardWritten,
     StepDone,
     UserCodeSlow,
-    WarmedUp,
     WorkerStatus,
 )
 from everstep.elastic.protocol.profiles import ProfileProgress
@@ -140,8 +139,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, guests_refused=report)
         case RecoveryChecked():
             return replace(status, checked=report)
-        case InPlaceFailed() | WarmedUp():
-            return replace(status, process=report)
+        case InPlaceFailed():
+            return replace(status, in_place_failed=report)
         case Finalized():
             return replace(status, finalized=report)
         case Anomaly(needs_controller=True):

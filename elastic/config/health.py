@@ -100,7 +100,10 @@ class HealthConfig(Settings):
     """Seconds that the surviving workers may take to stop at a step boundary after a failure. A
     worker that takes longer is killed. The value must be longer than a step. Keep it above
     health.collective_timeout_seconds, because gloo may not notice an interrupted message any
-    sooner."""
+    sooner.
+
+    On Megatron's loop, a rank that tries to keep its process gets 30 seconds of this time, or less
+    if the value is low. Each later stage of that recovery may take at least this long."""
     rebuild_timeout_seconds: Seconds = 10.0
     """Seconds that the workers may take to rebuild their process groups. On Megatron's loop, it is
     how long a restart waits for a failed worker's replacement, to avoid moving its rank to another
@@ -165,6 +168,14 @@ class HealthConfig(Settings):
     def pause_timeout_seconds(self) -> float:
         """The time that workers may take to finish the current step and then stop."""
         return self.collective_timeout_seconds + self.quiesce_timeout_seconds
+
+    @property
+    def leave_seconds(self) -> float:
+        """The time in which a rank must leave its step and abort, in order to keep its process.
+
+        There is time to kill it afterwards, even at the end of a long pause.
+        """
+        return min(30.0, self.quiesce_timeout_seconds * 2 / 3, self.pause_timeout_seconds / 4)
 
     @property
     def slow_user_code_seconds(self) -> float:

@@ -93,10 +93,12 @@ class Attempts:
 
     def is_excused(self, failed: Failed, generation: int, step: int) -> bool:
         """Return whether a failure says nothing new about its GPU, and so causes no quarantine."""
-        kind = kind_of(failed)
-        if kind is None and not _is_killed_for_hang(failed):
+        if not may_be_software(failed):
             return False
-        return kind in OF_SOFTWARE or any(
+        plan = self._plans.get(generation)
+        if plan is not None and plan.is_in_place and step <= plan.resume_step:
+            return True
+        return kind_of(failed) in OF_SOFTWARE or any(
             earlier.generation < generation and abs(earlier.step - step) <= self._lag
             for earlier in self._history.failed
         )
@@ -183,6 +185,18 @@ class Attempts:
         """The attempts with the latest plan's error, if there were several at that step."""
         return self._repeated if self.latest in self._repeated else []
 
+    @property
+    def has_other_cause(self) -> bool:
+        """Whether the latest plan has met a kill, an injected fault or a hardware error."""
+        return self._other_cause is not None
+
+    @property
+    def expects_repeat(self) -> bool:
+        """Whether the latest plan's error has already repeated, or is of a kind that does."""
+        if (latest := self.latest) is None:
+            return any(error.kind in OF_SOFTWARE for error in self._errors)
+        return latest.kind in OF_SOFTWARE or len(self._history.like(latest, self._lag)) >= ATTEMPTS
+
     def unfit(self) -> list[AttemptFailedEntry]:
         """Return the attempts which showed that a layout with missing GPUs does not fit."""
         history = self._history
@@ -253,6 +267,11 @@ class Attempts:
 
     def _is_past(self, attempt: AttemptFailedEntry, committed: int) -> bool:
         return committed >= attempt.step + self._lag
+
+
+def may_be_software(failed: Failed) -> bool:
+    """Return whether a worker crashed or hung, without an injected fault or a hardware error."""
+    return kind_of(failed) is not None or _is_killed_for_hang(failed)
 
 
 def _is_killed_for_hang(failed: Failed) -> bool:

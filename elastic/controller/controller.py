@@ -420,7 +420,7 @@ class Controller:
             return ending
         released = job.quarantine.release(now)
         if (cause := job.adoption.overdue(now)) is not None:
-            return [*released, *job.announce(cause, True, now, ask_agents=True)]
+            return [*released, *job.recover_blindly(cause, now)]
         return [*released, *job.break_stall(awaited, now)]
 
     def _outage(self, event: Outage, now: float) -> list[Effect]:

@@ -63,6 +63,8 @@ class Draining:
             return waits
         if postponed := job.postpone_growth(wanted, now):
             return waits + postponed
+        if job.awaits_warm_up(wanted, now):
+            return waits
         names = ", ".join(str(member.device) for member in wanted)
         return [*waits, *job.announce(f"{names} can join the job", False, now)]
 
@@ -74,6 +76,8 @@ class Draining:
             target = scaling.target(job.planner, now)
             if target > size and not scaling.is_requested and not job.pays(size, target, now):
                 effects = job.postpone_scaling(target, now)
+            elif target > size and job.awaits_warm_up(job.members.alive(), now):
+                return []
             elif target != size:
                 return job.announce(scaling.describe(size, target), False, now)
             scaling.pack_if_due(job.shape, now)

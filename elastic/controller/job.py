@@ -289,6 +289,19 @@ class Job(ABC):
         """Return the journal entry that says why this size does not pay yet, unless it is known."""
         return []
 
+    def awaits_warm_up(self, newcomers: Iterable[Member], now: float) -> bool:
+        """Return whether these workers should join only later, when they can start faster."""
+        return False
+
+    def _with_processes(self, quiesce: Quiesce, now: float) -> Quiesce:
+        """Add to an order to stop what becomes of the ranks' processes."""
+        return quiesce
+
+    @property
+    def _falls_back(self) -> bool:
+        """Whether only a shortcut has failed, so that the next recovery counts toward no limit."""
+        return False
+
     def halt_if_diverged(self, now: float) -> list[Effect]:
         """End a running job whose model no longer learns."""
         return []
@@ -321,6 +334,11 @@ class Job(ABC):
     def is_announced(self) -> bool:
         """Whether the controller has told the workers to stop, and has yet to send the new plan."""
         return self._announced is not None
+
+    @property
+    def announced(self) -> Quiesce | None:
+        """The order to stop for the next plan, until that plan is made."""
+        return self._announced
 
     @property
     def stops_at_once(self) -> bool:
@@ -522,7 +540,11 @@ class Job(ABC):
             return [hang_entry(hang, self.step_in_flight())] if hang and not known else []
         self.stalls.watch(0)
         entry = StalledEntry(generation=max(self.plans), reason=cause)
-        return [entry, *self.announce(cause, True, now, ask_agents=True, abort_all=True)]
+        return [entry, *self.recover_blindly(cause, now, abort_all=True)]
+
+    def recover_blindly(self, cause: str, now: float, *, abort_all: bool = False) -> list[Effect]:
+        """Start a recovery from a deadlock or a lost connection that no known failure explains."""
+        return self.announce(cause, True, now, ask_agents=True, abort_all=abort_all)
 
     # From one plan to the next.
 
@@ -543,9 +565,11 @@ class Job(ABC):
         because it is unknown which one is broken.
         """
         self.generation += 1
-        if (exhausted := self._exhausted(cause, urgent)) is not None:
+        if self._falls_back:
+            self.recoveries.first_generation += 1
+        elif (exhausted := self._exhausted(cause, urgent)) is not None:
             return self.halt(exhausted, now)
-        reverted = self._revert_failing_size(cause) if urgent else []
+        reverted = self._revert_failing_size(cause) if urgent and not self._falls_back else []
         self.resize(now)
         if self._announced is not None:
             # Not every agent may have received the announcement that this one replaces.
@@ -554,6 +578,7 @@ class Job(ABC):
         reason = f"{cause}: {'stop at once' if urgent else 'stop after the current step'}"
         lost = tuple(sorted(self.involved() - self.members.alive()))
         quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, abort_all, cause)
+        quiesce = self._with_processes(quiesce, now)
         entry = self.quiesce(quiesce, now)
         self.phases.move(Transition.ANNOUNCE)
         return [*reverted, Send(quiesce), entry, *self.plan_if_quiesced(now)]

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.journal.job import AgentsSilentEntry
-from everstep.elastic.protocol.messages import NodeReport
+from everstep.elastic.protocol.messages import NodeReport, Origin
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.protocol.topology import Member
 
@@ -48,6 +48,8 @@ class Quiescence:
         self.answers = Answers()
         self.snapshots: dict[int, tuple[HeldSnapshot, ...]] = {}
         """On Megatron's loop, the snapshots in the memory of each node that has reported."""
+        self.resting: dict[Member, Origin] = {}
+        """On Megatron's loop, the workers, even idle ones, whose process has run the script."""
         self._began_at = now
         self.timeout_seconds = timeout_seconds
         self._deadline = now + timeout_seconds
@@ -77,6 +79,8 @@ class Quiescence:
     def add_report(self, report: NodeReport) -> None:
         """Add a node's report of where its workers stopped. Ignore workers that are not awaited."""
         for answer in report.workers:
+            if answer.origin is not Origin.NEW:
+                self.resting[answer.member] = answer.origin
             if (member := self._awaited.pop(answer.member, None)) is not None:
                 counted = (
                     replace(answer, step_progress=None, replica_groups_intact=False)

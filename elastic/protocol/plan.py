@@ -379,6 +379,11 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         """The reduced-TP replicas that run outside Megatron's torch.distributed world."""
         return self.snapshots.guests if self.snapshots else ()
 
+    @property
+    def is_in_place(self) -> bool:
+        """Whether some ranks on Megatron's loop have already run the script in their process."""
+        return self.snapshots is not None and self.snapshots.in_place
+
     def guest_of(self, replica: int) -> Guest | None:
         """Return the group of reduced-TP replicas that `replica` belongs to, or None."""
         return next((guest for guest in self.guests if replica in guest.replicas), None)

@@ -117,11 +117,16 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     in_place: bool = False
     """Whether processes that have already run the script may become the plan's ranks."""
     stage_seconds: float = 0.0
-    """The time that such a process gets for each phase of its start."""
+    """The time that the ranks of such a plan get for each phase of their start."""
+    start_seconds: float = 0.0
+    """The measured time that new processes last took from their plan to its first step."""
     failed_in_place: int = 0
     """The number of recoveries in place that have failed in a row."""
     restarts_until: float = 0.0
     """The time on the job's clock until which these failures rule out another attempt."""
+    rendezvous: dict[int, str] = msgspec.field(default_factory=dict)
+    """The host:port of the rendezvous store of each node that has ranks, if these may stay. They
+    compare there what they have launched in each communicator."""
 
     @property
     def digested(self) -> tuple[object, ...]:

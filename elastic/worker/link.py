@@ -51,7 +51,8 @@ Received = (
 class Assigned(msgspec.Struct, frozen=True, tag="Assigned", array_like=True):
     """The next rank that a worker on Megatron's loop gives to a process that has left its last."""
 
-    pickled: bytes
+    pickled: bytes | None
+    """None means that the new plan has no rank for the process."""
 
 
 class AgentLink:

@@ -1,34 +1,63 @@
 """The decisions of a worker on Megatron's loop, as a pure state machine from events to actions.
 
-The worker never touches the GPU. For each plan that includes it, it starts a *rank*, a process that
-runs the user's script. A new plan ends the rank, because all state that matters is in the agents'
-memory (`elastic.snapshots`) or in checkpoints. The worker answers the controller's order to stop as
-soon as its rank has exited.
+The worker never touches the GPU. For each plan that includes it, it has a *rank*, a process that
+runs the user's script. Killing that process is always safe, because all state that matters is in
+the agents' memory (`elastic.snapshots`) or in checkpoints.
 
-If that order is not urgent, the ranks may first finish and commit their step. They get only
-`pause_seconds` for that, because an evaluation or a save may take longer than the controller waits.
-An urgent order leaves them `grace_seconds`, in which a command without hooks handles SIGTERM.
+If the controller's order to stop allows it, the rank leaves the script and *rests* until its next
+plan. One that cannot, crashes or takes too long is replaced, and its GPU is not blamed. The worker
+answers the order once its rank rests or is gone. A spare rests too, after a warm-up.
+
+A plan in place is an *attempt* until it commits a step. Any rank's error may then come from some
+kept process, so the worker reports it only as `InPlaceFailed`. A real error comes back with the
+new processes that follow.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import TypeAlias
 
-from everstep.elastic.protocol.messages import Adopt, Quiesce, Quiesced
+from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.protocol.messages import (
+    Adopt,
+    Anomaly,
+    CheckpointRefused,
+    CommunicatorCounts,
+    FaultFired,
+    GuestsRefused,
+    InPlaceFailed,
+    Left,
+    Origin,
+    PhaseDone,
+    Quiesce,
+    Quiesced,
+    RankMessage,
+    RankStarted,
+    RecoveryPhase,
+    ScriptRaised,
+    SnapshotInterval,
+    StepDone,
+    WarmedUp,
+    WarmSpares,
+    WorkerHeartbeat,
+    WorkerMessage,
+)
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.updates import Update
+from everstep.health.formatting import duration
 from everstep.ntp.layout.groups import Coordinate
 
 
 @dataclass(frozen=True, slots=True)
 class RankEnded:
-    """The event that the rank, the process that runs the training script, has ended.
+    """The event that the rank's process has ended. `how` matters unless its worker killed it."""
 
-    The rank either exited after reporting why, or was killed by its worker. If the rank dies in any
-    other way, the worker dies with it, and the agent reports a failure.
-    """
+    how: str = ""
+    by_sigkill: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,15 +67,29 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class StartRank:
-    """The action that forks a process to run the training script. `place` gives its rank."""
+    """Give the rank at `place` to the resting process, or to a new one if there is none."""
 
     plan: Plan
     place: Coordinate
 
 
 @dataclass(frozen=True, slots=True)
-class PauseRank:
-    """The action that asks the training script to exit once all ranks have committed the step."""
+class StartWarmUp:
+    """Have a new process run the script alone, with the changes of `command`."""
+
+    command: Update | None
+
+
+@dataclass(frozen=True, slots=True)
+class StopRank:
+    """Pass the controller's order to stop on to the rank."""
+
+    order: Quiesce
+
+
+@dataclass(frozen=True, slots=True)
+class RestAsSpare:
+    """Tell the resting process that the plan has no rank for it, so that it frees host memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,57 +97,279 @@ class KillRank:
     """Kill the process that runs the training script. `RankEnded` follows."""
 
 
-Event: TypeAlias = Quiesce | Adopt | RankEnded | Tick
-Effect: TypeAlias = StartRank | PauseRank | KillRank | Quiesced
-"""The actions that the `Restarts` state machine asks for. A `Quiesced` report among them must be
-sent to the agent."""
+Event: TypeAlias = Quiesce | Adopt | WarmSpares | RankEnded | Tick | RankMessage
+Effect: TypeAlias = StartRank | StartWarmUp | StopRank | RestAsSpare | KillRank | WorkerMessage
+"""The actions that `Restarts` asks for. The messages among them must be sent to the agent."""
+
+
+class Stage(Enum):
+    """What a worker's process is doing."""
+
+    ABSENT = auto()
+    WARMING = auto()
+    RUNNING = auto()
+    PAUSED = auto()
+    """It has paused by the ranks' vote, before the order to stop has reached this worker."""
+    LEAVING = auto()
+    RESTING = auto()
+    KILLED = auto()
+
+
+@dataclass(slots=True)
+class _Run:
+    """What a worker knows of its rank in one plan."""
+
+    plan: Plan
+    is_attempt: bool
+    listens: bool
+    """Whether the process reads messages, which a new one does not while it imports."""
+    is_starting: bool = True
+    has_fault: bool = False
+    communicators: CommunicatorCounts = field(default_factory=CommunicatorCounts)
 
 
 class Restarts:
-    """The state machine that starts and ends the training script's processes on one GPU.
+    """The state machine that starts, keeps and ends the training script's processes on one GPU.
 
-    `now` is a time on the job's clock.
+    `may_stay` is the job's `megatron.may_stay`. An urgent order leaves a command without hooks
+    `grace_seconds` to handle SIGTERM. `now` is a time on the job's clock.
     """
 
-    def __init__(self, member: Member, pause_seconds: float, grace_seconds: float = 0.0) -> None:
-        self.has_rank = False
-        self._member = member
-        self._pause_seconds, self._grace_seconds = pause_seconds, grace_seconds
-        self._generation = 0
-        """The latest generation that was announced or planned."""
-        self._planned = 0
-        self._unanswered: int | None = None
+    def __init__(
+        self, member: Member, health: HealthConfig, *, may_stay: bool, grace_seconds: float = 0.0
+    ) -> None:
+        self.stage = Stage.ABSENT
+        self.needs_store = False
+        """Whether the TCPStore of the last rank must live on, if that was a rank 0."""
+        self.pause_seconds = health.pause_timeout_seconds * 2 / 3
+        """The time for finishing a step. An evaluation may outlast the controller's patience."""
+        self._member, self._may_stay = member, may_stay
+        self._leave_seconds, self._grace_seconds = health.leave_seconds, grace_seconds
+
+        # The controller's orders.
+        self._generation = self._planned = 0
+        self._command: Update | None = None
+        self._order: Quiesce | None = None
+        """The order to stop, until its plan arrives."""
+        self._is_answered = True
         self._next: StartRank | None = None
-        self._kill_at: float | None = None
+
+        # The process.
+        self._run: _Run | None = None
+        self._origin = Origin.NEW
+        self._since, self._kill_at = 0.0, math.inf
+        self._late_at = math.inf
+        """The deadline of the present phase in an attempt. Hang detection covers the first step."""
+        self._why_new, self._leave_took = "", 0.0
+
+    @property
+    def deadline(self) -> float:
+        """The time at which the next `Tick` matters."""
+        return min(self._kill_at, self._late_at)
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Handle one event, and return the actions to take, in order."""
         match event:
-            case Quiesce(generation, urgent) if generation > self._generation:
-                self._generation = self._unanswered = generation
-                self._next = None
-                seconds = self._grace_seconds if urgent else self._pause_seconds
-                if self.has_rank and seconds:
-                    self._kill_at = min(self._kill_at or math.inf, now + seconds)
-                    return [PauseRank()]
-            case Adopt(plan) if plan.generation >= max(self._generation, self._planned + 1):
-                self._generation = self._planned = plan.generation
-                places = (place for place, member in plan.placement if member == self._member)
-                self._next = next((StartRank(plan, place) for place in places), None)
-            case RankEnded():
-                self.has_rank, self._kill_at = False, None
-            case Tick() if self._kill_at is not None and now >= self._kill_at:
-                self._kill_at = None
+            case Quiesce():
+                effects = self._stop(event, now) if event.generation > self._generation else []
+            case Adopt(plan):
+                effects = self._adopt(plan, now) if plan.generation > self._planned else []
+            case WarmSpares():
+                effects = self._warm_up(event, now)
+            case Tick():
+                effects = self._time_out(now) if now >= self.deadline else []
+            case RankEnded(how):
+                effects = self._report_loss(f"it crashed: {how}", now)
+                self._enter(Stage.ABSENT, now)
             case _:
-                return []
-        return [KillRank()] if self.has_rank else self._without_rank(now)
+                effects = self._hear(event, now)
+        is_free = self.stage in (Stage.ABSENT, Stage.WARMING, Stage.RESTING)
+        return effects + self._carry_on(now) if is_free else effects
 
-    def _without_rank(self, now: float) -> list[Effect]:
+    def _enter(self, stage: Stage, now: float, seconds: float = math.inf) -> None:
+        if self.stage is Stage.LEAVING:
+            self._leave_took = now - self._since
+        if stage is Stage.ABSENT:
+            self._origin, self._run = Origin.NEW, None
+        self.stage, self._since = stage, now
+        self._kill_at, self._late_at = now + seconds, math.inf
+
+    def _carry_on(self, now: float) -> list[Effect]:
+        """Answer the order to stop, and start the next rank, now that the last one is over."""
         effects: list[Effect] = []
-        if self._unanswered is not None:
-            effects.append(Quiesced(self._unanswered, self._member, None, False, now))
+        if not self._is_answered:
+            process = self._origin, self._why_new
+            effects.append(Quiesced(self._generation, self._member, None, False, now, *process))
+        # Other ranks may still use the store while they leave.
+        self.needs_store &= self._order is not None and self._order.in_place
         if self._next is not None:
+            plan = self._next.plan
+            self._run = _Run(plan, plan.is_in_place, listens=self.stage is Stage.RESTING)
+            self._enter(Stage.RUNNING, now)
+            self._begin_phase(plan, now)
+            self.needs_store = True
             effects.append(self._next)
-            self.has_rank = True
-        self._unanswered = self._next = None
+        self._is_answered, self._next = True, None
         return effects
+
+    # The controller's orders.
+
+    def _stop(self, order: Quiesce, now: float) -> list[Effect]:
+        self._generation, self._order = order.generation, order
+        self._is_answered, self._next = False, None
+        if self._run is None or self.stage is Stage.KILLED:
+            return []
+        if order.urgent and order.in_place and self._run.is_starting:
+            # Nothing else frees the ranks that wait in the store for a lost one.
+            self.needs_store = False
+        seconds = self._grace_seconds if order.urgent else self.pause_seconds
+        if self.stage is Stage.RUNNING and seconds:
+            self._kill_at = min(self._kill_at, now + seconds)
+            return [StopRank(order)]
+        return self._leave(order, now) or [StopRank(order)]
+
+    def _leave(self, order: Quiesce, now: float) -> list[Effect]:
+        """Start the rank's time for leaving, or kill it if it may not stay."""
+        assert self._run is not None
+        if not (order.in_place and self._run.listens) or self._member in order.replaced:
+            return self._kill(now)
+        if self.stage is not Stage.LEAVING:
+            self._enter(Stage.LEAVING, now, self._leave_seconds)
+        return []
+
+    def _adopt(self, plan: Plan, now: float) -> list[Effect]:
+        assert plan.snapshots is not None
+        is_usable = plan.is_in_place and plan.snapshots.command == self._command
+        self._planned, self._command = plan.generation, plan.snapshots.command
+        # The order to stop for a later plan may have overtaken this one.
+        if plan.generation >= self._generation:
+            self._generation, self._order, self._why_new = plan.generation, None, ""
+            places = (place for place, member in plan.placement if member == self._member)
+            self._next = next((StartRank(plan, place) for place in places), None)
+        is_idle = self.stage is Stage.RESTING or (self.stage is Stage.WARMING and not self._next)
+        if not (is_usable and is_idle):
+            return self._kill(now)
+        return [RestAsSpare()] if self._origin is Origin.KEPT and not self._next else []
+
+    def _warm_up(self, order: WarmSpares, now: float) -> list[Effect]:
+        if not order.generation == self._planned == self._generation:
+            return []
+        if self.stage is Stage.RESTING:
+            return [WarmedUp(self._generation, self._member)]
+        if self.stage is not Stage.ABSENT:
+            return []
+        self._enter(Stage.WARMING, now, order.seconds)
+        return [StartWarmUp(self._command)]
+
+    # The process's messages.
+
+    def _hear(self, message: RankMessage, now: float) -> list[Effect]:
+        if isinstance(message, Left):
+            return self._give_up(message.why_not, now) if message.why_not else self._rest(now)
+        if (run := self._run) is None:
+            return []
+        run.listens, is_running = True, self.stage is Stage.RUNNING
+        match message:
+            case Quiesced():
+                return self._paused(now) if is_running else []
+            case CommunicatorCounts():
+                run.communicators = message
+                return []
+            case WorkerHeartbeat() if not is_running:
+                # The worker's deadlines apply instead of the agent's, which would blame the GPU.
+                return []
+            case PhaseDone(phase=RecoveryPhase.RESUME):
+                run.is_starting, self._late_at = False, math.inf
+                return [*self._report_start(run), message]
+            case PhaseDone() if is_running:
+                self._begin_phase(run.plan, now)
+            case StepDone() if message.step >= run.plan.resume_step:
+                run.is_attempt = False
+            case FaultFired():
+                run.has_fault = True
+            case GuestsRefused() if run.is_attempt and not run.plan.guests:
+                # The rank continues, and finds the same again if a plan has guests.
+                return []
+            case _ if run.is_attempt and (error := _error_in(message)):
+                return self._give_up(error, now) if is_running else []
+        return [message]
+
+    def _begin_phase(self, plan: Plan, now: float) -> None:
+        if plan.snapshots is not None and plan.is_in_place:
+            self._late_at = now + plan.snapshots.stage_seconds
+
+    def _report_start(self, run: _Run) -> list[Effect]:
+        took, self._leave_took = self._leave_took, 0.0
+        report = RankStarted(
+            run.plan.generation, self._member, self._origin, took, run.communicators
+        )
+        return [report] if self._may_stay else []
+
+    def _paused(self, now: float) -> list[Effect]:
+        if self._order is not None:
+            return self._leave(self._order, now)
+        if not self._may_stay:
+            return self._kill(now)
+        self._enter(Stage.PAUSED, now)
+        return []
+
+    def _rest(self, now: float) -> list[Effect]:
+        if self.stage is Stage.KILLED:
+            return []
+        is_spare, seconds = self.stage is Stage.WARMING, now - self._since
+        self._origin, self._run = Origin.WARM_SPARE if is_spare else Origin.KEPT, None
+        self._enter(Stage.RESTING, now)
+        return [WarmedUp(self._generation, self._member, "", seconds)] if is_spare else []
+
+    # The end of a process.
+
+    def is_failure(self, ended: RankEnded) -> bool:
+        """Return whether the worker must die with its rank, because staying did not kill that."""
+        if (run := self._run) is None or self.stage is Stage.KILLED:
+            return False
+        is_training = self.stage is Stage.RUNNING and not run.is_attempt
+        return is_training or ended.by_sigkill or run.has_fault
+
+    def _time_out(self, now: float) -> list[Effect]:
+        if now >= self._late_at:
+            why = f"its start was stuck after {duration(self._late_at - self._since)}"
+            return self._give_up(why, now)
+        if self.stage is Stage.RUNNING:
+            return self._kill(now)
+        task = "warm up" if self.stage is Stage.WARMING else "leave its step and abort"
+        allowed = duration(round(self._kill_at - self._since, 3))
+        return self._give_up(f"it did not {task} within {allowed}", now)
+
+    def _give_up(self, why: str, now: float) -> list[Effect]:
+        return self._report_loss(why, now) + self._kill(now)
+
+    def _report_loss(self, why: str, now: float) -> list[Effect]:
+        """Tell the controller why the process is of no more use, now or in the next answer."""
+        if self.stage is Stage.KILLED:
+            return []
+        if self._run is None:
+            seconds = now - self._since if self.stage is Stage.WARMING else 0.0
+            return [WarmedUp(self._generation, self._member, why, seconds)]
+        if self.stage is Stage.RUNNING and self._run.is_attempt:
+            return [InPlaceFailed(self._run.plan.generation, self._member, why)]
+        self._why_new = why
+        return []
+
+    def _kill(self, now: float) -> list[Effect]:
+        if self.stage in (Stage.ABSENT, Stage.KILLED):
+            return []
+        self._enter(Stage.KILLED, now)
+        return [KillRank()]
+
+
+def _error_in(report: WorkerMessage) -> str:
+    """Describe a report that could cost the job a GPU, its guests or some state, or return ""."""
+    match report:
+        case ScriptRaised():
+            return f"it raised {report.error}"
+        case GuestsRefused() | CheckpointRefused(is_damaged=True) | Anomaly(needs_controller=True):
+            return report.reason
+        case SnapshotInterval():
+            return report.why_none
+        case _:
+            return ""

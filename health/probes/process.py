@@ -58,7 +58,7 @@ def read_exit(device: DeviceId, incarnation: int, status: int, log: Path) -> Pro
         if line.startswith("Current thread"):
             telling = lines[number : number + LOG_LINES]
     said = tuple(filter(None, map(gist, telling)))
-    raised = _raised(error_file(log)) or (_uncaught(lines) if status == -signal.SIGABRT else "")
+    raised = read_error(error_file(log)) or (_uncaught(lines) if status == -signal.SIGABRT else "")
     return ProcessExited(device, incarnation, status, last_words, raised, said)
 
 
@@ -79,7 +79,7 @@ def error_file(log: Path) -> Path:
     return log.with_suffix(".error.json")
 
 
-def _raised(record: Path) -> str:
+def read_error(record: Path) -> str:
     try:
         message = json.loads(record.read_bytes())["message"]["message"]
     except (OSError, ValueError, LookupError, TypeError):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 import queue
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -123,7 +124,9 @@ class Assignments:
         self._arrived: queue.SimpleQueue[Assigned] = queue.SimpleQueue()
         link.on_assigned = self._arrived.put
 
-    def next(self) -> tuple[Gpu, Assignment]:
-        """Wait until a plan has a place for this process."""
-        start: tuple[Gpu, Assignment] = pickle.loads(self._arrived.get().pickled)
+    def next(self, as_spare: Callable[[], None] = lambda: None) -> tuple[Gpu, Assignment]:
+        """Wait until a plan has a place for this process. Call `as_spare` if one has none."""
+        while (pickled := self._arrived.get().pickled) is None:
+            as_spare()
+        start: tuple[Gpu, Assignment] = pickle.loads(pickled)
         return start

@@ -1,17 +1,20 @@
-"""A worker of Megatron's loop: the process that starts and kills the ranks on one GPU.
+"""A worker of Megatron's loop: the process that starts, keeps and kills the ranks on one GPU.
 
 The worker carries out the decisions of `elastic.worker.restarts`. It has no threads and never
-initializes CUDA, so it can fork. It keeps a *standby* process ready, which becomes the next rank.
-Other children serve the TCPStore of a rank 0, and check an update of the job's command.
+initializes CUDA, so it can fork. It keeps a *standby* process ready, which becomes the next rank
+unless the last one has stayed. Other children serve the TCPStore of a rank 0, and check an update
+of the job's command.
 
 While a rank runs, the worker relays all messages between the rank and the agent. That includes
 heartbeats, so a hung rank makes its worker look hung. If a rank dies, its worker exits with the
-same code or signal, so that the agent sees the original failure.
+same code or signal, so that the agent sees the original failure. Neither holds for a process that
+leaves the script, rests or warms up.
 """
 
 from __future__ import annotations
 
 import os
+import pickle
 import select
 import signal
 import time
@@ -37,27 +40,31 @@ from everstep.elastic.protocol.messages import (
     FaultFired,
     FaultFiredNotice,
     HealRequested,
+    Left,
     NewFault,
     PhaseDone,
     Quiesce,
-    Quiesced,
+    RankMessage,
     Ready,
     RecoveryPhase,
     SaveRequested,
     Stop,
+    WarmSpares,
     WorkerHeartbeat,
     WorkerMessage,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
-from everstep.elastic.protocol.updates import CheckUpdate
+from everstep.elastic.protocol.updates import CheckUpdate, Update
 from everstep.elastic.worker import restarts
+from everstep.elastic.worker.link import Assigned
 from everstep.health.classify import describe_exit
 from everstep.health.heartbeat import Activity, ActivityLog
+from everstep.health.probes.process import read_error
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated
-from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
+from everstep.trainer.megatron_loop.assignment import Assignment, Gpu, WarmUp
 from everstep.trainer.megatron_loop.children import Child, end_orphans, exit_like_child
 from everstep.trainer.megatron_loop.command import GRACE_SECONDS, run_command
 from everstep.trainer.megatron_loop.command_exits import status_behind_shell
@@ -82,23 +89,24 @@ class _CheckedGpu(NamedTuple):
 
 
 class Supervisor:
-    """A worker process, which starts and kills the ranks on one GPU.
+    """A worker process, which starts, keeps and kills the ranks on one GPU.
 
     `agent` is its connection to the node's agent.
     """
 
     def __init__(self, agent: Connection, spec: WorkerSpec, config: RunConfig) -> None:
         self._agent, self._spec, self._config = agent, spec, config
-        # This leaves time for the controller to get an answer even if the rank must be killed.
-        pause_seconds = spec.health.pause_timeout_seconds * 2 / 3
         grace_seconds = min(GRACE_SECONDS, spec.health.quiesce_timeout_seconds / 2)
         self._has_hooks = self._may_preload = not config.megatron.why_no_hooks
         self._restarts = restarts.Restarts(
-            spec.member, pause_seconds, 0.0 if self._has_hooks else grace_seconds
+            spec.member,
+            spec.health,
+            may_stay=config.megatron.may_stay,
+            grace_seconds=0.0 if self._has_hooks else grace_seconds,
         )
         self._assignment: Assignment
         self._pause: bytes | None = None
-        """The order to pause that the present rank was sent, if any."""
+        """The order to stop that the present rank was sent, if any."""
         self._plans = PlanHistory()
         self._faults = list(in_training(spec.faults))
         self._lasting_faults: tuple[Fault, ...] = ()
@@ -112,7 +120,7 @@ class Supervisor:
         self._log = ActivityLog(*spec.member, time.monotonic())
         self._gpu = 0
         self._from_agent = msgspec.msgpack.Decoder(AgentMessage)
-        self._from_rank = msgspec.msgpack.Decoder(list[WorkerMessage])
+        self._from_rank = msgspec.msgpack.Decoder(list[RankMessage])
 
     def run(self) -> None:
         """Handle messages and process exits until the job is over, or the node's agent is gone."""
@@ -135,12 +143,16 @@ class Supervisor:
                 beat_at = now + spec.health.heartbeat_seconds
                 self._decide(restarts.Tick())
                 self._check_store()
-                if self._rank is None or self._rank.is_killed or not self._is_rank_beating:
+                if self._rank is None or not (self._is_running and self._is_rank_beating):
                     self._send(WorkerHeartbeat(self._log.heartbeat(now)))
                 else:
                     cpu_seconds = self._cpu_seconds(self._rank)
                     if (heartbeat := self._stand_in.heartbeat(now, cpu_seconds)) is not None:
                         self._send(WorkerHeartbeat(heartbeat))
+
+    @property
+    def _is_running(self) -> bool:
+        return self._restarts.stage is restarts.Stage.RUNNING
 
     def _serve(self, timeout: float) -> bool:
         """Handle the next event, and return whether the worker continues."""
@@ -170,8 +182,8 @@ class Supervisor:
         match message := self._from_agent.decode(data):
             case Stop():
                 return False
-            case Quiesce():
-                self._decide(message, data)
+            case Quiesce() | WarmSpares():
+                self._decide(message)
                 return True
             case Adopt() | PlanChange():
                 self._plans.add(message)
@@ -191,8 +203,9 @@ class Supervisor:
                 self._lasting_faults = tuple(f for f in self._lasting_faults if f.id != healed)
             case NewFault() if (fault := injected(message)) is not None:
                 # An immediate fault must not fire in a spare that gets a position later.
-                self._faults += [fault] * (fault.at_step is not None or self._rank is not None)
-        self._tell_rank(data)
+                self._faults += [fault] * (fault.at_step is not None or self._is_running)
+        if self._is_running:
+            self._tell_rank(data)
         return True
 
     def _read_rank(self, rank: Child) -> None:
@@ -212,73 +225,95 @@ class Supervisor:
             fired = {message.fault for message in messages if isinstance(message, FaultFired)}
             self._lasting_faults += tuple(f for f in self._faults if f.id in fired and f.lasts)
             self._faults = [fault for fault in self._faults if fault.id not in fired]
-            if isinstance(last, Quiesced):
-                # The rank has paused. Its worker answers, once the GPU is free.
-                messages.pop()
-                self._kill(rank)
-            self._send(*messages)
-
-    def _kill(self, rank: Child) -> None:
-        """Kill the rank's process, and report in heartbeats that this worker is idle.
-
-        If the heartbeats still showed the rank as starting, the node's agent would report a hang.
-        """
-        self._show(Activity.AWAITING_PLAN, 0)
-        rank.kill()
+            if isinstance(last, Left):
+                # The script's next run would start its daemons a second time.
+                end_orphans(but=self._children)
+            self._decide(*messages)
 
     def _rank_ended(self, rank: Child) -> None:
         self._rank, code = None, rank.join()
         if code == PRELOAD_UNFIT and self._may_preload and not rank.is_killed:
             self._may_preload = False
-            end_orphans(but=self._children)
-            self._assign_standby()
-            return
-        if not rank.is_killed:
-            exit_like_child(status_behind_shell(code) if self._config.script.wrapper else code)
-        if self._store is not None:
-            self._store.kill()
-            self._store.join()
-            self._store = None
+            if self._is_running:
+                end_orphans(but=self._children)
+                self._assign()
+                return
+        status = status_behind_shell(code) if self._config.script.wrapper else code
+        how = read_error(self._spec.error_file) or describe_exit(status)
+        ended = restarts.RankEnded(how, by_sigkill=status == -signal.SIGKILL)
+        if self._restarts.is_failure(ended):
+            exit_like_child(status)
+        # The agent would take this error for the cause of a later failure.
+        with suppress(OSError):
+            self._spec.error_file.unlink()
         end_orphans(but=self._children)
-        self._decide(restarts.RankEnded())
+        self._decide(ended)
 
-    def _decide(self, event: restarts.Event, encoded: bytes = b"") -> None:
-        for effect in self._restarts.handle(event, self._spec.clock.now()):
+    def _decide(self, *events: restarts.Event) -> None:
+        was_running, now = self._is_running, self._spec.clock.now()
+        reports: list[WorkerMessage] = []
+        for effect in (it for event in events for it in self._restarts.handle(event, now)):
             match effect:
                 case restarts.StartRank():
                     self._start_rank(effect)
-                case restarts.PauseRank():
-                    self._pause = encoded
-                    self._tell_rank(encoded)
+                case restarts.StartWarmUp(command):
+                    self._start_warm_up(command)
+                case restarts.StopRank(order):
+                    self._pause = msgspec.msgpack.encode(order)
+                    self._tell_rank(self._pause)
+                case restarts.RestAsSpare():
+                    self._tell_rank(msgspec.msgpack.encode(Assigned(None)))
                 case restarts.KillRank():
                     assert self._rank is not None
-                    self._kill(self._rank)
-                case Quiesced():
-                    self._send(effect)
+                    self._rank.kill()
+                case _:
+                    reports.append(effect)
+        if was_running and not self._is_running:
+            # If the heartbeats still showed the rank as starting, the agent would report a hang.
+            self._show(Activity.AWAITING_PLAN, 0)
+        if not self._restarts.needs_store:
+            self._end_store()
+        if reports:
+            self._send(*reports)
 
     def _start_rank(self, start: restarts.StartRank) -> None:
         assert start.plan.snapshots is not None
         config = updated(self._config, start.plan.snapshots.command)
         self._assignment = Assignment(self._spec, config, start.plan, start.place)
         self._pause = None
-        self._assign_standby()
+        self._end_store()
+        self._assign()
         self._host_store(self._assignment)
 
-    def _assign_standby(self) -> None:
-        if self._standby is not None and self._standby.has_ended:
-            self._standby.join()
-            self._standby = None
-        rank = self._fork_standby()
-        self._rank, self._standby, self._is_rank_beating = rank, None, False
+    def _assign(self) -> None:
+        """Give the assignment to the resting process, or else to the standby."""
+        self._is_rank_beating = False
         self._stand_in = StandIn(self._spec.health.heartbeat_seconds)
         # A command without hooks shows no progress, so it has no deadline either.
         if self._has_hooks:
             self._show(Activity.REBUILD, self._assignment.plan.generation)
         gpu = Gpu(self._gpu, tuple(self._faults), self._lasting_faults)
-        with suppress(OSError):
-            rank.connection.send((gpu, replace(self._assignment, save_request=self._save_request)))
+        start = pickle.dumps((gpu, replace(self._assignment, save_request=self._save_request)))
+        if self._rank is None:
+            self._wake_standby(start)
+        else:
+            self._tell_rank(msgspec.msgpack.encode(Assigned(start)))
         if self._pause is not None:
             self._tell_rank(self._pause)
+
+    def _start_warm_up(self, command: Update | None) -> None:
+        files = command.files if command else b""
+        order = WarmUp(self._spec, updated(self._config, command), files)
+        self._wake_standby(pickle.dumps((Gpu(self._gpu), order)))
+        # A plan may need this GPU before the warm-up is over.
+        self._fork_standby()
+
+    def _wake_standby(self, start: bytes) -> None:
+        if self._standby is not None and self._standby.has_ended:
+            self._standby.join()
+            self._standby = None
+        self._rank, self._standby = self._fork_standby(), None
+        self._tell_rank(start)
 
     def _fork_standby(self) -> Child:
         """Return the process that waits to become the next rank, and fork one if there is none."""
@@ -297,6 +332,12 @@ class Supervisor:
     def _host_store(self, assignment: Assignment) -> None:
         if assignment.plan.rank_in_world(assignment.place) == 0:
             self._store = Child(partial(host_store, assignment), self._connections)
+
+    def _end_store(self) -> None:
+        if self._store is not None:
+            self._store.kill()
+            self._store.join()
+            self._store = None
 
     def _check_store(self) -> None:
         """Report the end of the TCPStore, for which starting ranks would wait forever."""

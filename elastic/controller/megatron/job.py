@@ -5,8 +5,9 @@ This loop adds the following to the phases that every `Job` has:
 - **Training state** is in the agents' memory (`states`), so a plan waits for every agent's
   report. The wait for an agent that does not answer lasts health.lease_seconds, or longer if
   committed steps would be lost without it (`snapshot_search`).
-- **A new plan restarts all ranks**, so the job first waits for workers that are starting
+- **A new plan stops all ranks**, so the job first waits for workers that are starting
   (`replacements`). It grows only if that is worth the pause (`pauses`), or was requested.
+- **Healthy ranks keep their processes** if they can (`in_place`), and spares warm up (`warm_ups`).
 - **With too few GPUs**, the agents write the snapshot to disk. The job waits for GPUs for
   cluster.return_timeout_seconds, and then ends. It can resume from that snapshot.
 - **Nodes that are told to stop** get no more ranks, and may force a save (`terminations`).
@@ -30,6 +31,7 @@ import dataclasses
 from collections.abc import Collection, Iterable, Sequence
 
 from everstep.elastic.controller.anomalies import describe
+from everstep.elastic.controller.attempts import may_be_software
 from everstep.elastic.controller.draining import let_go
 from everstep.elastic.controller.events import Effect, Send, SnapshotsFound
 from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
@@ -37,9 +39,11 @@ from everstep.elastic.controller.megatron.command_updates import CommandUpdates
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.guest_calibration import GuestCalibration
 from everstep.elastic.controller.megatron.guest_refusal import GuestRefusal
+from everstep.elastic.controller.megatron.in_place import InPlace
 from everstep.elastic.controller.megatron.journal_entries import plan_entry, restored_entry
 from everstep.elastic.controller.megatron.memory_readings import MemoryReadings
 from everstep.elastic.controller.megatron.pauses import Pauses
+from everstep.elastic.controller.megatron.ranks_kept import RanksKept
 from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.megatron.replacements import Replacements
 from everstep.elastic.controller.megatron.saves import CorruptSteps, MegatronSaves
@@ -47,6 +51,7 @@ from everstep.elastic.controller.megatron.script_errors import ScriptErrors
 from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.terminations import Terminations
+from everstep.elastic.controller.megatron.warm_ups import WarmUps
 from everstep.elastic.controller.same_error import ErrorKind
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.command_shape import with_command
@@ -60,7 +65,7 @@ from everstep.elastic.planning.megatron.planner import (
 )
 from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.journal.checkpoints import (
     NoSnapshotsEntry,
     SnapshotDamagedEntry,
@@ -72,10 +77,16 @@ from everstep.elastic.protocol.journal.recovery import PlanEntry, WaitingForDevi
 from everstep.elastic.protocol.journal.training import StepsCorruptEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
+    CheckpointRefused,
     ConnectionLost,
+    DeviceNotice,
+    Failed,
     Fence,
     GuestsRefused,
+    InPlaceFailed,
     PhaseDone,
+    Quiesce,
+    RankStarted,
     RecoveryChecked,
     RecoveryPhase,
     SaveRequested,
@@ -85,6 +96,7 @@ from everstep.elastic.protocol.messages import (
     SnapshotInterval,
     SnapshotWritten,
     StepDone,
+    WarmedUp,
     WorkerStatus,
 )
 from everstep.elastic.protocol.plan import NoPlan, PendingRerun, Plan
@@ -98,6 +110,7 @@ from everstep.health.hangs import Cause
 
 GUEST_ATTEMPTS = 3
 """The number of plans in a row with reduced-TP guests that may fail before committing a step."""
+HURRY = "the snapshot may have to be written at once"
 RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Megatron's checks"
 
 
@@ -129,6 +142,9 @@ class MegatronJob(Job):
         self._calibration = GuestCalibration(self)
         self._memory = MemoryReadings(self)
         self._pauses = Pauses(self)
+        self._in_place = InPlace(self, self._pauses, self._why_new_processes)
+        self._warm_ups = WarmUps(self, self._in_place)
+        self._kept: RanksKept | None = None
         self._has_loaded = any(plan.resume_step > rules.first_step for plan in self.plans.values())
         self._restart_for: str | None = None
         """The reason why the latest plan's ranks have stopped, if no worker failed."""
@@ -159,6 +175,9 @@ class MegatronJob(Job):
         """Record the step's time, which shows how long a restart took and how fast guests are."""
         self._memory.record(done.memory)
         self._pauses.record_step(done)
+        self._warm_ups.record_step(done)
+        if self._kept is not None:
+            self._kept.record(done)
         if is_timed:
             self._calibration.record(done)
 
@@ -170,6 +189,10 @@ class MegatronJob(Job):
                 self._end.record_script_end(note, now)
             case ScriptRaised() | GuestsRefused() if self.updates.was_reverted(note.generation):
                 # The error came from a command that has been reverted.
+                return []
+            case ScriptRaised() | GuestsRefused() | SnapshotInterval() if (
+                self._in_place.has_aborted
+            ):
                 return []
             case ScriptRaised() if self.updates.is_on_trial(note.generation):
                 self._fail_trial(f"{note.member.device} raised {note.error}", note.traceback)
@@ -185,6 +208,14 @@ class MegatronJob(Job):
                     if not self.is_announced:
                         self.attempts.record_other_cause(self.step_in_flight())
                 return self._errors.record(note)
+            case InPlaceFailed() if is_current:
+                self._in_place.record_trouble(sign := f"on {note.member.device}, {note.reason}")
+                self._restart_for = self._restart_for or f"the recovery in place failed {sign}"
+                return self._cut_pause_short(now)
+            case RankStarted() if self._kept is not None:
+                self._kept.record(note)
+            case WarmedUp():
+                return self._warm_ups.record(note)
             case SnapshotInterval():
                 return self._states.record_interval(note)
             case SnapshotDamaged(node, snapshot, rank):
@@ -195,6 +226,17 @@ class MegatronJob(Job):
             case SnapshotsFound():
                 self._search.record_found(note)
         return []
+
+    def record_failure(self, failed: Failed | DeviceNotice) -> JournalEntry:
+        """Record a failure, which a recovery in place may have caused."""
+        is_suspect = isinstance(failed, Failed) and may_be_software(failed)
+        if is_suspect and self._in_place.is_attempt and failed.member in self.placed:
+            self._in_place.record_trouble(f"on {failed.member.device}, {failed.failure.evidence}")
+        return super().record_failure(failed)
+
+    def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+        """Give up or retry a checkpoint, unless an abort may have disturbed its load."""
+        return [] if self._in_place.has_aborted else super().refuse_checkpoint(refused, now)
 
     def _record_check(self, checked: RecoveryChecked) -> list[Effect]:
         verdict = checked.verdicts[0]
@@ -231,7 +273,16 @@ class MegatronJob(Job):
         """Record that a rank finished a phase of its startup."""
         if done.phase is not RecoveryPhase.REBUILD and not self._is_guest(done.member):
             self._has_loaded = True
+        if self._kept is not None:
+            self._kept.record(done)
         return super().record_phase(done)
+
+    def after_reports(self) -> list[Effect]:
+        """Journal what the latest recovery has kept, once it has led to a step."""
+        if self._kept is None or (entry := self._kept.entry()) is None:
+            return []
+        self._kept = None
+        return [entry]
 
     def _is_guest(self, member: Member) -> bool:
         return self.plan is not None and member in self.plan.guest_members
@@ -242,6 +293,8 @@ class MegatronJob(Job):
         `complete_if_done` acts on the report. The report is accepted even if an unrelated recovery
         has begun, because a recovery restarts all ranks and none would report the result again.
         """
+        if anomaly.kind is AnomalyKind.WEIGHTS and self._in_place.has_aborted:
+            return []
         if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
             self._fail_trial(f"{describe(anomaly)}: {anomaly.reason}")
             return []
@@ -316,7 +369,7 @@ class MegatronJob(Job):
                 self._states.committed_before = max(self._states.committed_before, status.committed)
             if status.finalized is not None:
                 result += self.saves.record(status.finalized, now)
-            for note in status.checked, status.script:
+            for note in status.checked, status.script, status.in_place_failed:
                 if note is not None:
                     result += self.record_report(note, now)
             if status.anomaly is not None and status.anomaly.generation == max(self.plans):
@@ -369,7 +422,7 @@ class MegatronJob(Job):
         """
         hang, generation = self.stalls.hang, self.generation
         result = super().break_stall(awaited, now)
-        if self.generation == generation:
+        if self.generation == generation or self._falls_back:
             return result
         named = [rank.device for rank in hang.named] if hang and hang.cause is Cause.STUCK else []
         if self.ran == generation and self.stalls.is_in_step:
@@ -381,6 +434,49 @@ class MegatronJob(Job):
             Send(Fence(member, FaultKind.HANG, str(hang), is_certain=True)) for member in stuck
         ]
         return [*fences, *result]
+
+    def recover_blindly(self, cause: str, now: float, *, abort_all: bool = False) -> list[Effect]:
+        """Start a recovery from an unexplained failure, which ends any attempt in place."""
+        if self._in_place.is_attempt:
+            self._in_place.record_trouble(cause)
+        return super().recover_blindly(cause, now, abort_all=abort_all)
+
+    # The ranks' processes.
+
+    def _why_new_processes(self) -> str:
+        """Return what in the job's present state rules out a recovery in place, or ""."""
+        latest = max(self.plans)
+        if self.ending is not None:
+            return "the job is ending"
+        if self._next_trial or self.updates.is_on_trial(latest):
+            return "an update changes the command"
+        if self.attempts.expects_repeat or self._errors.raised_in(latest):
+            return "only new processes can show whether the error repeats"
+        if self.pending_reruns.open or self._pending_rerun_is_open:
+            return "a step with a suspect result is rerun"
+        if not self._states.snapshots_are_on:
+            return "the job takes no snapshots"
+        return self._checks.why_new_processes
+
+    def _with_processes(self, quiesce: Quiesce, now: float) -> Quiesce:
+        why_not = HURRY if quiesce.urgent and self._terminations.nodes else ""
+        return self._in_place.add_to_order(quiesce, now, why_not)
+
+    def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
+        """Begin waiting for the ranks to leave the script or to be killed."""
+        self._in_place.record_order(quiesce)
+        return super().quiesce(quiesce, now)
+
+    @property
+    def _falls_back(self) -> bool:
+        return bool(self._in_place.failure)
+
+    def _kill_leaving_ranks(self, now: float) -> list[Effect]:
+        """Stop waiting for aborts that may be stuck, if the snapshot must be written soon."""
+        order, is_late = self._announced, self.ending or self._terminations.nodes
+        if is_late and order and order.urgent and order.in_place and self.quiescence.awaited:
+            return self.announce(HURRY, True, now)
+        return []
 
     # Plans.
 
@@ -478,17 +574,19 @@ class MegatronJob(Job):
         restart, situation = self._restart(state), self.situation(now)
         if self.ending is None:
             situation = self._terminations.without_them(situation)
-        plan = plan_restart(self.shape, situation, restart)
+        chosen_from, plan = self._in_place.warmest(situation, restart, now)
         if isinstance(plan, NoPlan) and self._terminations.nodes:
             result += self._states.write(state, now)
-        if (waits := self._replacements.wait(situation, restart, plan, now)) is not None:
+        is_warm = self._in_place.is_warm(plan, now)
+        waits = self._replacements.wait(situation, restart, plan, now, is_warm=is_warm)
+        if waits is not None:
             return result + waits
         if isinstance(plan, Plan) and not self.ending and self.attempts.is_hopeless(plan):
             self._end.begin("halted", self.attempts.describe())
             self.attempts.acquit()
             return result + self.plan_now(now)
         if isinstance(plan, Plan):
-            plan = self._with_check(plan, state, situation)
+            plan = self._with_check(self._in_place.add_to_plan(plan, now), state, chosen_from, now)
             return result + self._end.store(now) + self._publish_restart(plan, now)
         if self.ending is not None:
             return result + self._end.by_writing(state, plan.reason, now)
@@ -508,7 +606,7 @@ class MegatronJob(Job):
         fallback = fallback_for(state, older, committed)
         return Restart(state, committed, self.members.agents, redone, is_ending, fallback)
 
-    def _with_check(self, plan: Plan, state: State, situation: Situation) -> Plan:
+    def _with_check(self, plan: Plan, state: State, situation: Situation, now: float) -> Plan:
         """Make the first recovery of a kind repeat a step, if need be from an earlier snapshot."""
         self._checks.follow_command(self.updates.applied)
         is_suspect = (
@@ -517,15 +615,24 @@ class MegatronJob(Job):
         if self.ending or self._next_trial or is_suspect:
             check = self._checks.without_repeat(plan, is_trial=self._next_trial is not None)
             return self._checks.hand_to(plan, check)
-        check, loaded = self._checks.choose(plan, state, self._states.loadable(), self.committed)
+        check, loaded = self._checks.choose(
+            plan,
+            state,
+            self._states.loadable(),
+            self.committed,
+            has_warm_spare=self._in_place.has_warm_spare(plan),
+        )
         if loaded != state:
             earlier = plan_restart(self.shape, situation, self._restart(loaded))
             assert isinstance(earlier, Plan), "the layout does not depend on the state"
-            plan = earlier
+            plan = self._in_place.add_to_plan(earlier, now)
         return self._checks.hand_to(plan, check)
 
     def _publish_restart(self, plan: Plan, now: float) -> list[Effect]:
         before, committed = self.plan, min(self.committed, plan.resume_step - 1)
+        if before is not None:
+            self._kept = RanksKept(self, plan, self._in_place.why_not(now), now)
+        plan, result = self._in_place.close(plan, now)
         pending_rerun = before.pending_rerun if before and self._pending_rerun_is_open else None
         if (
             self.pending_reruns.open is None
@@ -534,9 +641,10 @@ class MegatronJob(Job):
         ):
             self.pending_reruns.open = pending_rerun
         self._pending_rerun_is_open = self.pending_reruns.open is not None
-        result = self._publish(self._memory.hand_to(self._calibration.hand_to(plan)), now)
+        result += self._publish(self._memory.hand_to(self._calibration.hand_to(plan)), now)
         self.saves.discard_steps(plan.generation, plan.resume_step)
         self._pauses.record_plan(plan.generation, now)
+        self._warm_ups.record_plan(plan)
         self._states.committed_before = committed
         self._restart_for = self._states.rollback = None
         self._replacements = Replacements(self)
@@ -586,6 +694,8 @@ class MegatronJob(Job):
 
     def _judge_attempt(self, state: State) -> list[Effect]:
         """Rule out the latest plan's layout, if it may be the cause of an error that repeats."""
+        if self._in_place.is_attempt or self._falls_back:
+            return []
         attempts = self.attempts
         result = self._close_attempt(max(state.step, self.committed) + 1)
         if attempts.repeated and all(attempt.had_guests for attempt in attempts.repeated):
@@ -624,7 +734,11 @@ class MegatronJob(Job):
         """
         attempts = min(GUEST_ATTEMPTS, self.limits.max_fruitless_recoveries)
         newest = [self.plans[number] for number in sorted(self.plans)[-attempts:]]
-        if self.recoveries.fruitless < attempts or not all(plan.guests for plan in newest):
+        if (
+            self._falls_back
+            or self.recoveries.fruitless < attempts
+            or not all(plan.guests for plan in newest)
+        ):
             return []
         return self._refuse_guests(f"{attempts} generations in a row with guests committed no step")
 
@@ -666,8 +780,8 @@ class MegatronJob(Job):
     # Changes while the job trains.
 
     def running_checks(self) -> Sequence[Check]:
-        """Return the checks of the guests' speed, and of whether waiting GPUs now pay."""
-        return self._calibration.calibrate, self._pauses.reconsider
+        """Return the checks of the guests' speed, of whether waiting GPUs pay, and of spares."""
+        return self._calibration.calibrate, self._pauses.reconsider, self._warm_ups.order
 
     def pays(self, before: float, after: float, now: float) -> bool:
         """Weigh a gain in throughput against the measured pause and the failure rate."""
@@ -676,6 +790,10 @@ class MegatronJob(Job):
     def postpone_growth(self, newcomers: Sequence[Member], now: float) -> list[Effect]:
         """Leave these workers to the next recovery, unless they are worth a pause."""
         return self._pauses.postpone_growth(newcomers, now)
+
+    def awaits_warm_up(self, newcomers: Iterable[Member], now: float) -> bool:
+        """Return whether these workers are still warming up, and are worth waiting for."""
+        return self._warm_ups.are_awaited(newcomers, now)
 
     def postpone_scaling(self, replicas: int, now: float) -> list[Effect]:
         """Leave the growth to this size to the next recovery."""
@@ -731,7 +849,7 @@ class MegatronJob(Job):
 
     def after_tick(self, now: float) -> list[Effect]:
         """Save if nodes that the job needs were told to stop, even during a recovery."""
-        return self._terminations.check(now)
+        return self._kill_leaving_ranks(now) or self._terminations.check(now)
 
     def halt(self, reason: str, now: float) -> list[Effect]:
         """End a job that cannot continue, after saving its committed steps."""

@@ -48,6 +48,11 @@ class Pauses:
         # Of two values, the higher is the first start, which may have built the data indexes.
         return median_low(self._seconds) if self._seconds else 0.0
 
+    @property
+    def latest(self) -> float:
+        """The pause of the newest plan, or 0 before its first step."""
+        return self._seconds[-1] if self._seconds and not self._planned_at else 0.0
+
     def record_plan(self, generation: int, at: float) -> None:
         """Begin measuring the pause of a new plan."""
         self._planned_at, self._postponed = {generation: at}, None

@@ -1,8 +1,9 @@
 """Delays a restart on Megatron's loop until replacement workers are ready. This module is pure.
 
-A new plan restarts all ranks, so waiting for a replacement is cheaper than shrinking now and
+A new plan stops all ranks, so waiting for a replacement is cheaper than shrinking now and
 growing again a moment later. The job waits up to health.spawn_timeout_seconds if that avoids
 shrinking, and up to health.rebuild_timeout_seconds if it only avoids moving a rank to another node.
+A warm spare on another node is better than that, so the job takes it at once.
 """
 
 from __future__ import annotations
@@ -30,11 +31,18 @@ class Replacements:
         self._is_noted = False
 
     def wait(
-        self, situation: Situation, restart: Restart, plan: Plan | NoPlan, now: float
+        self,
+        situation: Situation,
+        restart: Restart,
+        plan: Plan | NoPlan,
+        now: float,
+        *,
+        is_warm: bool = False,
     ) -> list[Effect] | None:
         """Delay the ranks' restart if workers that are still starting would allow a better layout.
 
-        Returns None if the ranks should restart now.
+        Returns None if the ranks should restart now. `is_warm` says that `plan` needs no new
+        process.
         """
         job = self._job
         starting = job.members.starting() if job.plans else ()
@@ -42,7 +50,9 @@ class Replacements:
         if starting:
             workers = {**situation.workers, **{device: Member(device, 0) for device in starting}}
             with_them = dataclasses.replace(situation, workers=workers)
-            seconds = self._worth_waiting(plan, plan_restart(job.shape, with_them, restart))
+            seconds = self._worth_waiting(
+                plan, plan_restart(job.shape, with_them, restart), is_warm
+            )
         if not seconds:
             self._since = None
             return None
@@ -58,7 +68,7 @@ class Replacements:
             ReplacementAwaitedEntry(devices=list(few(map(str, sorted(starting)))), seconds=seconds)
         ]
 
-    def _worth_waiting(self, plan: Plan | NoPlan, hoped: Plan | NoPlan) -> float:
+    def _worth_waiting(self, plan: Plan | NoPlan, hoped: Plan | NoPlan, is_warm: bool) -> float:
         """Return how many seconds to delay the ranks' restart for workers that are still starting.
 
         `plan` assigns the ranks without those workers, and `hoped` assigns the ranks with them.
@@ -69,6 +79,8 @@ class Replacements:
         briefly = job.limits.rebuild_timeout_seconds
         if isinstance(plan, NoPlan) or is_better(hoped, plan):
             return briefly if job.ending else job.limits.spawn_timeout_seconds
+        if is_warm:
+            return 0.0
         # A rank that stays on its node finds its snapshot shard there, and keeps its fast links.
         nodes = {place: member.device.node for place, member in job.plans[max(job.plans)].placement}
         return briefly if _moved(nodes, hoped) < _moved(nodes, plan) else 0.0

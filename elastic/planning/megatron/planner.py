@@ -1,6 +1,6 @@
 """The planner for jobs that run Megatron's loop. Pure.
 
-Every plan starts all ranks as new processes, so no state moves between workers. A plan decides:
+In every plan all ranks build their model anew, so no state moves between workers. A plan decides:
 
 1. The state that the ranks load (`newest_state`). It is a snapshot in the agents' memory, a
    snapshot that the agents wrote to disk, a Megatron checkpoint, or whatever the script's flags
@@ -339,6 +339,7 @@ def _snapshot_plan(
     refused: str,
 ) -> SnapshotPlan:
     state, agents = restart.state, restart.agents
+    staying = () if rules_of(shape).why_new_processes else sorted(nodes)
     return SnapshotPlan(
         servers={node: agents[node].snapshots for node in sorted(set(nodes).union(*state.holders))},
         buddies=buddy_ring({node: agents[node].rack for node in nodes}, rules_of(shape).fabrics),
@@ -352,6 +353,7 @@ def _snapshot_plan(
         why_no_guests=refused,
         microbatch_group=choice.step.group if choice.step else 0,
         deferred=choice.step.deferred if choice.step else 0,
+        rendezvous={node: agents[node].rendezvous for node in staying},
     )
 
 

@@ -213,8 +213,6 @@ class InPlaceFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="in_place_
     No GPU is blamed for it.
     """
 
-    identified_by = ("generation",)
-
     generation: int
     """The recovery generation that failed."""
     reason: str
@@ -229,8 +227,6 @@ class InPlaceFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="in_place_
 
 class SpareWarmedEntry(JournalEntry, frozen=True, kw_only=True, tag="spare_warmed"):
     """An idle GPU has run the script alone so that it can join quickly, or has failed to."""
-
-    identified_by = ("generation", "member", "why_not")
 
     generation: int
     """The generation that was running."""

@@ -25,7 +25,6 @@ from everstep.elastic.protocol.messages.worker_reports import (
     ShardWritten,
     StepDone,
     UserCodeSlow,
-    WarmedUp,
 )
 from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
@@ -242,8 +241,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     checked: RecoveryChecked | None = None
     memory: MemoryReading | None = None
     """On Megatron's loop, the latest reading of the worker's GPU memory."""
-    process: InPlaceFailed | WarmedUp | None = None
-    """On Megatron's loop, the latest news of a process that the worker meant to keep."""
+    in_place_failed: InPlaceFailed | None = None
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=True):

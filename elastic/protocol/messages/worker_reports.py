@@ -40,6 +40,14 @@ class Ready(msgspec.Struct, frozen=True, tag="Ready", array_like=True):
     """The name of the GPU's NVLink domain, if that may include other nodes."""
 
 
+class Origin(StrEnum):
+    """Where the process of a rank comes from."""
+
+    NEW = "new"
+    KEPT = "kept"
+    WARM_SPARE = "warm_spare"
+
+
 class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
     """A worker's report that it has stopped and waits for plan `generation`, as `Quiesce` ordered.
 
@@ -52,6 +60,10 @@ class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
     step_progress: StepProgress | None
     replica_groups_intact: bool
     at: float
+    origin: Origin = Origin.NEW
+    """On Megatron's loop, the kind of process that the worker has for its next rank."""
+    why_new: str = ""
+    """The reason why its last rank could not keep its process, although it tried to."""
 
 
 class PhaseDone(msgspec.Struct, frozen=True, tag="PhaseDone", array_like=True):
@@ -296,31 +308,22 @@ class CommunicatorCounts(msgspec.Struct, frozen=True, tag="CommunicatorCounts", 
     why_not_more: str = ""
 
 
-class Origin(StrEnum):
-    """Where the process of a rank comes from."""
-
-    NEW = "new"
-    KEPT = "kept"
-    WARM_SPARE = "warm_spare"
-
-
 class RankStarted(msgspec.Struct, frozen=True, tag="RankStarted", array_like=True):
     """A report of what a rank has kept through the recovery `generation`, once it can train."""
 
     generation: int
     member: Member
     origin: Origin
-    why_new: str = ""
-    """The reason why the worker gave up a process that the controller would have let it keep."""
     leave_seconds: float = 0.0
     """The time that the worker's previous rank took to leave the script, or to be killed."""
     communicators: CommunicatorCounts = CommunicatorCounts()
 
 
 class InPlaceFailed(msgspec.Struct, frozen=True, tag="InPlaceFailed", array_like=True):
-    """A report that a kept process crashed or missed a deadline before its first step.
+    """A report that a rank had an error or missed a deadline in a recovery in place.
 
-    The process is gone, and its worker is ready for another plan.
+    It replaces the rank's own report until a step is committed, since a kept process on any GPU
+    may be the cause. The worker is ready for another plan.
     """
 
     generation: int

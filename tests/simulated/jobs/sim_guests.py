@@ -120,7 +120,7 @@ class WholeRank(_Linked):
             if plan.guests:
                 self.refuse(UNFIT)
             self._world.has_refused = True
-            self._worker.link.send(GuestsRefused(plan.generation, self.member, UNFIT))
+            self._worker.hear(GuestsRefused(plan.generation, self.member, UNFIT))
         if plan.guests:
             self._guest_links.link.give("connected", self.member)
             yield from self._wait("connected", self._guest_links.link)
@@ -178,7 +178,7 @@ class GuestRank(_Linked):
             yield from self._guest_step(order.step)
         self._guest_links.goodbyes.give("gone", self.member)
         if order.pauses:
-            self._worker.kill_rank()
+            self._worker.rank_paused()
         else:
             # No order follows. It waits like that until it is killed.
             yield from self._next_order()
@@ -189,7 +189,7 @@ class GuestRank(_Linked):
         self.awaits_step, self._orders = False, self._orders + 1
         for done in order.committed:
             own = structs.replace(done, member=self.member, replica=self.place.replica)
-            self._worker.link.send_later(own)
+            self._worker.hear(own, is_awaited=False)
         return order
 
     def _guest_step(self, step: int) -> Body:

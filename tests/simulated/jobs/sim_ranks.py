@@ -7,6 +7,7 @@ waits for a dead rank gets an error in some jobs, and waits for ever in the othe
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import replace
 from functools import partial
@@ -33,6 +34,7 @@ from everstep.elastic.protocol.messages import (
     PhaseDone,
     Quiesce,
     Quiesced,
+    RankMessage,
     Ready,
     RecoveryChecked,
     RecoveryPhase,
@@ -42,6 +44,7 @@ from everstep.elastic.protocol.messages import (
     ScriptRaised,
     StepDone,
     StepMetrics,
+    WarmSpares,
     WorkerMessage,
 )
 from everstep.elastic.protocol.plan import Plan
@@ -90,8 +93,9 @@ class SimSupervisor:
         self.save_request: SaveRequested | None = None
         self.excused_until = self.waited_until = 0.0
         self.was_stuck = False
-        self.pause_seconds = world.limits.pause_timeout_seconds * 2 / 3
-        self._restarts = restarts.Restarts(member, self.pause_seconds)
+        may_stay = not world.shape.megatron.why_new_processes
+        self._restarts = restarts.Restarts(member, world.limits, may_stay=may_stay)
+        self.pause_seconds = self._restarts.pause_seconds
         self._plans = PlanHistory()
 
     def start(self) -> None:
@@ -135,37 +139,47 @@ class SimSupervisor:
             case Adopt() | PlanChange():
                 self._plans.add(message)
                 self._decide(Adopt(self._plans.newest()))
-            case Quiesce():
+            case Quiesce() | WarmSpares():
                 self._decide(message)
             case SaveRequested():
                 self.save_request = message
 
-    def kill_rank(self) -> None:
-        """Its process is gone a moment later."""
-        rank = self.rank
-        if rank is not None and not rank.is_dead:
-            rank.die()
-            self.process.after(self.world.clock.delay(0.5), self._rank_ended)
+    def hear(self, message: RankMessage, *, is_awaited: bool = True) -> None:
+        """A message of its rank."""
+        self._decide(message, is_awaited=is_awaited)
+
+    def rank_paused(self) -> None:
+        """All ranks have committed their step, and stop."""
+        self.hear(Quiesced(self.rank.plan.generation, self.member, None, False, 0.0))
 
     def _rank_ended(self) -> None:
         self.rank = None
         self._decide(restarts.RankEnded())
 
-    def _decide(self, event: restarts.Event) -> None:
-        for effect in self._restarts.handle(event, self.clocks.now()):
-            match effect:
-                case restarts.StartRank(plan, place):
-                    self.world.clock.check(self.rank is None, "%s has two ranks", self.member)
-                    self.rank = self.world.new_rank(self, plan, place)
-                    self.rank.task.start()
-                case restarts.PauseRank():
-                    self.rank.wants_pause = True
-                    self.process.after(self.pause_seconds + 0.01, self._decide, restarts.Tick())
-                case restarts.KillRank():
-                    self.kill_rank()
-                case Quiesced():
-                    self.world.clock.check(self.rank is None, "%s answers too soon", self.member)
-                    self.link.send(effect)
+    def _decide(self, event: restarts.Event, *, is_awaited: bool = True) -> None:
+        before, now = self._restarts.deadline, self.clocks.now()
+        effects = self._restarts.handle(event, now)
+        if (deadline := self._restarts.deadline) not in (before, math.inf):
+            self.process.after(deadline - now + 0.01, self._decide, restarts.Tick())
+        for effect in effects:
+            (self._perform if is_awaited else self.link.send_later)(effect)
+
+    def _perform(self, effect: restarts.Effect) -> None:
+        match effect:
+            case restarts.StartRank(plan, place):
+                self.world.clock.check(self.rank is None, "%s has two ranks", self.member)
+                self.rank = self.world.new_rank(self, plan, place)
+                self.rank.task.start()
+            case restarts.StopRank():
+                self.rank.wants_pause = True
+            case restarts.KillRank():
+                if self.rank is not None:
+                    self.rank.die()
+                self.process.after(self.world.clock.delay(0.5), self._rank_ended)
+            case _:
+                is_early = isinstance(effect, Quiesced) and self.rank is not None
+                self.world.clock.check(not is_early, "%s answers too soon", self.member)
+                self.link.send(effect)
 
 
 class Collectives:
@@ -277,10 +291,10 @@ class SimRank:
             yield from self._start()
             yield from self._train()
         except ConnectionError as error:
-            self._worker.link.send(ConnectionLost(self.plan.generation, self.member, str(error)))
+            self._worker.hear(ConnectionLost(self.plan.generation, self.member, str(error)))
         except Stopped as stopped:
             if stopped.report is not None:
-                self._worker.link.send(stopped.report)
+                self._worker.hear(stopped.report)
         self.is_idle, self.waits_since = True, None
 
     # The start.
@@ -360,7 +374,7 @@ class SimRank:
 
     def _phase_done(self, phase: RecoveryPhase) -> None:
         now = self._worker.clocks.now()
-        self._worker.link.send(PhaseDone(self.plan.generation, self.member, phase, now))
+        self._worker.hear(PhaseDone(self.plan.generation, self.member, phase, now))
 
     # Steps.
 
@@ -390,7 +404,7 @@ class SimRank:
                 else:
                     yield from self._commit_what_was_taken()
                 yield from self._leave(pauses=True)
-                self._worker.kill_rank()
+                self._worker.rank_paused()
                 return
             self._cast_ballot()
             self._take_snapshot()
@@ -405,7 +419,7 @@ class SimRank:
             yield from self._finalize()
         if self._speaks_for_all:
             ended = ScriptEnded(self.plan.generation, self.member, self.state.step, is_early)
-            self._worker.link.send(ended)
+            self._worker.hear(ended)
 
     def _leave(self, *, pauses: bool) -> Body:
         yield from self._meet("leave" if pauses else "end")
@@ -440,7 +454,7 @@ class SimRank:
         seen = Evidence(structs.replace(result, loss=result.loss + is_wrong), "float32")
         verdicts = judge(check, seen, plan.snapshots.verdicts)
         if self._speaks_for_all:
-            self._worker.link.send(RecoveryChecked(plan.generation, self.member, verdicts))
+            self._worker.hear(RecoveryChecked(plan.generation, self.member, verdicts))
         if verdicts[0].stops_ranks:
             self._world.oracle.avoidance.is_calm = False
             raise Stopped(None)
@@ -455,12 +469,12 @@ class SimRank:
         return self.number in (0, self.size - 1)
 
     def _report(self, committed: int, *, is_saved: bool = False) -> None:
-        link, awaited = self._worker.link, self._speaks_for_all
+        awaited = self._speaks_for_all
         while self._unreported and self._unreported[0].step <= committed:
             done = structs.replace(self._unreported.pop(0), awaited=awaited)
             is_own = (done.step, done.generation) == (committed, self.plan.generation)
             done = structs.replace(done, is_saved=is_saved and is_own)
-            (link.send if awaited else link.send_later)(done)
+            self._worker.hear(done, is_awaited=awaited)
 
     def _save(self) -> Body:
         """All ranks learn whether any has failed to write, and one of those reports it."""
@@ -475,7 +489,7 @@ class SimRank:
         if failed := (yield from self._meet(("written", self.begun), [self.number] * bool(error))):
             if self.number == min(failed):
                 checkpoint = CheckpointId(step, self.plan.generation)
-                self._worker.link.send(SaveFailed(checkpoint, self.member, error))
+                self._worker.hear(SaveFailed(checkpoint, self.member, error))
             return
         if self.number == 0:
             self._complete_checkpoint()
@@ -503,7 +517,7 @@ class SimRank:
             self._world.injector.happened("finalizing")
             yield self._sleep(0.1)
             checkpoint = CheckpointId(self._saved, self.plan.generation)
-            self._worker.link.send(Finalized(checkpoint, self.member, 100))
+            self._worker.hear(Finalized(checkpoint, self.member, 100))
 
     # Snapshots and votes.
 

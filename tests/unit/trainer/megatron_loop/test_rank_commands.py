@@ -10,8 +10,6 @@ from unittest.mock import Mock, patch
 import pytest
 from torch.distributed import run as torchrun
 
-from everstep.elastic.protocol.messages import Quiesce
-from everstep.elastic.worker.restarts import KillRank, PauseRank, Restarts, Tick
 from everstep.health.events import DeviceId
 from everstep.trainer.megatron_loop import variables
 from everstep.trainer.megatron_loop.command import _show_own_gpus
@@ -79,14 +77,6 @@ def test_a_spare_gets_the_number_of_the_gpu_that_it_replaces(used, before, after
             _show_own_gpus(SimpleNamespace(world=world, spec=Mock(member=world[0])), used[0]) == 0
         )
         assert os.environ.get("CUDA_VISIBLE_DEVICES") == after
-
-
-def test_a_failure_shortens_the_time_that_a_command_has_after_sigterm():
-    restarts = Restarts(Mock(), pause_seconds=400, grace_seconds=30)
-    restarts.has_rank = True
-    assert restarts.handle(Mock(Quiesce, generation=2, urgent=False), 0) == [PauseRank()]
-    assert restarts.handle(Mock(Quiesce, generation=3, urgent=True), 10) == [PauseRank()]
-    assert [restarts.handle(Tick(), now) for now in (39, 40)] == [[], [KillRank()]]
 
 
 def test_numa_binding_takes_torchs_cpus_or_warns(monkeypatch, capsys):

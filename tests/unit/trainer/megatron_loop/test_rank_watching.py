@@ -7,9 +7,9 @@ import pytest
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
+from everstep.elastic.protocol.messages import Adopt, Quiesce
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.worker.restarts import KillRank, StartRank
 from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot, diagnose
 from everstep.health.heartbeat import Activity
@@ -81,13 +81,16 @@ def test_a_worker_speaks_for_a_silent_rank_only_while_that_uses_the_cpu(log):
     assert stand_in.heartbeat(13.0, cpu_seconds=6.01) is None
 
 
-def test_a_worker_whose_killed_rank_takes_long_to_exit_has_no_deadline():
+def test_a_worker_whose_killed_rank_takes_long_to_exit_has_no_deadline(monkeypatch):
     config = Mock(megatron=Mock(why_no_hooks=None))
     worker = Supervisor(Mock(), Mock(member=OLD[0], health=HealthConfig(), faults=()), config)
-    worker._fork_standby, worker._restarts, shown = Mock(), Mock(), []
-    for effect in StartRank(Mock(generation=1, snapshots=Mock(command=None)), Mock()), KillRank():
-        worker._restarts.handle.return_value = [effect]
-        worker._decide(Mock())
+    worker._spec.clock.now, worker._fork_standby, worker._wake_standby = float, Mock(), Mock()
+    plan = Mock(generation=1, is_in_place=False, placement=[(Mock(), OLD[0])])
+    plan.snapshots.command, shown = None, []
+    monkeypatch.setattr("pickle.dumps", Mock())
+    for order in Adopt(plan), Quiesce(2, True, (), "a failure"):
+        worker._decide(order)
+        worker._rank = Mock()
         shown.append(worker._log.heartbeat(0.0).current.activity)
     assert shown == [Activity.REBUILD, Activity.AWAITING_PLAN]
 

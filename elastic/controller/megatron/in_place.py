@@ -1,0 +1,212 @@
+"""Decides whether healthy ranks keep their processes through a recovery. This module is pure.
+
+It decides twice. The order to stop lets the ranks try to stay, and the plan, which knows more about
+the failure, lets the workers use the processes that did.
+
+Such a plan is an *attempt* until it commits a step. The attempt fails if a rank has an error, or if
+the ranks hang or lose a connection, unless a kill or a hardware error explains that. It also fails
+if no rank manages to stay. All ranks are then new, and nothing counts against a GPU, a layout or a
+limit. Plans carry the number of failures, so that a new leader knows it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Collection
+
+from msgspec.structs import replace
+
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.controller.job import Job
+from everstep.elastic.controller.megatron.pauses import Pauses
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.planner import Restart, is_better, plan_restart
+from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.journal.recovery import (
+    InPlaceFailedEntry,
+)
+from everstep.elastic.protocol.messages import (
+    Origin,
+    Quiesce,
+)
+from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.topology import Member
+from everstep.health.formatting import duration
+
+ATTEMPTS = 2
+"""The number of attempts in a row that may fail before the job uses new processes for a while."""
+RESTARTS_SECONDS = 24 * 3600.0
+STAGE_STARTS = 3
+"""The time for each phase of an attempt, as a multiple of a whole start of new processes."""
+
+
+class InPlace:
+    """The recoveries in place of `job`. `obstacle` returns the job's own reason against one."""
+
+    def __init__(self, job: Job, pauses: Pauses, obstacle: Callable[[], str]) -> None:
+        self._job, self._pauses, self._obstacle = job, pauses, obstacle
+        self._trouble = ""
+        """The first sign that the latest plan's attempt has failed."""
+        self._why_killed = ""
+        self.has_aborted = False
+        """Whether the latest plan's ranks were told to abort. A rank that has not heard of that yet
+        may receive garbage, so errors that it finds alone mean nothing."""
+
+    # The outcome of an attempt.
+
+    @property
+    def is_attempt(self) -> bool:
+        """Whether the latest plan is in place, and has yet to commit a step."""
+        plan = self._job.plan
+        return plan is not None and plan.is_in_place and not self._job.has_trained
+
+    def record_trouble(self, sign: str) -> None:
+        """Record an error, a hang or a lost connection in an attempt."""
+        self._trouble = self._trouble or sign
+
+    def record_order(self, quiesce: Quiesce) -> None:
+        """Record an order to stop, which may be all that a new leader knows of a hung attempt."""
+        self.has_aborted |= quiesce.urgent and quiesce.in_place
+        if quiesce.ask_agents and self.is_attempt:
+            self.record_trouble(quiesce.cause)
+
+    @property
+    def failure(self) -> str:
+        """The reason why the latest plan's attempt has failed, or ""."""
+        return "" if self._job.attempts.has_other_cause else self._trouble
+
+    def _why_none_stayed(self) -> str:
+        answers = self._job.quiescence.answers.by_member.values()
+        if any(answer.origin is not Origin.NEW for answer in answers):
+            return ""
+        return next((f"no rank could stay: {it.why_new}" for it in answers if it.why_new), "")
+
+    # The order to stop.
+
+    def why_not(self, now: float) -> str:
+        """Return why all ranks of the next plan must be new processes, or ""."""
+        job, plan = self._job, self._job.plan
+        if why := rules_of(job.shape).why_new_processes:
+            return why
+        if plan is None or plan.snapshots is None:
+            return "the job is starting"
+        if failure := self.failure:
+            return f"the recovery in place failed: {failure}"
+        if (left := plan.snapshots.restarts_until - now) > 0:
+            return (
+                f"{ATTEMPTS} recoveries in place failed, and the next is tried in {duration(left)}"
+            )
+        if job.announced is not None and not job.announced.in_place:
+            return self._why_killed or "an earlier leader had the ranks killed"
+        return self._obstacle()
+
+    def add_to_order(self, quiesce: Quiesce, now: float, why_not: str = "") -> Quiesce:
+        """Let the ranks that `quiesce` stops keep their processes, if they may."""
+        job, plan = self._job, self._job.plan
+        is_starting = plan is None or job.ran != plan.generation
+        if is_starting and not (job.is_announced or self.is_attempt):
+            why_not = "the ranks were still starting"
+        self._why_killed = self.why_not(now) or why_not
+        if self._why_killed or plan is None:
+            return quiesce
+        return replace(
+            quiesce,
+            in_place=True,
+            abort_all=quiesce.abort_all or (quiesce.urgent and is_starting),
+            replaced=_neighbors(plan, quiesce.lost, rules_of(job.shape).neighbors),
+        )
+
+    # The plan.
+
+    def _resting(self, now: float) -> Collection[Member]:
+        return () if self.why_not(now) or self._why_none_stayed() else self._job.quiescence.resting
+
+    def is_warm(self, plan: Plan | NoPlan, now: float) -> bool:
+        """Return whether `plan` needs no new process."""
+        return isinstance(plan, Plan) and plan.members.issubset(self._resting(now))
+
+    def warmest(
+        self, situation: Situation, restart: Restart, now: float
+    ) -> tuple[Situation, Plan | NoPlan]:
+        """Make the next plan, and leave out the cold workers if the warm ones do just as well."""
+        shape, resting = self._job.shape, self._resting(now)
+        plan = plan_restart(shape, situation, restart)
+        if isinstance(plan, NoPlan) or len(resting) < len(plan.members) or self.is_warm(plan, now):
+            return situation, plan
+        warm = {device: it for device, it in situation.admitted.items() if it in resting}
+        only_warm = dataclasses.replace(situation, workers=warm)
+        other = plan_restart(shape, only_warm, restart)
+        is_worse = isinstance(other, NoPlan) or is_better(plan, other)
+        return (situation, plan) if is_worse else (only_warm, other)
+
+    def has_warm_spare(self, plan: Plan) -> bool:
+        """Return whether a rank of `plan` goes to a process that has only warmed up."""
+        origins = map(self._job.quiescence.resting.get, plan.members)
+        return plan.is_in_place and Origin.WARM_SPARE in origins
+
+    def add_to_plan(self, plan: Plan, now: float) -> Plan:
+        """Let `plan` use the resting processes, if it may and has any, and set their deadline."""
+        job, snapshots = self._job, plan.snapshots
+        if snapshots is None or plan.members.isdisjoint(self._resting(now)):
+            return plan
+        seconds = max(STAGE_STARTS * self.start_seconds, job.limits.quiesce_timeout_seconds)
+        if not snapshots.holders:
+            seconds += job.checkpoint_settings.timeout_seconds
+        return replace(plan, snapshots=replace(snapshots, in_place=True, stage_seconds=seconds))
+
+    @property
+    def start_seconds(self) -> float:
+        """The time that new processes last took from their plan to its first step."""
+        job, plan = self._job, self._job.plan
+        if plan is None or plan.snapshots is None:
+            return 0.0
+        known = plan.snapshots.start_seconds
+        if plan.is_in_place:
+            return known
+        return self._pauses.latest or max(known, job.running_since - job.planned_at)
+
+    def close(self, plan: Plan, now: float) -> tuple[Plan, list[Effect]]:
+        """Judge the latest attempt, and write the outcome into the next `plan`."""
+        job, before = self._job, self._job.plan
+        failure, self._trouble, self.has_aborted = self.failure, "", False
+        if before is None or rules_of(job.shape).why_new_processes:
+            return plan, []
+        assert before.snapshots is not None and plan.snapshots is not None
+        failed, until = before.snapshots.failed_in_place, before.snapshots.restarts_until
+        if before.is_in_place and job.has_trained and not failure:
+            failed = 0
+        entries: list[Effect] = []
+        if reason := failure or self._why_none_stayed():
+            failed += 1
+            seconds = RESTARTS_SECONDS if failed >= ATTEMPTS else 0.0
+            until = now + seconds if seconds else 0.0
+            generation = (before if failure else plan).generation
+            entries = [
+                InPlaceFailedEntry(generation=generation, reason=reason, restarts_seconds=seconds)
+            ]
+        snapshots = replace(
+            plan.snapshots,
+            start_seconds=self.start_seconds,
+            failed_in_place=failed,
+            restarts_until=until,
+        )
+        return replace(plan, snapshots=snapshots), entries
+
+
+def _neighbors(plan: Plan, lost: Collection[Member], size: int) -> tuple[Member, ...]:
+    """Return the survivors whose block of `size` ranks has lost one, which no abort repairs."""
+    if size <= 1 or not (gone := set(lost)):
+        return ()
+    # Finding a rank takes long in a large job, so only the replicas around a loss are searched.
+    order = plan.full_tp_replicas
+    hit = {place.replica for place, member in plan.placement if member in gone}
+    near = {replica for guest in plan.guests for replica in guest.replicas}
+    for index in map(order.index, hit - near):
+        near.update(order[(index + offset) % len(order)] for offset in range(-size, size))
+    blocks = {
+        member: (plan.guest_of(replica), plan.rank_in_world(place) // size)
+        for replica in sorted(near)
+        for place, member in plan.rows[replica]
+    }
+    damaged = {blocks[member] for member in gone}
+    return tuple(it for it, block in blocks.items() if block in damaged and it not in gone)
