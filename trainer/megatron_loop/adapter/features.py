@@ -21,6 +21,7 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
 )
 from everstep.trainer.megatron_loop.adapter.fsdp.feature import FSDP_SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.in_place.feature import KEPT_DATA
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO, MIMO_FEWER_REPLICAS
 from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
 from everstep.trainer.megatron_loop.adapter.reruns.feature import RERUNS
@@ -45,6 +46,7 @@ def in_order() -> tuple[Feature, ...]:
     return (
         *steps.WORKAROUNDS,
         steps.DATA_INDEXES,
+        KEPT_DATA,
         steps.SCHEDULE_LOOKUP,
         # These hide the lost GPUs, so that all later hooks see the batch of the full job.
         DUMMY_MICROBATCHES,

@@ -122,6 +122,13 @@ def detach_all() -> None:
     _activate()
 
 
+def forget_script() -> None:
+    """Start again from Megatron's own functions, once the script's assignments are undone."""
+    for function in _patches.values():
+        function.forget_script()
+    _activate()
+
+
 def _found(table: Table) -> list[tuple[Patch, Callable[..., Any]]]:
     named = ((Name.parse(text), hook) for text, hook in table.items())
     return [(_patch_of(name), hook) for name, hook in named if not name.missing()]

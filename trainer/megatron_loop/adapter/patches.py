@@ -67,6 +67,17 @@ class Patch:
                     if not (self.stays_inside and self._leads_to_hooks(function)):
                         self._cover(place, is_megatrons=False)
 
+    def forget_script(self) -> None:
+        """Accept what the function's places hold, after a run of the script has been undone."""
+        self.is_reassigned = False
+        self._assigned = {place: getattr(*place) for place in self._assigned}
+        # A method that was patched for one plan is Megatron's own again.
+        if not any(map(self._has_entry, self._assigned.values())):
+            self._assigned = {}
+
+    def _has_entry(self, function: Any) -> bool:
+        return _patch_of(inspect.unwrap(function, stop=lambda it: _patch_of(it) is self)) is self
+
     def _is_scripts(self, function: object) -> bool:
         if origins.is_observer(function):
             return self._is_scripts(getattr(function, "__wrapped__", None))

@@ -63,13 +63,13 @@ def preload(seen: Iterable[Import]) -> None:
 def conditions_of(seen: Import) -> Iterator[None]:
     """Run the `with` block with the script's variables and `sys.path` at the time of an import."""
     before = {name: os.environ.get(name) for name in seen.variables}
-    _set_variables(seen.variables)
+    set_variables(seen.variables)
     sys.path[:] = *seen.prepended, *sys.path, *seen.appended
     try:
         yield
     finally:
         # What the libraries have added stays, since they will not be imported again.
-        _set_variables(before)
+        set_variables(before)
         for folders in seen.prepended, seen.appended:
             for folder in filter(sys.path.__contains__, folders):
                 sys.path.remove(folder)
@@ -82,7 +82,7 @@ def set_cuda_variables(seen: Sequence[Import]) -> None:
     All others are left to the script, which may append to them or set them on only some ranks.
     """
     variables = seen[-1].variables if seen else {}
-    _set_variables({name: variables[name] for name in filter(_OF_CUDA.match, variables)})
+    set_variables({name: variables[name] for name in filter(_OF_CUDA.match, variables)})
 
 
 def has_foreign_imports(seen: Sequence[Import]) -> bool:
@@ -105,10 +105,13 @@ def is_plain(seen: Sequence[Import]) -> bool:
     return reaches_loop(seen) and not any(each.variables for each in seen)
 
 
-def check_imports(seen: Sequence[Import], on_difference: Callable[[str], None]) -> None:
+@contextmanager
+def checking_imports(
+    seen: Sequence[Import], on_difference: Callable[[str], None]
+) -> Iterator[None]:
     """Call `on_difference` with a reason if the script makes a preloaded import in another way.
 
-    It may do so on another rank or node than in the read. Call this just before the script runs.
+    It may do so on another rank or node than in the read. Run the script in the `with` block.
     """
     start, left = dict(os.environ), {(each.module, each.names): each for each in seen}
 
@@ -128,6 +131,10 @@ def check_imports(seen: Sequence[Import], on_difference: Callable[[str], None]) 
         yield
 
     imports.observe(importing)
+    try:
+        yield
+    finally:
+        imports.stop_observing(importing)
 
 
 class _Recorder:
@@ -261,7 +268,8 @@ def _differing(variables: Mapping[str, str | None]) -> list[str]:
     return [name for name, value in variables.items() if os.environ.get(name) != value]
 
 
-def _set_variables(variables: Mapping[str, str | None]) -> None:
+def set_variables(variables: Mapping[str, str | None]) -> None:
+    """Set environment variables, and remove those whose value is None."""
     for name, value in variables.items():
         if value is None:
             os.environ.pop(name, None)

@@ -1,0 +1,90 @@
+"""Ends what a run of the script has left running: loaders, savers, writers and child processes."""
+
+from __future__ import annotations
+
+import multiprocessing
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from subprocess import Popen
+from typing import Any, Final
+
+import psutil
+from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
+
+from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, homes_of
+from everstep.trainer.megatron_loop.errors import CannotStay
+
+THREAD_SECONDS: Final = 1.0
+"""The time that the script's threads get to end by themselves."""
+
+
+def end_processes(objects: Sequence[Any], programs: Collection[Popen[Any]]) -> None:
+    """Close those of a run's `objects` that work in the background, and kill its processes."""
+    by_name = {"AsyncCallsQueue": _abort_saves, "SummaryWriter": _close_writer}
+    kinds = {*map(type, objects)}
+    ends = {kind: by_name[kind.__name__] for kind in kinds if kind.__name__ in by_name}
+    ends |= {it: _stop_loader for it in kinds if issubclass(it, _MultiProcessingDataLoaderIter)}
+    for each in objects:
+        if end := ends.get(type(each)):
+            end(each)
+    for child in multiprocessing.active_children():
+        _kill_with_descendants(child.pid)
+        child.join()
+    for program in programs:
+        if program.poll() is None:
+            _kill_with_descendants(program.pid)
+            program.wait()
+
+
+def check_threads(earlier: Collection[threading.Thread], owners: Owners) -> None:
+    """Raise CannotStay if a new thread runs the script's code or Megatron's. None can be killed."""
+    deadline = time.monotonic() + THREAD_SECONDS
+
+    def belongs_to_run(thread: threading.Thread) -> bool:
+        return any(map(owners.belongs_to_run, _code_of(thread)))
+
+    for thread in {*threading.enumerate()} - {*earlier}:
+        while belongs_to_run(thread):
+            if time.monotonic() > deadline:
+                raise CannotStay(
+                    f"the script's thread {thread.name!r} is still running; end it in a `finally` "
+                    "block around pretrain"
+                )
+            time.sleep(0.01)
+
+
+def _code_of(thread: threading.Thread) -> Iterator[Any]:
+    if frame := sys._current_frames().get(thread.ident or 0):
+        yield from (each.f_globals for each, _ in traceback.walk_stack(frame))
+        if isinstance(thread, threading.Timer):
+            yield from homes_of(thread.function)
+
+
+def _stop_loader(loader: Any) -> None:
+    loader._shutdown_workers()
+
+
+def _close_writer(writer: Any) -> None:
+    with suppress(OSError):
+        writer.close()
+
+
+def _abort_saves(queue: Any) -> None:
+    """Drop the pending saves, which only all ranks of the old plan could have finalized."""
+    try:
+        queue.close(abort=True)
+    except TypeError:
+        if queue.get_num_unfinalized_calls() or getattr(queue, "persistent", False):
+            raise CannotStay("this Megatron cannot abort an asynchronous save") from None
+
+
+def _kill_with_descendants(pid: int | None) -> None:
+    assert pid is not None
+    with suppress(psutil.NoSuchProcess):
+        for process in (parent := psutil.Process(pid)), *parent.children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                process.kill()

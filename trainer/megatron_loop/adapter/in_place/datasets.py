@@ -1,0 +1,47 @@
+"""Keeps the opened files and the indexes of Megatron's data sets from one run to the next.
+
+The builder itself runs again. Kept and new processes therefore pass the same barriers, and the
+script gets new data set objects, with its own classes and tokenizer.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+
+
+class KeptData:
+    """The hooks that remember what a process has read. Attach the same object for each plan."""
+
+    def __init__(self) -> None:
+        self._files: dict[str, dict[str, Any]] = {}
+        self._indexes: dict[tuple[object, ...], Any] = {}
+
+    def open_files(self, call: Call) -> None:
+        given = dict(call.arguments)
+        attributes = vars(dataset := given.pop("self"))
+        if not (given["mmap"] and _is_megatrons(dataset)):
+            call()
+        elif (key := repr(given)) in self._files:
+            attributes.update(self._files[key])
+        else:
+            call()
+            self._files[key] = dict(attributes)
+
+    def build_indexes(self, call: Call) -> Any:
+        dataset = call.arguments["self"]
+        # Megatron's cache on disk has the same key.
+        key = dataset.config.path_to_cache, dataset.unique_description_hash
+        if key in self._indexes:
+            return self._indexes[key]
+        names, indexes = {*vars(dataset)}, call()
+        # Indexes that were just built may take gigabytes, and can be changed. Mapped ones cannot.
+        are_mapped = all(getattr(index, "mode", None) == "r" for index in indexes)
+        if are_mapped and names == vars(dataset).keys():
+            self._indexes[key] = indexes
+        return indexes
+
+
+def _is_megatrons(dataset: object) -> bool:
+    return type(dataset).__module__.startswith("megatron.")

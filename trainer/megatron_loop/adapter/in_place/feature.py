@@ -1,0 +1,24 @@
+"""What everstep uses of Megatron to recover in place. Resetting its globals needs no names."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
+
+_DATASETS = "megatron.core.datasets"
+
+KEPT_DATA: Final = Feature(
+    "keeping the data sets",
+    without="A recovery in place opens them again.",
+    inner_hooks={
+        KeptData: {
+            f"{_DATASETS}.indexed_dataset:IndexedDataset.initialize(mmap)": KeptData.open_files,
+            f"{_DATASETS}.blended_dataset:BlendedDataset._build_indices": KeptData.build_indexes,
+            f"{_DATASETS}.gpt_dataset:GPTDataset._build_document_sample_shuffle_indices": (
+                KeptData.build_indexes
+            ),
+        }
+    },
+)

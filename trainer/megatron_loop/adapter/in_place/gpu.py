@@ -1,0 +1,89 @@
+"""Frees what a run of the script has put on the GPU, and checks that it is gone."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Sequence
+from typing import Any, Final
+
+import torch
+
+from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, globals_of, homes_of
+from everstep.trainer.megatron_loop.errors import CannotStay
+
+MOST_LEFT: Final = 0.01
+"""The share of the peak memory that may stay allocated, for the workspaces of kernels."""
+_SHARED_WITH_PEERS: Final = {
+    "megatron.core.transformer.moe.fused_a2a": (
+        "DeepEP",
+        "_buffer",
+        "_elastic_buffer",
+        "_hybrid_ep_buffer",
+    ),
+    "transformer_engine.pytorch.module.base": ("Userbuffers", "_ub_communicators"),
+    "megatron.core.nccl_allocator": ("NCCL's allocator", "_allocator"),
+}
+"""By module, the globals whose destructors would wait for the ranks of the old plan."""
+
+
+def check_nothing_is_shared() -> None:
+    """Raise CannotStay if the run has GPU memory that it cannot free without its peers."""
+    for module, (user, *names) in _SHARED_WITH_PEERS.items():
+        if any(globals_of(sys.modules.get(module)).get(name) is not None for name in names):
+            raise CannotStay(f"{user} shares GPU memory with other ranks")
+
+
+def take_apart(objects: Sequence[Any], owners: Owners) -> None:
+    """Empty the layers, parameters and optimizers among a run's `objects`.
+
+    Their reference cycles lead through autograd's C++ nodes, which Python's collector cannot see.
+    """
+
+    def is_part(kind: type) -> bool:
+        if issubclass(kind, torch.nn.Parameter | torch.optim.Optimizer):
+            return True
+        # Other modules, such as the graphs of torch.compile, are still needed.
+        is_layer = issubclass(kind, torch.nn.Module) or kind.__name__.endswith("TokenDispatcher")
+        return is_layer and any(map(owners.belongs_to_run, homes_of(kind)))
+
+    kinds = {*filter(is_part, {*map(type, objects)})}
+    for each in objects:
+        if type(each) in kinds:
+            globals_of(each).clear()
+
+
+def reset_torch() -> None:
+    """Restore the modes that an interrupted step or the script may have left."""
+    torch.set_grad_enabled(True)
+    torch.set_default_dtype(torch.float32)
+    torch.set_default_device(None)
+    torch.clear_autocast_cache()
+    if torch.cuda.is_initialized():
+        torch.cuda.set_stream(torch.cuda.default_stream())
+
+
+def release_memory() -> None:
+    """Return the memory to the driver, where NCCL needs it. Raises CannotStay if it is in use."""
+    gc.collect()
+    if not torch.cuda.is_initialized():
+        return
+    # cuBLAS has a workspace for each stream, and the next run takes other streams.
+    torch._C._cuda_clearCublasWorkspaces()
+    # A run that was interrupted as it began has no peak to speak of.
+    _Peak.bytes = max(_Peak.bytes, torch.cuda.max_memory_allocated())
+    # A destructor in C++ may have released objects that have cycles of their own.
+    while (left := torch.cuda.memory_allocated()) > MOST_LEFT * _Peak.bytes:
+        if not gc.collect():
+            raise CannotStay(
+                f"{left / 2**20:,.1f} MiB of GPU memory could not be freed, because a library "
+                "still refers to the script's tensors"
+            )
+    torch.cuda.empty_cache()
+    torch.cuda.reset_peak_memory_stats()
+
+
+class _Peak:
+    """The most GPU memory that any run in this process has allocated."""
+
+    bytes = 0

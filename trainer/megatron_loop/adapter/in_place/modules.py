@@ -1,0 +1,198 @@
+"""Returns the imported modules to the state in which a new process would have them.
+
+No list of Megatron's globals would be right for every version and fork. So each module is recorded
+as its import leaves it, with its classes, and compared after a run. What an import changes in other
+modules lasts, because that import will not be repeated. `owners` says which modules are reset.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections import OrderedDict, deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from enum import Enum
+from functools import cache
+from types import FunctionType, ModuleType
+from typing import Any, Final
+
+from everstep.trainer.megatron_loop.adapter import origins
+from everstep.trainer.megatron_loop.adapter.in_place.owners import (
+    Owners,
+    globals_of,
+    homes_of,
+    package_of,
+)
+from everstep.trainer.megatron_loop.adapter.in_place.records import ABSENT, Items, Names
+
+_DEEPEST: Final = 4
+"""The levels of objects and containers below a global that are reset with it."""
+_CACHED_FUNCTION: Final = type(cache(int))
+_GENERATED: Final = re.compile(r"__|\w*_\d{6,}_c\d+$")
+"""The names that Python and torch.compile add to a module. Compiled code needs them."""
+_COMPILER: Final = ("sympy", "mpmath", "networkx", "torchgen", "torch._dynamo.", "torch._inductor.")
+"""The packages with thousands of classes, of which only the globals are recorded."""
+
+
+class Modules:
+    """The record of all modules that stay imported."""
+
+    def __init__(self, owners: Owners) -> None:
+        self.obstacle = ""
+        """A clause that says why the script cannot run again in this process, or ""."""
+        self._owners = owners
+        self._reset: list[Names] = []
+        self._patchable: list[Names] = []
+        self._containers: list[Items] = []
+        self._caches: list[Any] = []
+        self._seen: dict[int, object] = {}
+
+    def record(self, names: Iterable[str], *, follows_script: bool = False) -> None:
+        """Record modules that were just imported, perhaps after the script had begun."""
+        self._owners.kept.update(names := [*names])
+        for name in names:
+            contents = globals_of(sys.modules.get(name))
+            if package_of(name) in ("everstep", "__main__") or not self._is_new(contents):
+                continue
+            if self._owners.is_reset(str(contents.get("__name__"))):
+                self._record_state(name, contents, _DEEPEST)
+                if follows_script:
+                    self._check_imported_names(name, contents)
+            else:
+                self._record_functions(name, contents)
+
+    @contextmanager
+    def lasting(self, *, everywhere: bool) -> Iterator[None]:
+        """Keep the changes of the `with` block to the modules that are reset, or to all."""
+        records = self._reset + self._patchable * everywhere
+        before = {names: changes for names in records if (changes := names.changes())}
+        added = [(items, items.added()) for items in self._containers]
+        try:
+            yield
+        finally:
+            for names in records:
+                for name, value in names.changes().items():
+                    earlier = before.get(names, {}).get(name, names.saved.get(name, ABSENT))
+                    if value is not earlier:
+                        if self._owners.is_scripts(earlier):
+                            self._found_patch_before_import(f"{names.path}.{name}")
+                        names.accept(name, value)
+            for items, earlier in added:
+                items.accept(but=earlier)
+
+    def undo(self) -> None:
+        """Reset the globals, remove the script's patches, and forget the script's modules."""
+        assigned = self._owners.assigned_names()
+        for names in self._patchable:
+            for name, value in names.changes().items():
+                if self._is_scripts_patch(names, name, value, assigned):
+                    names.undo(name)
+                elif callable(value) or type(value) is ModuleType:
+                    if package_of(names.path) == "torch":
+                        self._check_patcher(names, name, value, is_undone=False)
+                    names.accept(name, value)
+        for names in self._reset:
+            for name, value in names.changes().items():
+                if self._is_added_by_python(names, name, value):
+                    names.accept(name, value)
+                else:
+                    if name not in assigned:
+                        self._check_patcher(names, name, value, is_undone=True)
+                    names.undo(name)
+        for items in self._containers:
+            items.undo()
+        for function in self._caches:
+            function.cache_clear()
+        for name in self._owners.scripts_modules():
+            del sys.modules[name]
+            parent, _, child = name.rpartition(".")
+            globals_of(sys.modules.get(parent)).pop(child, None)
+
+    def _is_new(self, value: object) -> bool:
+        is_new = id(value) not in self._seen
+        self._seen[id(value)] = value
+        return is_new
+
+    def _record_functions(self, module: str, contents: dict[str, Any]) -> None:
+        self._patchable.append(names := Names(module, contents))
+        if module.startswith(_COMPILER):
+            return
+        for name, value in names.saved.items():
+            if issubclass(type(value), type):
+                if id(value) not in self._seen and not self._has_state(value):
+                    self._seen[id(value)] = value
+                    self._patchable.append(Names(f"{value.__module__}.{name}", value))
+            # torch keeps the hooks of all modules and of all optimizers in such globals.
+            elif type(value) is OrderedDict and name.startswith("_global_") and self._is_new(value):
+                self._reset.append(Names(f"{module}.{name}", value))
+
+    def _record_state(self, path: str, owner: type | dict[Any, Any], depth: int) -> None:
+        self._reset.append(names := Names(path, owner))
+        for name, value in names.saved.items() if depth else ():
+            if not (type(name) is str and name.startswith("__")):
+                self._record_value(
+                    f"{path}.{name}" if type(name) is str else path, value, depth - 1
+                )
+
+    def _record_value(self, path: str, value: Any, depth: int) -> None:
+        if (kind := type(value)) is staticmethod or kind is classmethod:
+            value, kind = value.__func__, type(value.__func__)
+        is_method = kind is FunctionType and "." in value.__qualname__
+        if is_method or id(value) in self._seen or issubclass(kind, (str, int, Enum, ModuleType)):
+            return
+        if issubclass(kind, (list, set, deque)):
+            self._seen[id(value)] = value
+            self._containers.append(Items(value))
+            for item in [*value] if depth else ():
+                self._record_value(path, item, depth - 1)
+        elif issubclass(kind, dict) or self._has_state(value):
+            self._seen[id(value)] = value
+            if kind is _CACHED_FUNCTION:
+                self._caches.append(value)
+            elif issubclass(kind, type):
+                self._record_state(f"{value.__module__}.{value.__name__}", value, _DEEPEST)
+            else:
+                self._record_state(
+                    path, value if issubclass(kind, dict) else globals_of(value), depth
+                )
+
+    def _has_state(self, value: object) -> bool:
+        return any(self._owners.is_reset(str(it.get("__name__"))) for it in homes_of(value))
+
+    def _is_scripts_patch(self, names: Names, name: str, value: object, assigned: set[str]) -> bool:
+        # A script may also assign torch's own functions, or a flag that says "already patched".
+        before = names.saved.get(name, ABSENT)
+        may_be = name in assigned and (before is ABSENT or callable(before))
+        return (may_be and type(value) is not ModuleType) or self._owners.is_scripts(value)
+
+    def _is_added_by_python(self, names: Names, name: object, value: object) -> bool:
+        if not isinstance(name, str) or self._owners.is_scripts(value):
+            return False
+        is_generated = bool(_GENERATED.match(name)) and (name not in names.saved or value is ABSENT)
+        is_method = callable(value) and name.endswith("__")
+        return (is_generated and not is_method) or value is sys.modules.get(
+            f"{names.path}.{name}", names
+        )
+
+    def _check_patcher(self, names: Names, name: object, value: object, *, is_undone: bool) -> None:
+        """Object to a library's patch, which it may or may not apply again in the next run."""
+        is_function = type(value) is FunctionType and not origins.is_observer(value)
+        if not (is_function and callable(names.saved.get(name))):
+            return
+        home = next(homes_of(value))
+        package = package_of(home.get("__name__"))
+        is_known = package == "torch" or self._owners.is_of_interpreter(package)
+        if not is_known and not (is_undone and self._owners.belongs_to_run(home)):
+            self.obstacle = f"{package} patches {names.path}.{name} after its own import"
+
+    def _check_imported_names(self, module: str, contents: dict[str, Any]) -> None:
+        for name, value in contents.items():
+            if self._owners.is_scripts(value):
+                self._found_patch_before_import(f"{module}.{name}")
+
+    def _found_patch_before_import(self, path: str) -> None:
+        self.obstacle = (
+            f"an import has built the script's code into {path}; import Megatron's modules "
+            "before you patch them"
+        )

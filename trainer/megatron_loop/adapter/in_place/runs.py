@@ -1,0 +1,184 @@
+"""Lets one process run the script several times, each time as if it were the first.
+
+The whole script runs again, because its flags, its model and its own variables may all depend on
+the rank. Importing this module does not load torch.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import importlib
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from importlib.machinery import ModuleSpec
+from subprocess import Popen
+from typing import Any, Final
+from unittest.mock import patch
+
+from everstep.trainer.megatron_loop.adapter.imports import is_library
+from everstep.trainer.megatron_loop.adapter.in_place.modules import Modules
+from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, package_of
+from everstep.trainer.megatron_loop.adapter.in_place.settings import Settings
+from everstep.trainer.script.registered_state import registered
+
+_OF_PLAN: Final = frozenset({"RANK", "WORLD_SIZE"})
+
+
+class _Importing(threading.local):
+    loaded: list[str] | None = None
+    """The modules that this thread has loaded in its present `lasting` block."""
+
+
+class ScriptRuns:
+    """The runs of a script, which is `module` if it was given with -m.
+
+    Nothing is recorded, and nothing can be undone, without a call of `begin`.
+    """
+
+    def __init__(self, module: str | None) -> None:
+        self._owners = Owners(module)
+        self._modules = Modules(self._owners)
+        self._settings: Settings | None = None
+        self._importing, self._pid = _Importing(), os.getpid()
+        self._threads: list[threading.Thread] = []
+        self._exit_handlers: list[Callable[..., object]] = []
+        self._programs: list[Popen[Any]] = []
+
+    def begin(self) -> None:
+        """Note the state to which `undo` returns."""
+        if self._settings is None:
+            self._follow_imports()
+            self._follow_exit_handlers()
+            self._follow_programs()
+            self._modules.record([*sys.modules])
+        self._settings, self._threads = Settings(), threading.enumerate()
+
+    @contextmanager
+    def lasting(self, *, everywhere: bool = True) -> Iterator[None]:
+        """Exempt the `with` block from `undo`, because it runs only once in a process."""
+        if self._settings is None:
+            yield
+            return
+        with (
+            self._recording(),
+            self._settings.lasting(),
+            self._modules.lasting(everywhere=everywhere),
+        ):
+            yield
+
+    def undo(self) -> None:
+        """Free the model and undo the run, once its process groups are gone. Raises CannotStay."""
+        from everstep.trainer.megatron_loop.adapter import hooks
+        from everstep.trainer.megatron_loop.adapter.in_place import background, gpu
+        from everstep.trainer.megatron_loop.errors import CannotStay
+
+        assert self._settings is not None
+        gpu.check_nothing_is_shared()
+        # This leaves out the objects of preloaded imports, which are frozen.
+        objects = gc.get_objects()
+        background.end_processes(objects, self._programs)
+        background.check_threads(self._threads, self._owners)
+        gpu.take_apart(objects, self._owners)
+        objects.clear()
+        # As when a rank is killed, they do not run. They might save a state that is spoiled.
+        while self._exit_handlers:
+            atexit.unregister(self._exit_handlers.pop())
+        self._programs.clear()
+        registered.clear()
+        hooks.detach_all()
+        self._modules.undo()
+        if self._modules.obstacle:
+            raise CannotStay(self._modules.obstacle)
+        hooks.forget_script()
+        self._settings.undo()
+        gpu.reset_torch()
+        gpu.release_memory()
+
+    @contextmanager
+    def _recording(self) -> Iterator[None]:
+        loaded = self._importing.loaded = list[str]()
+        try:
+            yield
+        finally:
+            self._importing.loaded = None
+            self._modules.record(filter(sys.modules.__contains__, loaded), follows_script=True)
+
+    def _follow_imports(self) -> None:
+        # Unlike `__import__`, this function is not called for modules that are already loaded.
+        bootstrap = vars(importlib)["_bootstrap"]
+        plain = bootstrap._load_unlocked
+
+        def load(spec: ModuleSpec) -> Any:
+            if (loaded := self._importing.loaded) is not None:
+                loaded.append(spec.name)
+                return plain(spec)
+            if os.getpid() != self._pid or self._owners.is_forgotten(spec.name, spec.origin):
+                return plain(spec)
+            with self._importing_for_good(spec):
+                return load(spec)
+
+        bootstrap._load_unlocked = load
+
+    @contextmanager
+    def _importing_for_good(self, spec: ModuleSpec) -> Iterator[None]:
+        name, package = spec.name, package_of(spec.name)
+        # A comparison takes milliseconds, and torch loads hundreds of its modules on demand.
+        is_harmless = self._owners.is_of_interpreter(package) or name.startswith(
+            ("torch.", "sympy")
+        )
+        if is_harmless or spec.origin is None:
+            with self._recording():
+                yield
+        elif is_library(name):
+            with self.lasting(everywhere=name.count(".") <= (package == "megatron")):
+                yield
+        else:
+            with self.lasting(everywhere=name == package), self._refusing_ranks(package):
+                yield
+
+    @contextmanager
+    def _refusing_ranks(self, package: str) -> Iterator[None]:
+        plain = type(os.environ).__getitem__
+
+        def read(variables: Any, name: str) -> Any:
+            caller = sys._getframe(1)
+            while caller.f_code.co_name in ("get", "getenv") and caller.f_back:
+                caller = caller.f_back
+            if (
+                name in _OF_PLAN
+                and name in caller.f_code.co_consts
+                and not is_library(str(caller.f_globals.get("__name__")))
+            ):
+                self._modules.obstacle = f"the installed package {package} reads {name} on import"
+            return plain(variables, name)
+
+        with patch.object(type(os.environ), "__getitem__", read):
+            yield
+
+    def _follow_exit_handlers(self) -> None:
+        plain = atexit.register
+
+        def register(function: Any, /, *given: Any, **named: Any) -> Any:
+            if self._is_called_by_run():
+                self._exit_handlers.append(function)
+            return plain(function, *given, **named)
+
+        atexit.register = register
+
+    def _follow_programs(self) -> None:
+        plain = Popen.__init__
+
+        def start(program: Popen[Any], *given: Any, **named: Any) -> None:
+            plain(program, *given, **named)
+            if self._is_called_by_run():
+                self._programs[:] = *(it for it in self._programs if it.poll() is None), program
+
+        Popen.__init__ = start  # type: ignore[method-assign, assignment]
+
+    def _is_called_by_run(self) -> bool:
+        caller = sys._getframe(2).f_globals
+        return self._importing.loaded is None and self._owners.belongs_to_run(caller)
