@@ -4,9 +4,9 @@ The script starts as under torchrun, and everstep hooks into Megatron once that 
 standby could not preload it, the process has not even loaded torch by then, which is why this
 module imports the rest of everstep so late. Only the script and its imports start CUDA.
 
-A rank never exits by itself. When it has finished or cannot continue, it reports that and waits for
-its worker to kill it. Its peers therefore see no broken connection, and any exit is a failure,
-except with `PRELOAD_UNFIT`.
+A rank never exits by itself. When it has finished or cannot continue, it reports that and waits, so
+its peers see no broken connection, and any exit is a failure, except with `PRELOAD_UNFIT`. Then its
+worker either kills it, or lets it undo the script and run it again for the next plan.
 """
 
 from __future__ import annotations
@@ -14,24 +14,30 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Sequence
+import traceback
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
+from functools import partial
 from multiprocessing.connection import Connection
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn, TypeGuard
 
 from setproctitle import setproctitle
 
-from everstep.elastic.protocol.messages import ConnectionLost
+from everstep.elastic.protocol.messages import ConnectionLost, Left, Quiesce
 from everstep.elastic.run_files.output import survive_stalled_output
 from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
-from everstep.elastic.worker.link import AgentLink, Received
+from everstep.elastic.worker.link import AgentLink, Assigned, Received
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop import variables
 from everstep.trainer.megatron_loop.adapter import preloading
 from everstep.trainer.megatron_loop.adapter.imports import BRIDGE_LOOP, MEGATRON_LOOP, when_imported
-from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
+from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
+from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
+from everstep.trainer.megatron_loop.assignment import Assignment, Assignments, Gpu, WarmUp
+from everstep.trainer.megatron_loop.inbox import Inbox
 from everstep.trainer.megatron_loop.signals import outlive_managers_signals
+from everstep.trainer.megatron_loop.warm_up.run import warm_up
 from everstep.trainer.script import snapshot
 
 if TYPE_CHECKING:
@@ -50,9 +56,12 @@ class Rank:
 
     def __init__(self, worker: Connection, gpu: Gpu, preloaded: Sequence[snapshot.Import]) -> None:
         self._link, self._gpu, self._preloaded = AgentLink(worker), gpu, preloaded
+        self._assignments, self._inbox = Assignments(self._link), Inbox()
+        self._runs, self._data = ScriptRuns(), KeptData()
         self._watch: Watch | None = None
         self._generation: Generation | None = None
-        self._is_listening, self._switching = False, threading.Lock()
+        self._visible_index: int | None = None
+        """The index by which CUDA knows the GPU, once the hooks are installed."""
 
     def set_variables(self, assignment: Assignment) -> bool:
         """Set torchrun's variables, or report that the ranks cannot meet and return False."""
@@ -64,77 +73,206 @@ class Rank:
             return False
         return True
 
-    def run(self, assignment: Assignment) -> None:
-        """Run the script as the rank of a plan, and report how it ended.
+    def run(self, assignment: Assignment) -> NoReturn:
+        """Be the rank of a plan whose variables are set, and then that of any later plans."""
+        _set_up_process()
+        self._follow_plans(self._take_part(assignment))
 
-        Only GPU and memory errors, which also end the worker, are raised.
-        """
-        if self._watch is None:
-            _set_up_process()
-        setproctitle(assignment.title)
-        how = RESTARTS if assignment.snapshots.holders else STARTS
-        print(mark_of(assignment.rank, assignment.plan.generation, how))
-        activity = Activity.AWAITING_PLAN
-        try:
-            self._run_with_hooks(assignment)
-        except BaseException as error:
-            from everstep.trainer.megatron_loop import error_reports
-
-            if error_reports.ends_worker(error):
-                raise
-            step = self._watch.step if self._watch else assignment.plan.resume_step
-            if report := error_reports.report_of(error, assignment, step):
-                self._link.send(report)
-            else:
-                # If the full replicas hang now, the health monitor must see that all ranks wait.
-                activity = Activity.AWAITING_STEP
-        sys.stdout.flush()
-        if self._watch is not None:
-            self._watch.show(activity)
+    def warm_up(self, order: WarmUp) -> NoReturn:
+        """Run the script alone as a spare, and then be the rank of any plans that need one."""
+        _set_up_process()
+        why_not = warm_up(order.config, self._gpu.index, partial(self._run_alone, order))
+        self._runs.accept_patches()
+        self._follow_plans(why_not)
 
     def wait_to_be_killed(self) -> NoReturn:
         """Keep the rank's connections open until its worker ends it."""
         while True:
             threading.Event().wait()
 
-    def _run_with_hooks(self, assignment: Assignment) -> None:
-        loop = BRIDGE_LOOP if assignment.config.megatron.bridge else MEGATRON_LOOP
-        preloaded, self._preloaded = self._preloaded, ()
-        with ExitStack() as ending:
-            # The hooks import more of a preloaded Megatron, before the script can point to it.
-            with preloading.conditions_of(preloaded[-1]) if preloaded else nullcontext():
-                when_imported(loop, lambda: ending.enter_context(self._join(assignment).running()))
-            preloading.set_cuda_variables(preloaded)
-            preloading.check_imports(preloaded, _start_again)
-            _run_script(assignment)
-            if not self._is_listening:
-                raise RuntimeError(f"The script ended without importing {loop}.")
+    def _follow_plans(self, why_not: str) -> NoReturn:
+        while not why_not:
+            self._link.send(Left())
+            self._gpu, assignment = self._assignments.next()
+            if self._meets_peers(assignment) and self.set_variables(assignment):
+                why_not = self._take_part(assignment)
+            else:
+                self._inbox.wait_for(partial(_ends_plan, assignment))
+        print(f"everstep: This process cannot be used again, because {why_not}.", flush=True)
+        self._link.send(Left(why_not))
+        self.wait_to_be_killed()
 
-    def _join(self, assignment: Assignment) -> Generation:
-        from everstep.trainer.megatron_loop.generation import install_hooks, prepare
+    def _meets_peers(self, assignment: Assignment) -> bool:
+        """Wait for the plan's TCPStore, and return False if another failure ends the plan first."""
+        from everstep.trainer.megatron_loop.interruption import Interruption, in_background
+
+        ended, key = Interruption(), variables.store_key(assignment)
+        self._on_interruption(assignment, lambda _: ended.set())
+        ended.wait(in_background(partial(variables.store_address, assignment, key), "rendezvous"))
+        return not ended.has_come
+
+    def _take_part(self, assignment: Assignment) -> str:
+        """Run the script until its plan ends, and return why the process cannot stay, or "".
+
+        Only GPU and memory errors, which also end the worker, are raised.
+        """
+        setproctitle(assignment.title)
+        how = RESTARTS if assignment.snapshots.holders else STARTS
+        print(mark_of(assignment.rank, assignment.plan.generation, how))
+        activity = Activity.AWAITING_PLAN
+        try:
+            if assignment.config.megatron.may_stay:
+                when_imported("torch", partial(self._pool_communicators, assignment))
+            with ExitStack() as ending:
+                self._run_with_hooks(
+                    assignment, lambda: ending.enter_context(self._join(assignment).running())
+                )
+        except BaseException as error:
+            activity = self._report(error, assignment)
+        sys.stdout.flush()
+        if self._watch is not None:
+            self._watch.show(activity)
+        self._inbox.wait_for(partial(_ends_plan, assignment))
+        setproctitle(f"everstep {assignment.config.job} {assignment.spec.member} resting")
+        return self._leave()
+
+    def _report(self, error: BaseException, assignment: Assignment) -> Activity:
+        """Report the error that ended the script, and return what the rank waits for now."""
+        from everstep.trainer.megatron_loop import error_reports
+
+        # After an abort, the script may raise anything.
+        if self._watch is not None and self._watch.interruption.has_come:
+            return Activity.AWAITING_PLAN
+        if error_reports.ends_worker(error):
+            raise error
+        step = self._watch.step if self._watch else assignment.plan.resume_step
+        if report := error_reports.report_of(error, assignment, step):
+            self._link.send(report)
+            return Activity.AWAITING_PLAN
+        # If the full replicas hang now, the health monitor must see that all ranks wait.
+        return Activity.AWAITING_STEP
+
+    def _leave(self) -> str:
+        from everstep.trainer.megatron_loop import communicators
+        from everstep.trainer.megatron_loop.errors import CannotStay, describe
+
+        try:
+            communicators.settle()
+            self._inbox.close()
+            if self._generation is not None:
+                self._generation.close()
+                self._generation = None
+            self._runs.undo()
+        except CannotStay as error:
+            return str(error)
+        except Exception as error:
+            traceback.print_exc()
+            return f"leaving the script raised {describe(error)}"
+        return ""
+
+    def _run_alone(self, order: WarmUp, join: Callable[[], object]) -> None:
+        try:
+            self._run_with_hooks(order, join)
+        except BaseException as error:
+            from everstep.trainer.megatron_loop.errors import Interrupted
+
+            if not isinstance(error, Interrupted):
+                raise
+        import torch
+
+        torch.cuda.synchronize()
+        if torch.distributed.is_initialized():
+            torch.distributed.destroy_process_group()
+        self._runs.undo()
+
+    def _pool_communicators(self, assignment: Assignment) -> None:
+        from everstep.trainer.megatron_loop import communicators
+
+        with self._runs.lasting() if self._watch is None else nullcontext():
+            communicators.begin(assignment)
+
+    def _run_with_hooks(self, order: Assignment | WarmUp, join: Callable[[], object]) -> None:
+        """Run the script, and call `join` as soon as Megatron's loop is imported and hooked."""
+        megatron = order.config.megatron
+        loop = BRIDGE_LOOP if megatron.bridge else MEGATRON_LOOP
+        preloaded, self._preloaded = self._preloaded, ()
+        # The hooks import more of a preloaded Megatron, before the script can point to it.
+        conditions = partial(preloading.conditions_of, preloaded[-1]) if preloaded else nullcontext
+        with conditions():
+            when_imported(loop, partial(self._install, order))
+        preloading.set_cuda_variables(preloaded)
+        if megatron.may_stay and (script := order.config.script.called):
+            self._runs.begin(script.module)
+        with conditions():
+            when_imported(loop, join)
+        with preloading.checking_imports(preloaded, _start_again):
+            _run_script(order)
+        if self._visible_index is None:
+            raise RuntimeError(f"The script ended without importing {loop}.")
+
+    def _install(self, order: Assignment | WarmUp) -> None:
+        """Create whatever the process needs only once, and does not have yet."""
+        from everstep.trainer.megatron_loop.adapter import hooks
+        from everstep.trainer.megatron_loop.generation import install_hooks
         from everstep.trainer.megatron_loop.watch import Watch
 
-        if self._watch is None or self._generation is None:
-            gpu = replace(self._gpu, index=_local_rank())
-            self._watch = Watch(gpu, assignment, self._link)
-            install_hooks(is_bridge=assignment.config.megatron.bridge)
-        else:
-            self._generation.close()
-            self._watch.follow(assignment)
-        with self._switching:
-            self._generation = prepare(assignment, self._link, self._watch)
-            self._generation.activate()
-        if not self._is_listening:
-            # Until now, the agent's messages have waited in the socket.
-            self._link.start(self._receive)
-            self._is_listening = True
+        if self._watch is None:
+            with self._runs.lasting():
+                is_first = self._visible_index is None
+                index = _local_rank() if self._visible_index is None else self._visible_index
+                if isinstance(order, Assignment):
+                    self._watch = Watch(replace(self._gpu, index=index), order, self._link)
+                if is_first:
+                    install_hooks(is_bridge=order.config.megatron.bridge)
+                    self._listen()
+                self._visible_index = index
+        elif isinstance(order, Assignment):
+            self._watch.follow(order)
+        if order.config.megatron.may_stay:
+            hooks.attach(self._data)
+
+    def _listen(self) -> None:
+        """Start to read the agent's messages, which have waited in the socket until now."""
+        assign = self._link.on_assigned
+
+        def begin_plan(assigned: Assigned) -> None:
+            self._inbox = Inbox()
+            assign(assigned)
+
+        self._link.on_assigned = begin_plan
+        self._link.start(lambda message: self._inbox.put(message))
+
+    def _join(self, assignment: Assignment) -> Generation:
+        from everstep.trainer.megatron_loop import communicators
+        from everstep.trainer.megatron_loop.generation import prepare
+
+        assert self._watch is not None
+        interruption = self._watch.interruption
+        # The rank must stop trusting its results before an abort can spoil them.
+        self._on_interruption(assignment, lambda _: interruption.set())
+        self._on_interruption(assignment, communicators.stop)
+        self._inbox.deliver_to(self._watch.receive)
+        interruption.check()
+        self._generation = prepare(assignment, self._link, self._watch)
+        self._generation.activate()
+        self._inbox.deliver_to(self._generation.receive)
         return self._generation
 
-    def _receive(self, message: Received) -> None:
-        assert self._watch is not None and self._generation is not None
-        self._watch.receive(message)
-        with self._switching:
-            self._generation.receive(message)
+    def _on_interruption(self, assignment: Assignment, act: Callable[[Quiesce], None]) -> None:
+        def receive(message: Received) -> None:
+            if _ends_plan(assignment, message) and message.urgent:
+                act(message)
+
+        self._inbox.deliver_to(receive)
+
+
+def _ends_plan(assignment: Assignment, message: Received) -> TypeGuard[Quiesce]:
+    """Return whether a message ends the plan, and lets its ranks keep their processes."""
+    return (
+        isinstance(message, Quiesce)
+        and message.in_place
+        and message.generation > assignment.plan.generation
+    )
 
 
 def _set_up_process() -> None:
@@ -164,8 +302,8 @@ def _start_again(why: str) -> NoReturn:
     os._exit(PRELOAD_UNFIT)
 
 
-def _run_script(assignment: Assignment) -> None:
-    script = assignment.config.script.called
+def _run_script(order: Assignment | WarmUp) -> None:
+    script = order.config.script.called
     assert script is not None
     try:
         snapshot.run_command(script)

@@ -26,7 +26,7 @@ from everstep.elastic.linux.system_calls import end_with, memfd_create
 from everstep.elastic.run_files.output import survive_lost_output
 from everstep.trainer.megatron_loop.adapter import preloading
 from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
-from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
+from everstep.trainer.megatron_loop.assignment import Assignment, Gpu, WarmUp
 from everstep.trainer.megatron_loop.children import receive, run_and_exit
 from everstep.trainer.megatron_loop.rank import Rank
 from everstep.trainer.process.errors import recording_errors
@@ -45,7 +45,7 @@ class Standby:
     """The later changes to that code."""
     wrapper: tuple[str, ...]
     may_preload: bool
-    start: tuple[Gpu, Assignment] | None = None
+    start: tuple[Gpu, Assignment | WarmUp] | None = None
     """The rank that the process was given before it restarted its interpreter."""
 
     def run(self, worker: Connection, *, is_forked: bool = True) -> NoReturn:
@@ -60,12 +60,15 @@ class Standby:
             coming = ThreadPoolExecutor(1).submit(lambda: self.start or receive(worker))
             if not self._preload():
                 replace(self, may_preload=False, start=coming.result())._restart_interpreter(worker)
-            gpu, assignment = start = coming.result()
-            if (files := assignment.snapshots.changed_files) != self.files:
+            gpu, order = start = coming.result()
+            files = (order if isinstance(order, WarmUp) else order.snapshots).changed_files
+            if files != self.files:
                 replace(self, files=files, start=start).run(worker)
             rank = Rank(worker, gpu, self._imports)
-            if self.wrapper or rank.set_variables(assignment):
-                rank.run(assignment)
+            if isinstance(order, WarmUp):
+                rank.warm_up(order)
+            if self.wrapper or rank.set_variables(order):
+                rank.run(order)
             rank.wait_to_be_killed()
 
     @property

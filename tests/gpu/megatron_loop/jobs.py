@@ -7,6 +7,7 @@ same results as a stock run.
 import os
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from unittest.mock import patch
 
@@ -40,6 +41,15 @@ class Job:
         last = max(self.folder.glob("ranks-*"), key=lambda each: int(each.name[6:]))
         return results.read_run(last, len([*last.glob("rank-*.pt")]), self.reports)
 
+    @property
+    def processes(self):
+        """For each plan, the process ids of the full replicas by rank."""
+        plans = {}
+        lines = (self.folder / "processes").read_text().splitlines()
+        for generation, rank, pid in sorted([*map(int, line.split())] for line in lines):
+            plans.setdefault(generation, {})[rank] = pid
+        return [*plans.values()]
+
     def entries(self, event):
         return [entry for entry in self.run.journal if entry["event"] == event]
 
@@ -65,6 +75,7 @@ def run_job(
     folder.mkdir(parents=True, exist_ok=True)
     for old in folder.glob("ranks-*/*"):
         old.unlink()
+    (folder / "processes").unlink(missing_ok=True)
     (reported := folder / "reports.jsonl").unlink(missing_ok=True)
     settings = (*SETTINGS, f"cluster.spare_devices={spares}", *settings)
     line = [options, f"--nnodes {nodes} --nproc-per-node {gpus}", *(f"--set {s}" for s in settings)]
@@ -88,7 +99,13 @@ def record_ranks(folder):
         from tests.gpu.stock_megatron.recorder import Recorder
 
         begin(self, assignment, *more, **named)
-        recorders.append((assignment, Recorder()))
+        recorders[:] = [(assignment, Recorder())]
+        with (folder / "processes").open("a") as file:
+            print(assignment.plan.generation, assignment.rank, os.getpid(), file=file)
+
+    def close(self, plain=steps.Steps.close):
+        plain(self)
+        recorders.clear()
 
     def write():
         end()
@@ -97,6 +114,7 @@ def record_ranks(folder):
         results.write_rank(target, assignment.rank, recorder.result())
 
     steps.Steps.__init__, generation._exit_as_python_does = begin_recording, write
+    steps.Steps.close = close
 
 
 def kill(step, phase, replica=0, slot=0, stage=0, **more):
@@ -120,3 +138,10 @@ def check_same_bits(job, stock, *, outcome="completed", first_step=0):
     assert not differences, differences[:5]
     assert not results.reports_beyond(stock, job.reports)
     assert not job.run.left_over
+
+
+def check_in_place(job, stock, *, kept):
+    """Assert stock's bits, and that each recovery kept as many processes as `kept` says."""
+    check_same_bits(job, stock)
+    found = [len({*old.values()} & {*new.values()}) for old, new in pairwise(job.processes)]
+    assert found == kept, (found, job.entries("ranks_kept"), job.entries("in_place_failed"))

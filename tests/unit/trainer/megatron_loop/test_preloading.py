@@ -85,8 +85,8 @@ def test_a_script_gets_the_same_megatron_with_and_without_preloading(lines):
     preloading.preload(seen)
     assert (imports.MEGATRON_LOOP in sys.modules) == (expected not in ("patched", "stub"))
     assert sys.path == path and "MODE" not in os.environ
-    preloading.check_imports(seen, pytest.fail)
-    assert expected == run(*lines)["megatron"].training.SEEN
+    with preloading.checking_imports(seen, pytest.fail):
+        assert expected == run(*lines)["megatron"].training.SEEN
 
 
 def test_nothing_is_preloaded_after_the_script_adds_an_import_hook():
@@ -120,8 +120,8 @@ def test_an_inherited_megatron_is_kept_only_if_the_script_would_import_it(line, 
 )
 def test_a_rank_notices_a_script_that_acts_differently_than_in_the_read(in_read, on_rank, word):
     preloading.preload(seen := record(in_read, LOOP))
-    preloading.check_imports(seen, (reasons := []).append)
-    run(on_rank, LOOP)
+    with preloading.checking_imports(seen, (reasons := []).append):
+        run(on_rank, LOOP)
     assert word in reasons[0]
 
 

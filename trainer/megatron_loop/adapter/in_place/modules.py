@@ -81,6 +81,12 @@ class Modules:
             for items, earlier in added:
                 items.accept(but=earlier)
 
+    def accept_patches(self) -> None:
+        """Keep all changes so far to the modules that are not reset."""
+        for names in self._patchable:
+            for name, value in names.changes().items():
+                names.accept(name, value)
+
     def undo(self) -> None:
         """Reset the globals, remove the script's patches, and forget the script's modules."""
         assigned = self._owners.assigned_names()

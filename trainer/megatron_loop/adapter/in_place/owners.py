@@ -28,14 +28,15 @@ Globals = Mapping[str, Any]
 
 
 class Owners:
-    """The owners of code in this process. `module` is the script's name if it runs with -m."""
+    """The owners of code in this process."""
 
-    def __init__(self, module: str | None) -> None:
+    def __init__(self) -> None:
         self.kept: set[str] = set()
         """The modules that stay imported."""
         code = snapshot.current()
         self._files, self._entry = (code.files, code.entry) if code else ({}, "")
-        self._package = module and package_of(module)
+        self.package: str | None = None
+        """The package of a script that runs with -m, which is the user's even if installed."""
         # What `sitecustomize` has loaded is part of the interpreter, wherever its files are.
         first = takewhile(lambda name: not is_library(name), [*sys.modules])
         self._of_interpreter = {"everstep", *sys.stdlib_module_names, *map(package_of, first)}
@@ -86,7 +87,7 @@ class Owners:
             return False
         is_installed = "-packages/" in file
         is_copied = not is_installed and snapshot.absolute(file) in self._files
-        return is_copied or package_of(name) == self._package
+        return is_copied or package_of(name) == self.package
 
 
 def package_of(module: object) -> str:

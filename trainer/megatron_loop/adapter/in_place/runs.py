@@ -34,13 +34,10 @@ class _Importing(threading.local):
 
 
 class ScriptRuns:
-    """The runs of a script, which is `module` if it was given with -m.
+    """The runs of a script. Nothing is recorded until `begin` is called."""
 
-    Nothing is recorded, and nothing can be undone, without a call of `begin`.
-    """
-
-    def __init__(self, module: str | None) -> None:
-        self._owners = Owners(module)
+    def __init__(self) -> None:
+        self._owners = Owners()
         self._modules = Modules(self._owners)
         self._settings: Settings | None = None
         self._importing, self._pid = _Importing(), os.getpid()
@@ -48,9 +45,10 @@ class ScriptRuns:
         self._exit_handlers: list[Callable[..., object]] = []
         self._programs: list[Popen[Any]] = []
 
-    def begin(self) -> None:
-        """Note the state to which `undo` returns."""
+    def begin(self, module: str | None) -> None:
+        """Note the state to which `undo` returns. `module` is the script's name with -m."""
         if self._settings is None:
+            self._owners.package = module and package_of(module)
             self._follow_imports()
             self._follow_exit_handlers()
             self._follow_programs()
@@ -60,7 +58,7 @@ class ScriptRuns:
     @contextmanager
     def lasting(self, *, everywhere: bool = True) -> Iterator[None]:
         """Exempt the `with` block from `undo`, because it runs only once in a process."""
-        if self._settings is None:
+        if self._settings is None or self._importing.loaded is not None:
             yield
             return
         with (
@@ -69,6 +67,10 @@ class ScriptRuns:
             self._modules.lasting(everywhere=everywhere),
         ):
             yield
+
+    def accept_patches(self) -> None:
+        """Take note of the functions that everstep has patched or restored since the last run."""
+        self._modules.accept_patches()
 
     def undo(self) -> None:
         """Free the model and undo the run, once its process groups are gone. Raises CannotStay."""
@@ -167,6 +169,10 @@ class ScriptRuns:
                 self._exit_handlers.append(function)
             return plain(function, *given, **named)
 
+        def exits() -> None:
+            self._modules.obstacle = "the script had already ended"
+
+        atexit.register(exits)
         atexit.register = register
 
     def _follow_programs(self) -> None:
