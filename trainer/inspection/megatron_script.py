@@ -31,6 +31,7 @@ from everstep.trainer.megatron_loop.adapter import (
 )
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_exact_batch, why_not
+from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
@@ -162,12 +163,19 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
         "why_not_fewer": why_not(args) or features.why_not_fewer() or None,
         "why_exact_batch": why_exact_batch(args) or features.why_exact_batch() or None,
         "why_no_snapshots": why_no_snapshots(args) or unreadable or None,
+        "why_not_in_place": _why_not_in_place(args, script) or None,
         "sign_of_trouble": audit.why_not_at_start(args, script.path) or None,
         "state_bytes": _state_bytes(args) or None,
         "guests": _guests(args),
         "load": _load(args) or None,
     }
     return {name: value for name, value in found.items() if value is not None}
+
+
+def _why_not_in_place(args: Namespace, script: Script) -> str:
+    if script.wrapper:
+        return "the --no-python wrapper must run again for each new rank"
+    return why_not_in_place(args)
 
 
 def _guests(args: Namespace) -> dict[str, Any]:

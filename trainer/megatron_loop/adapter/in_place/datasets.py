@@ -36,9 +36,8 @@ class KeptData:
         if key in self._indexes:
             return self._indexes[key]
         names, indexes = {*vars(dataset)}, call()
-        # Indexes that were just built may take gigabytes, and can be changed. Mapped ones cannot.
-        are_mapped = all(getattr(index, "mode", None) == "r" for index in indexes)
-        if are_mapped and names == vars(dataset).keys():
+        # With --dataloader-defer-npy-index-mmap, the data set gets their paths instead.
+        if names == vars(dataset).keys() and all(index is not None for index in indexes):
             self._indexes[key] = indexes
         return indexes
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import torch
 
+from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
 from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, globals_of, homes_of
 from everstep.trainer.megatron_loop.errors import CannotStay
 
@@ -27,8 +28,14 @@ _SHARED_WITH_PEERS: Final = {
 """By module, the globals whose destructors would wait for the ranks of the old plan."""
 
 
-def check_nothing_is_shared() -> None:
-    """Raise CannotStay if the run has GPU memory that it cannot free without its peers."""
+def check_can_be_freed() -> None:
+    """Raise CannotStay if the run has something on the GPU that only its process's end frees."""
+    # The job file may be from a version of everstep that did not look at these flags.
+    args = globals_of(sys.modules.get("megatron.training.global_vars")).get("_GLOBAL_ARGS")
+    if args is not None and (why := why_not_in_place(args)):
+        raise CannotStay(why)
+    if torch.autograd._profiler_enabled():
+        raise CannotStay("the script's profiler is running")
     for module, (user, *names) in _SHARED_WITH_PEERS.items():
         if any(globals_of(sys.modules.get(module)).get(name) is not None for name in names):
             raise CannotStay(f"{user} shares GPU memory with other ranks")
@@ -69,7 +76,8 @@ def release_memory() -> None:
     if not torch.cuda.is_initialized():
         return
     # cuBLAS has a workspace for each stream, and the next run takes other streams.
-    torch._C._cuda_clearCublasWorkspaces()
+    if clear_workspaces := getattr(torch._C, "_cuda_clearCublasWorkspaces", None):
+        clear_workspaces()
     # A run that was interrupted as it began has no peak to speak of.
     _Peak.bytes = max(_Peak.bytes, torch.cuda.max_memory_allocated())
     # A destructor in C++ may have released objects that have cycles of their own.
@@ -80,7 +88,6 @@ def release_memory() -> None:
                 "still refers to the script's tensors"
             )
     torch.cuda.empty_cache()
-    torch.cuda.reset_peak_memory_stats()
 
 
 class _Peak:

@@ -41,6 +41,7 @@ class ScriptRuns:
         self._modules = Modules(self._owners)
         self._settings: Settings | None = None
         self._importing, self._pid = _Importing(), os.getpid()
+        self._tried: set[str] = set()
         self._threads: list[threading.Thread] = []
         self._exit_handlers: list[Callable[..., object]] = []
         self._programs: list[Popen[Any]] = []
@@ -79,7 +80,7 @@ class ScriptRuns:
         from everstep.trainer.megatron_loop.errors import CannotStay
 
         assert self._settings is not None
-        gpu.check_nothing_is_shared()
+        gpu.check_can_be_freed()
         # This leaves out the objects of preloaded imports, which are frozen.
         objects = gc.get_objects()
         background.end_processes(objects, self._programs)
@@ -132,7 +133,10 @@ class ScriptRuns:
         is_harmless = self._owners.is_of_interpreter(package) or name.startswith(
             ("torch.", "sympy")
         )
-        if is_harmless or spec.origin is None:
+        # An optional import that has failed is tried again in each run.
+        is_retry = name in self._tried
+        self._tried.add(name)
+        if is_harmless or is_retry or spec.origin is None:
             with self._recording():
                 yield
         elif is_library(name):

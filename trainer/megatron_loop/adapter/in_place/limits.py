@@ -1,0 +1,29 @@
+"""Finds the flags with which a job's ranks need new processes after every failure."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from typing import Final
+
+_GRAPHS: Final = "captures CUDA graphs, whose collectives cannot be aborted"
+_REGISTERS: Final = "registers GPU memory with its communicators"
+_FLAGS: Final = {
+    **dict.fromkeys(
+        ("enable_cuda_graph", "external_cuda_graph", "cuda_graph_impl", "optimizer_cuda_graph"),
+        _GRAPHS,
+    ),
+    **dict.fromkeys(
+        ("nccl_ub", "gtp_remat_nccl_ub", "gtp_expert_remat_nccl_ub", "symmetric_ar_type"),
+        _REGISTERS,
+    ),
+    "perform_rl_step": "runs an inference server in each rank",
+}
+
+
+def why_not_in_place(args: Namespace) -> str:
+    """Return why a job with these validated flags cannot recover in place, or "" if it can."""
+    for name, effect in _FLAGS.items():
+        if (value := getattr(args, name, None)) and value != "none":
+            flag = "use-nccl-ub" if name == "nccl_ub" else name.replace("_", "-")
+            return f"--{flag} {effect}"
+    return ""
