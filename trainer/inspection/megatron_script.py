@@ -38,6 +38,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_li
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
 from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
+from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
 
 
 def read(question: bytes) -> Flags:
@@ -175,7 +176,7 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
 def _why_not_in_place(args: Namespace, script: Script) -> str:
     if script.wrapper:
         return "the --no-python wrapper must run again for each new rank"
-    return why_not_in_place(args)
+    return why_not_in_place(args) or what_torch_lacks()
 
 
 def _guests(args: Namespace) -> dict[str, Any]:

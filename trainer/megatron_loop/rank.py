@@ -76,7 +76,10 @@ class Rank:
     def run(self, assignment: Assignment) -> NoReturn:
         """Be the rank of a plan whose variables are set, and then that of any later plans."""
         _set_up_process()
-        self._follow_plans(self._take_part(assignment))
+        if assignment.config.megatron.may_stay:
+            when_imported("torch", partial(self._pool_communicators, assignment))
+        self._take_part(assignment)
+        self._follow_plans(self._leave(assignment))
 
     def warm_up(self, order: WarmUp) -> NoReturn:
         """Run the script alone as a spare, and then be the rank of any plans that need one."""
@@ -94,25 +97,16 @@ class Rank:
         while not why_not:
             self._link.send(Left())
             self._gpu, assignment = self._assignments.next()
-            if self._meets_peers(assignment) and self.set_variables(assignment):
-                why_not = self._take_part(assignment)
-            else:
-                self._inbox.wait_for(partial(_ends_plan, assignment))
+            self._pool_communicators(assignment)
+            if self.set_variables(assignment):
+                self._take_part(assignment)
+            why_not = self._leave(assignment)
         print(f"everstep: This process cannot be used again, because {why_not}.", flush=True)
         self._link.send(Left(why_not))
         self.wait_to_be_killed()
 
-    def _meets_peers(self, assignment: Assignment) -> bool:
-        """Wait for the plan's TCPStore, and return False if another failure ends the plan first."""
-        from everstep.trainer.megatron_loop.interruption import Interruption, in_background
-
-        ended, key = Interruption(), variables.store_key(assignment)
-        self._on_interruption(assignment, lambda _: ended.set())
-        ended.wait(in_background(partial(variables.store_address, assignment, key), "rendezvous"))
-        return not ended.has_come
-
-    def _take_part(self, assignment: Assignment) -> str:
-        """Run the script until its plan ends, and return why the process cannot stay, or "".
+    def _take_part(self, assignment: Assignment) -> None:
+        """Run the script as the rank of a plan, and report how it ended.
 
         Only GPU and memory errors, which also end the worker, are raised.
         """
@@ -121,8 +115,6 @@ class Rank:
         print(mark_of(assignment.rank, assignment.plan.generation, how))
         activity = Activity.AWAITING_PLAN
         try:
-            if assignment.config.megatron.may_stay:
-                when_imported("torch", partial(self._pool_communicators, assignment))
             with ExitStack() as ending:
                 self._run_with_hooks(
                     assignment, lambda: ending.enter_context(self._join(assignment).running())
@@ -132,9 +124,6 @@ class Rank:
         sys.stdout.flush()
         if self._watch is not None:
             self._watch.show(activity)
-        self._inbox.wait_for(partial(_ends_plan, assignment))
-        setproctitle(f"everstep {assignment.config.job} {assignment.spec.member} resting")
-        return self._leave()
 
     def _report(self, error: BaseException, assignment: Assignment) -> Activity:
         """Report the error that ended the script, and return what the rank waits for now."""
@@ -152,10 +141,13 @@ class Rank:
         # If the full replicas hang now, the health monitor must see that all ranks wait.
         return Activity.AWAITING_STEP
 
-    def _leave(self) -> str:
+    def _leave(self, assignment: Assignment) -> str:
+        """Wait for the end of the plan, and return why the process cannot stay, or ""."""
         from everstep.trainer.megatron_loop import communicators
         from everstep.trainer.megatron_loop.errors import CannotStay, describe
 
+        self._inbox.wait_for(partial(_ends_plan, assignment))
+        setproctitle(f"everstep {assignment.config.job} {assignment.spec.member} resting")
         try:
             communicators.settle()
             self._inbox.close()
@@ -188,8 +180,15 @@ class Rank:
     def _pool_communicators(self, assignment: Assignment) -> None:
         from everstep.trainer.megatron_loop import communicators
 
+        def stop(quiesce: Quiesce) -> None:
+            # The rank must stop trusting its results before an abort can spoil them.
+            if self._watch is not None:
+                self._watch.interruption.set()
+            communicators.stop(quiesce)
+
         with self._runs.lasting() if self._watch is None else nullcontext():
             communicators.begin(assignment)
+        self._on_interruption(assignment, stop)
 
     def _run_with_hooks(self, order: Assignment | WarmUp, join: Callable[[], object]) -> None:
         """Run the script, and call `join` as soon as Megatron's loop is imported and hooked."""
@@ -243,14 +242,12 @@ class Rank:
         self._link.start(lambda message: self._inbox.put(message))
 
     def _join(self, assignment: Assignment) -> Generation:
-        from everstep.trainer.megatron_loop import communicators
         from everstep.trainer.megatron_loop.generation import prepare
 
         assert self._watch is not None
         interruption = self._watch.interruption
-        # The rank must stop trusting its results before an abort can spoil them.
+        # The plan may have ended before the watch began to follow it.
         self._on_interruption(assignment, lambda _: interruption.set())
-        self._on_interruption(assignment, communicators.stop)
         self._inbox.deliver_to(self._watch.receive)
         interruption.check()
         self._generation = prepare(assignment, self._link, self._watch)

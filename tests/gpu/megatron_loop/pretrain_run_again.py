@@ -19,7 +19,7 @@ from megatron.training import training
 RANK = int(os.environ["RANK"])
 assert "RUN_AGAIN" not in os.environ
 os.environ["RUN_AGAIN"] = "1"
-assert signal.signal(signal.SIGURG, print) == signal.SIG_DFL
+assert signal.signal(signal.SIGWINCH, print) == signal.SIG_DFL
 assert not multiprocessing.active_children()
 (log := logging.getLogger("run_again")).addHandler(logging.StreamHandler())
 assert len(log.handlers) == 1

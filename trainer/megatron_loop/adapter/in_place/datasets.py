@@ -17,6 +17,7 @@ class KeptData:
     def __init__(self) -> None:
         self._files: dict[str, dict[str, Any]] = {}
         self._indexes: dict[tuple[object, ...], Any] = {}
+        self._help: dict[tuple[str, str], dict[str, str]] = {}
 
     def open_files(self, call: Call) -> None:
         given = dict(call.arguments)
@@ -40,6 +41,13 @@ class KeptData:
         if names == vars(dataset).keys() and all(index is not None for index in indexes):
             self._indexes[key] = indexes
         return indexes
+
+    def read_help(self, call: Call) -> Any:
+        """Parse the source of a class for the help of its flags only once, as that is slow."""
+        kind = call.arguments["src_cfg_class"]
+        if (key := (kind.__module__, kind.__qualname__)) not in self._help:
+            self._help[key] = call()
+        return dict(self._help[key])
 
 
 def _is_megatrons(dataset: object) -> bool:

@@ -16,6 +16,7 @@ _FLAGS: Final = {
         ("nccl_ub", "gtp_remat_nccl_ub", "gtp_expert_remat_nccl_ub", "symmetric_ar_type"),
         _REGISTERS,
     ),
+    "use_sharp": "works only for the first communicator of a process",
     "perform_rl_step": "runs an inference server in each rank",
 }
 

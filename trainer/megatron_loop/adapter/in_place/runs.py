@@ -41,6 +41,7 @@ class ScriptRuns:
         self._modules = Modules(self._owners)
         self._settings: Settings | None = None
         self._importing, self._pid = _Importing(), os.getpid()
+        self._is_running = False
         self._tried: set[str] = set()
         self._threads: list[threading.Thread] = []
         self._exit_handlers: list[Callable[..., object]] = []
@@ -55,6 +56,7 @@ class ScriptRuns:
             self._follow_programs()
             self._modules.record([*sys.modules])
         self._settings, self._threads = Settings(), threading.enumerate()
+        self._is_running = True
 
     @contextmanager
     def lasting(self, *, everywhere: bool = True) -> Iterator[None]:
@@ -79,7 +81,9 @@ class ScriptRuns:
         from everstep.trainer.megatron_loop.adapter.in_place import background, gpu
         from everstep.trainer.megatron_loop.errors import CannotStay
 
-        assert self._settings is not None
+        if not self._is_running or self._settings is None:
+            return
+        self._is_running = False
         gpu.check_can_be_freed()
         # This leaves out the objects of preloaded imports, which are frozen.
         objects = gc.get_objects()

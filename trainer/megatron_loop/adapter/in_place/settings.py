@@ -24,6 +24,7 @@ class Settings:
     def __init__(self) -> None:
         self._variables: dict[str, str | None] = dict(os.environ)
         self._folder, self._streams = Path.cwd(), (sys.stdout, sys.stderr)
+        self._excepthook = sys.excepthook
         self._collects, self._thresholds = gc.isenabled(), gc.get_threshold()
         self._start_method = multiprocessing.get_start_method(allow_none=True)
         # torch installs its handler for the workers of data loaders only once.
@@ -52,6 +53,7 @@ class Settings:
         set_variables(dict.fromkeys(os.environ) | self._variables)
         os.chdir(self._folder)
         sys.stdout, sys.stderr = self._streams
+        sys.excepthook = self._excepthook
         (gc.enable if self._collects else gc.disable)()
         gc.set_threshold(*self._thresholds)
         multiprocessing.set_start_method(self._start_method, force=True)
