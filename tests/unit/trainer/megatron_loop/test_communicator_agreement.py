@@ -1,0 +1,105 @@
+"""Ranks find out by addition which communicators are in step, and reuse torch's C++ backends."""
+
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from everstep.trainer.megatron_loop.communicators import agreement, c10d
+from everstep.trainer.megatron_loop.communicators.agreement import Inventory
+from everstep.trainer.megatron_loop.communicators.communicator import WHOLE, Communicator, Key
+from everstep.trainer.megatron_loop.communicators.gate import Gate
+from everstep.trainer.megatron_loop.communicators.tally import MODULUS, Tally
+from everstep.trainer.megatron_loop.errors import Interrupted
+from everstep.trainer.megatron_loop.signed_store import SignedStore
+
+
+def are_in_step(tallies, collectives=(5, 5, 5)):
+    return sum(map(Tally.share, tallies, collectives)) % MODULUS == 0
+
+
+@pytest.fixture
+def tallies():
+    return [Tally(rank, 3) for rank in range(3)]
+
+
+def test_all_members_must_have_launched_the_same_collectives(tallies):
+    assert are_in_step(tallies)
+    assert not are_in_step(tallies, (4, 5, 6))
+    assert not are_in_step(tallies[1:])
+    tallies[0].common_bytes += 4
+    assert not are_in_step(tallies)
+
+
+@pytest.mark.parametrize(
+    ("received", "matches"),
+    [([(0, 8)], True), ([], False), ([(2, 8)], False), ([(0, 4)], False), ([(0, 4)] * 2, False)],
+)
+def test_a_send_needs_a_receive_from_its_source_with_its_size(tallies, received, matches):
+    tallies[0].add_message(0, 1, 8)
+    for source, size in received:
+        tallies[1].add_message(source, 1, size)
+    assert are_in_step(tallies) == matches
+
+
+def test_all_ranks_learn_only_of_the_broken_communicators(monkeypatch):
+    monkeypatch.setattr(agreement, "FAN_IN", 3)
+    store = SignedStore(dist.HashStore(), "token", 2)
+
+    def agree(rank):
+        row, column = divmod(rank, 4)
+        shares = {row: Tally(column, 4).share(9), 10 + column: Tally(row, 5).share(rank == 19)}
+        return agreement.of_world(store, rank, 20, Inventory(shares) if rank else Inventory())
+
+    with ThreadPoolExecutor(20) as threads:
+        assert [set(it.shares) for it in threads.map(agree, range(20))] == [{0, 10, 13}] * 20
+
+
+def test_a_group_that_only_some_replicas_use_does_not_connect_early():
+    first = Inventory(used=frozenset({("TP", WHOLE), ("logs", WHOLE), ("PP", (0, 1))}))
+    merged = Inventory.merged([first, Inventory(unused=frozenset({"logs", "PP"})), Inventory()])
+    assert [merged.channels(it) for it in ("TP", "logs", "PP")] == [[WHOLE], [], [(0, 1)]]
+
+
+def test_the_gate_lets_an_open_batch_end_and_refuses_the_next():
+    gate, launched = Gate(), []
+    for name in c10d.START_BATCH, "send", c10d.END_BATCH:
+        gate.launch("group", None, name, (), lambda: launched.append(gate.is_clear))
+        gate.is_closed = True
+    with pytest.raises(Interrupted):
+        gate.launch("group", None, c10d.START_BATCH, (), pytest.fail)
+    assert launched == [False] * 3 and gate.is_clear
+
+
+def test_a_native_backend_serves_a_second_native_group(monkeypatch):
+    """Gloo stands in for NCCL, since the emulator's groups are written in Python."""
+    options = SimpleNamespace(config=SimpleNamespace(), is_high_priority_stream=False)
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    backend, gate = dist.ProcessGroupGloo(dist.HashStore(), 0, 1), Gate()
+    kept = Communicator(Key("", ("worker",), 0), 1, lambda *_: backend, 0, options)
+    interceptor = SimpleNamespace(launch=lambda group, *call: gate.launch(group, kept, *call))
+    monkeypatch.setattr(c10d, "_interceptor", interceptor)
+    for name in set(c10d._METHODS) & set(vars(dist.ProcessGroup)):
+        monkeypatch.setattr(dist.ProcessGroup, name, vars(dist.ProcessGroup)[name])
+    c10d.intercept_launches(dist.ProcessGroup)
+    for _ in range(2):
+        kept.serve("", store := dist.HashStore(), timedelta(minutes=1))
+        group = dist.ProcessGroup(store, 0, 1)
+        group._register_backend(torch.device("cpu"), group.BackendType.GLOO, kept.backend)
+        work = group.allreduce([torch.ones(1)])
+        kept.hold_works()
+        kept.release()
+        assert work.is_completed()
+    gate.is_closed = True
+    with pytest.raises(Interrupted):
+        group.allreduce([torch.ones(1)])
+    assert backend._get_sequence_number_for_group() == 2
+
+
+def test_a_name_that_torch_lacks_is_reported(monkeypatch):
+    assert c10d.what_torch_lacks() == ""
+    monkeypatch.delattr(dist.ProcessGroup, "abort")
+    assert c10d.what_torch_lacks() == f"torch {torch.__version__} lacks ProcessGroup.abort"
