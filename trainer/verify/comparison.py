@@ -6,13 +6,16 @@ or the layout does, only losses and gradient norms can be compared.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from everstep.elastic.protocol.journal.failures import FaultInjectedEntry
 from everstep.elastic.protocol.journal.recovery import (
     GuestsRefusedEntry,
+    InPlaceFailedEntry,
     PlanEntry,
+    RanksKeptEntry,
     RecoveryCheckedEntry,
     WaitingForDevicesEntry,
 )
@@ -31,6 +34,7 @@ MOST_RANDOM_ERROR: Final = 0.45
 """Other dropout masks do not explain a metric that has about halved or doubled."""
 _KINDS: Final = {
     Trial.KILL: RecoveryKind.SAME_LAYOUT,
+    Trial.IN_PLACE: RecoveryKind.IN_PLACE,
     Trial.FEWER_REPLICAS: RecoveryKind.FEWER_REPLICAS,
     Trial.REDUCED_TP: RecoveryKind.REDUCED_TP,
 }
@@ -62,21 +66,21 @@ class Reference:
             return Row(Trial.NO_FAILURE, Result.FAILED, run.problem or "A rank failed by itself.")
         return self._timed(self._same_layout(Trial.NO_FAILURE, ranks, step), ranks)
 
-    def kill(self, run: Run) -> Row:
+    def kill(self, run: Run, trial: Trial = Trial.KILL) -> Row:
         """Judge the steps after the kill."""
         schedule = self._schedule
         ranks = run.ranks_in(schedule.recovered)
         killed_at = next((it.killed_at for it in run.processes if it.killed_at), None)
         if killed_at is None or len(ranks) < len(self._first):
             why = run.problem or "The job did not continue on all of its GPUs."
-            return _with_own_check(Row(Trial.KILL, Result.FAILED, why), run)
+            return _with_own_check(Row(trial, Result.FAILED, why), run)
         row, resumed = (
-            self._same_layout(Trial.KILL, ranks, schedule.recovered),
+            self._same_layout(trial, ranks, schedule.recovered),
             min(ranks[0].updates),
         )
         # Both states come from the same job, so this holds with nondeterministic kernels too.
         if changed := next(_changed_tensors(run.first_ranks, ranks, resumed), None):
-            row = Row(Trial.KILL, Result.DIFFERS, "The state was not restored as it was.", changed)
+            row = Row(trial, Result.DIFFERS, "The state was not restored as it was.", changed)
         elif resumed <= 0:
             row.result = Result.FAILED
             row.details = (
@@ -91,6 +95,20 @@ class Reference:
         row.step_seconds = step_seconds(ranks[0], range(resumed, schedule.steps))
         row.peak_memory_bytes = peak_bytes(ranks, schedule.recovered)
         return _with_own_check(row, run)
+
+    def in_place(self, run: Run) -> Row:
+        """Judge the steps after a kill that the other ranks were to survive in their processes."""
+        row = self.kill(run := run.before_lost_gpu(), Trial.IN_PLACE)
+        kept, failed = run.entries(RanksKeptEntry), run.entries(InPlaceFailedEntry)
+        if not row.result.is_safe:
+            row.details = f"Set megatron.recovery=restart. {row.details}".strip()
+        elif kept and kept[0].kept_ranks:
+            row.details = f"{row.details} {_what_was_kept(kept[0])}".strip()
+        else:
+            reasons = [it.reason for it in failed] + [why for it in kept for why in it.reasons]
+            because = f", because {reasons[0]}" if reasons else ""
+            row = Row(Trial.IN_PLACE, Result.SKIPPED, f"All ranks got new processes{because}.")
+        return row
 
     def lost_gpu(self, trial: Trial, run: Run) -> Row:
         """Judge the steps on fewer replicas or at reduced TP."""
@@ -123,7 +141,7 @@ class Reference:
             why = f"The script imported {megatron}, and under torchrun {self._start.megatron}."
             return Row(trial, Result.DIFFERS, why)
         if self._unrepeatable:
-            row = self._by_metrics(trial, ranks)
+            row = self._by_metrics(trial, ranks, step)
             row.result = Result.NOT_VERIFIED if row.result.is_safe else row.result
             return row
         for first, second, ours in zip(self._first, self._second, ranks, strict=True):
@@ -131,14 +149,14 @@ class Reference:
             again, digests = second.states[step].digests, first.states[step].digests
             stable = {name: it for name, it in digests.items() if again.get(name) == it}
             for name in _changed(stable, ours.states[step].digests, ours.rank):
-                return Row(trial, Result.DIFFERS, _described(self._errors(ranks)), name)
+                return Row(trial, Result.DIFFERS, _described(self._errors(ranks, step)), name)
         if all(update.is_skipped for update in ranks[0].updates.values() if update.step < step):
             why = "Every update overflowed. Lower --initial-loss-scale, or raise --steps."
             return Row(trial, Result.NOT_VERIFIED, why)
         return Row(trial, Result.SAME_BITS)
 
-    def _by_metrics(self, trial: Trial, ranks: Sequence[Process]) -> Row:
-        if not (errors := self._errors(ranks)):
+    def _by_metrics(self, trial: Trial, ranks: Sequence[Process], last: float = math.inf) -> Row:
+        if not (errors := self._errors(ranks, last)):
             return Row(trial, Result.NOT_VERIFIED, "No loss or gradient norm is known.")
         noise = {name: NOISE_FACTOR * self._noise.get(name, 0.0) for name in errors}
         result = Result.CLOSE
@@ -148,11 +166,14 @@ class Reference:
             result = Result.NOT_VERIFIED
         return Row(trial, result, _described(errors))
 
-    def _errors(self, ranks: Sequence[Process]) -> dict[str, float]:
-        """Return each metric's largest relative difference from the first job under torchrun."""
+    def _errors(self, ranks: Sequence[Process], last: float = math.inf) -> dict[str, float]:
+        """Return each metric's largest relative difference from the first job under torchrun.
+
+        Steps after `last` do not count, because aborted collectives spoil the step of a failure.
+        """
         errors: dict[str, float] = {}
         for (step, name), ours in _metrics(ranks).items():
-            if (theirs := self._metrics.get((step, name))) is not None:
+            if step <= last and (theirs := self._metrics.get((step, name))) is not None:
                 error = abs(ours - theirs) / (max(abs(ours), abs(theirs)) or 1.0)
                 errors[name] = max(error, errors.get(name, 0.0))
         return errors
@@ -167,6 +188,13 @@ def skipped(trial: Trial, why: str) -> Row:
     """Return the row of a trial that the job's level or layout rules out."""
     return Row(
         trial, Result.SKIPPED, f"Not tried, because {why.partition('; ')[0].removesuffix('.')}."
+    )
+
+
+def _what_was_kept(kept: RanksKeptEntry) -> str:
+    return (
+        f"Kept {kept.kept_ranks} of {kept.ranks} ranks and {kept.kept_communicators} of "
+        f"{kept.communicators} communicators."
     )
 
 

@@ -12,7 +12,7 @@ import msgspec
 
 
 class Started(msgspec.Struct, frozen=True, tag=True):
-    """A new process has reached its first optimizer update."""
+    """A run of the script has reached its first optimizer update."""
 
     world_size: int
     built_at: float = 0.0
@@ -71,7 +71,7 @@ Record = Started | State | Update | Metric | Killed
 
 @dataclass
 class Process:
-    """The records of one of the processes that have been a rank."""
+    """The records of a rank under one plan. A process that recovers in place gives several."""
 
     rank: int
     start: Started

@@ -15,6 +15,7 @@ class Trial(StrEnum):
     TORCHRUN = "torchrun"
     NO_FAILURE = "no_failure"
     KILL = "kill"
+    IN_PLACE = "in_place"
     FEWER_REPLICAS = "fewer_replicas"
     REDUCED_TP = "reduced_tp"
 

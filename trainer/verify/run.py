@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass
-from itertools import pairwise
+from dataclasses import dataclass, replace
+from itertools import pairwise, takewhile
 from statistics import median
 from typing import TypeVar
 
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.failures import FailureEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry, FaultInjectedEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.trainer.verify.records import Process
 
@@ -37,6 +38,14 @@ class Run:
     def entries(self, kind: type[Entry]) -> list[Entry]:
         """Return the journal's entries of one kind."""
         return [entry for entry in self.journal if isinstance(entry, kind)]
+
+    def before_lost_gpu(self) -> Run:
+        """Return this run without the entries about the plans that follow the loss of a GPU."""
+        lost_at = min((it.fired_at for it in self.entries(FaultInjectedEntry)), default=math.inf)
+        earlier = takewhile(
+            lambda it: not isinstance(it, PlanEntry) or it.at < lost_at, self.journal
+        )
+        return replace(self, journal=[*earlier])
 
     def recovery_seconds(self, failed_at: float, step: int, new: Process) -> dict[str, float]:
         """Split the time from a failure in `step` until the process `new` has come as far."""

@@ -13,7 +13,8 @@ from everstep.trainer.verify.report import Report, Result, Row, Trial
 TITLES: Final = {
     Trial.TORCHRUN: "torchrun again",
     Trial.NO_FAILURE: "everstep",
-    Trial.KILL: "after a kill",
+    Trial.KILL: "kill, new processes",
+    Trial.IN_PLACE: "kill, in place",
     Trial.FEWER_REPLICAS: "fewer replicas",
     Trial.REDUCED_TP: "reduced TP",
 }

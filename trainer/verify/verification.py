@@ -1,7 +1,8 @@
 """The jobs of ``everstep verify``, in their order.
 
-Two run under torchrun. One under everstep has a rank killed, and later loses a replica. Reduced TP
-takes another, since a job either drops its damaged replicas or keeps them.
+Two run under torchrun. Under everstep, a rank is killed in a job whose ranks all get new processes,
+and in one that recovers in place. The last of these then loses a replica. Reduced TP takes another
+job, since a job either drops its damaged replicas or keeps them.
 """
 
 from __future__ import annotations
@@ -47,13 +48,22 @@ def verify(command: Command, schedule: Schedule, folder: Path) -> Report:
 
     obstacles = obstacles_of(config)
     why_not = obstacles.hooks or obstacles.snapshots or obstacles.fewer_replicas
-    run = jobs.with_kill(None if why_not else last_replica)
+    dropped = None if why_not else last_replica
+    why_restart = config.megatron.why_new_processes or obstacles.snapshots
+    if command.world_size == 1:
+        why_restart = "the job has no other rank that could survive"
+    run = jobs.with_kill(dropped if why_restart else None, in_place=False)
     calm = reference.no_failure(run)
     kill = skipped(Trial.KILL, _FAILED) if calm.result is Result.FAILED else reference.kill(run)
     rows, obstacles = [reference.torchrun(), calm, kill], _after(run, obstacles)
-    if not (calm.result.is_safe and kill.result.is_safe):
-        why_not = why_not or _FAILED
-    if why_not := why_not or obstacles.snapshots:
+    if why_restart := why_restart or _why_stop(rows) or obstacles.snapshots:
+        rows.append(skipped(Trial.IN_PLACE, why_restart))
+    else:
+        run = jobs.with_kill(dropped, in_place=True)
+        rows.append(reference.in_place(run))
+        obstacles = _after(run, obstacles)
+
+    if why_not := why_not or _why_stop(rows) or obstacles.snapshots:
         rows.append(skipped(Trial.FEWER_REPLICAS, why_not))
     else:
         rows.append(reference.lost_gpu(Trial.FEWER_REPLICAS, run))
@@ -67,6 +77,10 @@ def verify(command: Command, schedule: Schedule, folder: Path) -> Report:
 
     is_safe, costs = all(row.result.is_safe for row in rows), _costs(second, rows[0], calm, kill)
     return Report(is_safe, obstacles.protection, rows, costs, str(folder))
+
+
+def _why_stop(rows: list[Row]) -> str:
+    return "" if all(row.result.is_safe for row in rows) else _FAILED
 
 
 def _after(run: Run, obstacles: Obstacles) -> Obstacles:
@@ -143,14 +157,16 @@ class _Jobs:
         self._first = run.processes[0].start.first
         return run
 
-    def with_kill(self, dropped: int | None) -> Run:
+    def with_kill(self, dropped: int | None, *, in_place: bool) -> Run:
         """Train under everstep through a kill, and then without the replica `dropped`, if any."""
-        orders = replace(self._orders("kill"), kills=True)
-        title = "Training under everstep, with a kill"
-        if dropped is None:
-            return self._everstep(title, orders)
-        title += " and then on fewer replicas"
-        return self._everstep(title, orders, *self._losing_gpu(dropped, "drop"))
+        orders = replace(self._orders("in-place" if in_place else "kill"), kills=True)
+        recovery = "a recovery in place" if in_place else "new processes"
+        title = f"Training under everstep, with a kill and {recovery}"
+        options = [] if in_place else ["--set=megatron.recovery=restart"]
+        if dropped is not None:
+            title += ", and then on fewer replicas"
+            options += self._losing_gpu(dropped, "drop")
+        return self._everstep(title, orders, *options)
 
     def with_guest(self, replica: int) -> Run:
         """Train under everstep while `replica` loses a GPU, and continues on its others."""

@@ -79,7 +79,7 @@ def test_a_script_whose_state_a_recovery_resets_is_not_safe(tmp_path):
         2:
     ]
     found = results(start(tmp_path, FORGETFUL, "train.py", *flags), 1)
-    assert found == ["same_bits", "same_bits", "differs", "skipped", "skipped"]
+    assert found == ["same_bits", "same_bits", "differs", "skipped", "skipped", "skipped"]
     assert not (tmp_path / "real").exists()
 
 
@@ -96,7 +96,7 @@ def test_a_plain_torch_module_is_verified_on_two_nodes(tmp_path):
         for node in range(2)
     )
     with first, second:
-        assert results(first, 0) == ["same_bits"] * 3 + ["skipped"] * 2
+        assert results(first, 0) == ["same_bits"] * 3 + ["skipped"] * 3
     assert second.returncode == 0
 
 

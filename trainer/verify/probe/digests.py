@@ -31,6 +31,11 @@ class Inventory:
         """Note a new optimizer."""
         self._optimizers[id(optimizer)] = optimizer
 
+    def clear(self) -> None:
+        """Forget what has been built so far."""
+        self._modules.clear()
+        self._optimizers.clear()
+
     @property
     def is_float32(self) -> bool:
         """Whether no weight has less precision than float32."""

@@ -38,6 +38,7 @@ class _Probe:
         self._mapped, self._orders = orders, msgspec.json.decode(orders[:], type=Orders)
         self._outputs = Outputs(self._orders)
         self._bridge_state: Any = None
+        self._run: tuple[str | None, bool] | None = None
 
     def install(self) -> None:
         sys.addaudithook(self._outputs.audit)
@@ -93,16 +94,29 @@ class _Probe:
         ]
         return max((count for count in found if isinstance(count, int)), default=None)
 
+    def _notice_new_run(self) -> None:
+        """Begin anew if this process runs the script again, for a warm-up or another plan."""
+        is_warm_up = bool(os.environ.get("EVERSTEP_WARM_UP"))
+        run = os.environ.get("TORCHELASTIC_RESTART_COUNT"), is_warm_up
+        if run != self._run and (self._run or is_warm_up):
+            self._bridge_state = None
+            self._outputs.begin_run()
+            self._updates.begin_run(is_warm_up=is_warm_up)
+        self._run = run
+
     def _parse(self, call: Call) -> Any:
+        self._notice_new_run()
         self._outputs.redirect(args := call())
         return args
 
     def _configure(self, call: Call) -> Any:
+        self._notice_new_run()
         if hasattr(settings := next(iter(call.arguments.values())), "__dict__"):
             self._outputs.redirect(settings)
         return call()
 
     def _keep_bridge_state(self, call: Call) -> None:
+        self._notice_new_run()
         if self._bridge_state is None or self._bridge_state.cfg is None:
             self._bridge_state = call.arguments["self"]
         call()

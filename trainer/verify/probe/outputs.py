@@ -54,6 +54,11 @@ class Outputs:
         self.settings: dict[int, Any] = {}
         """Megatron's `args`, config containers and their sections, by `id`."""
 
+    def begin_run(self) -> None:
+        """Forget the settings of the script's previous run, whose directories stay protected."""
+        self.settings.clear()
+        self._is_training = False
+
     def redirect(self, settings: Any) -> None:
         """Redirect Megatron's `args` or a config container, now and after later assignments."""
         self.settings[id(settings)] = settings

@@ -38,15 +38,22 @@ class Updates:
     ) -> None:
         self._orders, self._outputs, self._iteration = orders, outputs, iteration
         self._inventory = Inventory()
-        self._optimizer: Any = None
-        """The first optimizer that was called. Its updates count as the steps."""
+        around(torch.optim.Optimizer, "__init__", self._build)
+        register_optimizer_step_pre_hook(self._torch_update_begins)
+        register_optimizer_step_post_hook(self._torch_update_ends)
+        self.begin_run(is_warm_up=False)
+
+    def begin_run(self, *, is_warm_up: bool) -> None:
+        """Forget the script's previous run in this process. A warm-up leaves no records."""
+        self._is_warm_up = is_warm_up
+        self._inventory.clear()
+        self._optimizer: int | None = None
+        """The `id` of the first optimizer that was called, whose updates count as the steps. A
+        reference would keep the model alive through a recovery in place."""
         self._update: records.Update | None = None
         self._built_at, self._step, self._first = 0.0, -1, 0
         self._rank, self._world_size = 0, 1
         self._peak_bytes, self._has_megatron_optimizer = 0, False
-        around(torch.optim.Optimizer, "__init__", self._build)
-        register_optimizer_step_pre_hook(self._torch_update_begins)
-        register_optimizer_step_post_hook(self._torch_update_ends)
 
     def build_megatron_optimizer(self, call: Call) -> None:
         """Count the updates of Megatron's optimizer, which calls torch's except on an overflow."""
@@ -83,18 +90,18 @@ class Updates:
             self._begin(optimizer)
 
     def _torch_update_ends(self, optimizer: Any, *_: object) -> None:
-        if optimizer is self._optimizer and self._update is not None:
+        if id(optimizer) == self._optimizer and self._update is not None:
             self._end(is_skipped=False)
 
     def _begin(self, optimizer: Any) -> bool:
         """Do what is due before an update, and return whether this update counts as a step."""
-        if self._update is not None or self._optimizer not in (None, optimizer):
+        if self._is_warm_up or self._update or self._optimizer not in (None, id(optimizer)):
             return False
         at, iteration, schedule = records.now(), self._iteration(), self._orders.schedule
         self._outputs.check_training(updates=True)
         weights = fingerprint(optimizer) if iteration is None else ""
         if self._optimizer is None:
-            self._optimizer = optimizer
+            self._optimizer = id(optimizer)
             self._start(iteration, weights)
         else:
             self._step = max(self._step + 1, (iteration or 0) - self._first)

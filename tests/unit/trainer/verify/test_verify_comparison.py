@@ -6,7 +6,11 @@ from rich.console import Console
 
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.journal.failures import FaultInjectedEntry
-from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, RecoveryCheckedEntry
+from everstep.elastic.protocol.journal.recovery import (
+    GuestsRefusedEntry,
+    RanksKeptEntry,
+    RecoveryCheckedEntry,
+)
 from everstep.trainer.operations.simulation_costs import calibrate
 from everstep.trainer.verify.comparison import Reference
 from everstep.trainer.verify.orders import Schedule
@@ -60,6 +64,23 @@ def test_an_exact_recovery_has_the_same_bits_and_phases_that_add_up():
     row = reference().kill(killed(ranks(6), [checked("same_layout", "verified")]))
     assert (row.result, row.recovery_checked, row.repeated_steps) == ("same_bits", "verified", 1)
     assert row.recovery_seconds == {"detect": 0, "replace": 0, "start": 86, "load": 12, "redo": 2}
+
+
+@pytest.mark.parametrize(
+    ("survivors", "outcome", "result", "details"),
+    [
+        (1, "verified", "same_bits", "Kept 1 of 2 ranks and 0 of 3 communicators."),
+        (0, "postponed", "skipped", "new processes, because an abort hung."),
+        (0, "mismatch", "differs", "Set megatron.recovery=restart."),
+    ],
+)
+def test_new_processes_do_not_pass_for_a_recovery_in_place(survivors, outcome, result, details):
+    counts = {"ranks": 2, "warm_spares": 0, "communicators": 3, "kept_communicators": 0}
+    kept = RanksKeptEntry(
+        generation=2, kept_ranks=survivors, reasons=["an abort hung"], seconds={}, **counts
+    )
+    row = reference().in_place(killed(ranks(6), [checked("in_place", outcome), kept]))
+    assert row.result == result and details in row.details
 
 
 def test_a_reset_counter_is_named_unless_torchrun_does_not_repeat_it_either():
@@ -131,7 +152,7 @@ def test_the_table_shows_the_tensor_the_figures_and_the_verdict(capsys):
     text = capsys.readouterr().out
     for part in "fc.weight on rank 0", "1,024 MiB", "1.00x", "100.0 s", "own check: verified":
         assert part in text
-    assert "NOT SAFE: after a kill." in text
+    assert "NOT SAFE: kill, new processes." in text
 
 
 def test_the_json_calibrates_a_simulation(tmp_path):

@@ -3,9 +3,10 @@
 import math
 
 import pytest
+from msgspec.structs import replace
 
-from everstep.elastic.planning.megatron.verdicts import Evidence, judge
-from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind, StepResult
+from everstep.elastic.planning.megatron.verdicts import Evidence, judge, judge_restore
+from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind, Reentry, StepResult
 
 GUEST = Check(RecoveryKind.REDUCED_TP, StepResult(6, 1.0, 1.0, 64), has_other_layout=True)
 
@@ -53,3 +54,62 @@ def test_a_trusted_script_continues_after_a_difference():
 def test_the_loss_alone_does_not_verify_another_layout():
     check = Check(GUEST.kind, StepResult(6, 1.0, 0.0, 64), has_other_layout=True)
     assert outcome(seen(norm=0.0), check=check) == "not_verified"
+
+
+def after_attempts(in_place, *in_new_processes, check=GUEST, **options):
+    """The last outcomes in place and of the layout. Only the last attempt may continue."""
+    verdicts = judge(replace(check, reentry=Reentry(check.kind)), in_place, (), **options)
+    latest = {it.kind: it for it in verdicts}
+    for evidence in in_new_processes:
+        assert verdicts[0].outcome == "retried"
+        verdicts = judge(check, evidence, [*latest.values()], **options)
+        latest |= {it.kind: it for it in verdicts}
+    return f"{latest['in_place'].outcome} {latest[check.kind].outcome}"
+
+
+def norms(*values, **more):
+    return [seen(norm=value, **more) for value in values]
+
+
+IN_PLACE = {
+    "correct": (norms(1), "verified verified"),
+    "wrapped twice": (norms(2, 1), "mismatch verified"),
+    "wrong layout": (norms(2, 2, 2), "verified mismatch"),
+    "both wrong": (norms(4, 2, 2), "mismatch mismatch"),
+    "nondeterministic": (norms(1.01, 1.02, 0.99), "not_verified not_verified"),
+    "nondeterministic and wrapped twice": (norms(2, 1.02, 0.99), "mismatch not_verified"),
+    "dropout": (norms(1.1, why_random="dropout"), "not_verified not_verified"),
+    "strong dropout": (norms(2, 2, why_random="dropout"), "verified not_verified"),
+    "dropout and wrapped twice": (norms(2.2, 1.1, why_random="dropout"), "mismatch not_verified"),
+    "half the batch in place": ([seen(defect="2 of 4"), seen()], "mismatch verified"),
+    "half the batch always": (norms(1, 1, defect="2 of 4"), "postponed mismatch"),
+}
+
+
+@pytest.mark.parametrize(("attempts", "expected"), IN_PLACE.values(), ids=IN_PLACE)
+def test_new_processes_decide_what_is_to_blame_for_a_difference_in_place(attempts, expected):
+    assert after_attempts(*attempts) == expected
+
+
+def test_a_trusted_script_also_falls_back_to_new_processes():
+    assert after_attempts(*norms(2, 1), is_trusted=True) == "mismatch verified"
+
+
+def test_an_external_loader_does_not_excuse_a_difference_in_place():
+    check = Check(RecoveryKind.SAME_LAYOUT, GUEST.known)
+    assert (
+        after_attempts(seen(norm=1.01, why_random="loader"), seen(), check=check)
+        == "mismatch verified"
+    )
+
+
+def test_a_result_from_an_unchecked_recovery_in_place_does_not_count_against_the_layout():
+    check = replace(GUEST, is_known_unproven=True)
+    assert after_attempts(*norms(2, 0.5), check=check) == "mismatch postponed"
+
+
+def test_a_wrong_restore_in_place_does_not_count_against_the_layout():
+    first = judge_restore(GUEST.kind, "it differs", (), is_in_place=True)
+    assert [it.outcome for it in judge(GUEST, seen(), first)] == ["verified", "mismatch"]
+    second = judge_restore(GUEST.kind, "it differs", first, is_in_place=False)
+    assert [it.outcome for it in second] == ["retried", "postponed"]
