@@ -80,7 +80,9 @@ def main() -> None:
     options = _options()
     console = Console() if sys.stdout.isatty() else Console(width=PLAIN_WIDTH)
     if options.loop == "megatron":
-        compare_on_megatron_loop(options.runs, options.save_interval, options.systems, console)
+        compare_on_megatron_loop(
+            options.runs, options.save_interval, options.start_costs, options.systems, console
+        )
         return
     if options.against:
         console.print(
@@ -153,6 +155,14 @@ def _options() -> argparse.Namespace:
         help="Steps between checkpoints with --loop megatron (default: 20).",
     )
     parser.add_argument(
+        "--start-costs",
+        type=float,
+        default=0.0,
+        metavar="FACTOR",
+        help="With --loop megatron, let emulated GPUs take FACTOR times the published seconds for "
+        "a CUDA context, a communicator and a first step. With 1, a start takes three minutes.",
+    )
+    parser.add_argument(
         "--against",
         metavar="COMMIT",
         help="Compare with this commit of everstep, and ignore --workers, --strikes and --systems.",
@@ -168,6 +178,8 @@ def _options() -> argparse.Namespace:
     options = parser.parse_args()
     if options.save_interval < 2:
         parser.error("--save-interval must be at least 2.")
+    if not 0 <= options.start_costs <= 1:
+        parser.error("--start-costs must be between 0 and 1.")
     if options.runs < 1 or any(workers < 4 or workers % REPLICAS for workers in options.workers):
         parser.error("--runs must be at least 1, and --workers must be even and at least 4.")
     return options

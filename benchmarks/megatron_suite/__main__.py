@@ -7,9 +7,9 @@ Megatron's own parser and validation accept on this machine. The command lines a
 cases of the checkout's suite, or the ``*.args`` files of --lines, with mock data.
 
 The part ``training`` shrinks the cases and runs each twice on emulated GPUs: as stock Megatron, and
-under everstep with a rank killed in a backward pass. It fails if fewer than 90% of the cases that
-run as stock Megatron end bitwise identical. It needs the environment of `make conda-setup`. Pass
-the same --folder to resume it.
+under everstep with a rank killed in a backward pass. It says whether each recovered in place, or
+why not, and fails if fewer than 90% of the cases that run as stock Megatron end bitwise identical.
+It needs the environment of `make conda-setup`. Pass the same --folder to resume it.
 
 The part ``guests`` covers the GPT and MoE cases with TP or EP above 1. It asks the planner whether
 a replica that loses one GPU can continue at a reduced size, as a "guest". It lists the reasons why

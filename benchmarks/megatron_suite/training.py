@@ -84,8 +84,8 @@ def check_training(cases: Sequence[Case], checkout: Path, folder: Path, most_ran
 
 
 def _with_a_kill(*job: object) -> Result:
-    difference = import_module("tests.gpu.megatron_loop.suite_runs").difference(*job)
-    return Result(DIFFERENT, difference) if difference else Result(SAME)
+    is_same, details = import_module("tests.gpu.megatron_loop.suite_runs").with_a_kill(*job)
+    return Result(SAME if is_same else DIFFERENT, details)
 
 
 class CaseRunner:

@@ -48,16 +48,16 @@ class Launcher:
     flags: str = ""
     environment: Mapping[str, str] = field(default_factory=dict)
     packages: Path | None = None
+    spares: int = 0
 
 
-def everstep(program: Sequence[str] = common.EVERSTEP) -> Launcher:
-    """Return the everstep launcher, without a spare, and without the minute of burn-in after a
-    kill.
-    """
-    options = "--loop", "megatron", "--set", "health.burn_in='off'"
-    return Launcher(
-        "everstep", lambda folder: (*program, "megatron", *options, f"--run-dir={folder}/run")
-    )
+def everstep(
+    program: Sequence[str] = common.EVERSTEP, *, settings: Sequence[str] = (), spares: int = 0
+) -> Launcher:
+    """Return the everstep launcher, without the minute of burn-in after a kill."""
+    settings = "health.burn_in='off'", f"cluster.spare_devices={spares}", *settings
+    line = *program, "megatron", "--loop=megatron", *(f"--set={it}" for it in settings)
+    return Launcher("everstep", lambda folder: (*line, f"--run-dir={folder}/run"), spares=spares)
 
 
 _RESTARTING = "--standalone", "--max-restarts=1", "--monitor-interval=0.05"
@@ -98,12 +98,12 @@ def kill_between_checkpoints(folder: Path, interval: int) -> str:
     return f"--save {saved} --load {saved} --save-interval {interval} --kill-in {kill_in}"
 
 
-def script_line(ranks: int, records: Path, *flags: str) -> list[str]:
+def script_line(ranks: int, records: Path, *flags: str, spares: int = 0) -> list[str]:
     """Return the arguments with which torchrun, or a command in its place, runs the script."""
     layers = WITH_ENGINE if has_engine() else WITHOUT_ENGINE
     batch = f"--global-batch-size {2 * MICROBATCHES * ranks}"
     words = " ".join([COMMON, layers, batch, *flags]).split()
-    return [f"--nproc-per-node={ranks}", str(SCRIPT), *words, f"--records={records}"]
+    return [f"--nproc-per-node={ranks + spares}", str(SCRIPT), *words, f"--records={records}"]
 
 
 def run(
@@ -117,9 +117,10 @@ def run(
     folder.mkdir(parents=True)
     records, log = folder / "records.jsonl", folder / "log"
     line = [sys.executable, *launcher.arguments(folder)]
-    words = script_line(ranks, records, launcher.flags, *flags)
+    words = script_line(ranks, records, launcher.flags, *flags, spares=launcher.spares)
     if preflight.count_accelerators() == 0:
-        line = [sys.executable, "-m", "tests.emulator", "--gpus", str(ranks), "--", *line]
+        gpus = str(ranks + launcher.spares)
+        line = [sys.executable, "-m", "tests.emulator", "--gpus", gpus, "--", *line]
     path = filter(None, (os.environ.get("PYTHONPATH"), launcher.packages))
     variables = {
         "CUDA_DEVICE_MAX_CONNECTIONS": "1",

@@ -1,7 +1,8 @@
 """A data-parallel GPT script for Megatron-LM, for megatron-core 0.19 to 0.21, under any launcher.
 
 Each rank appends a line of JSON to --records when it has started, and after each iteration. With
---kill-in, the last rank kills itself in the middle of that iteration, once.
+--kill-in, the last rank kills itself in the middle of that iteration, once. A spare's warm-up
+writes no records.
 """
 
 import json
@@ -24,6 +25,9 @@ from megatron.training import get_args, global_vars, pretrain, training
 from megatron.training.argument_utils import gpt_config_from_args, pretrain_cfg_container_from_args
 from megatron.training.arguments import parse_and_validate_args
 from torch import Tensor
+
+SPARE_AWAITED_IN = 10
+"""By this iteration a step is committed, after which everstep warms its spares up."""
 
 
 class Strides(torch.utils.data.Dataset[Tensor]):
@@ -54,6 +58,9 @@ class Progress:
         if self._started is not None:
             _record("start", at=self._started)
         self._iteration, self._microbatches, self._started = iteration + 1, 0, None
+        if self._iteration == SPARE_AWAITED_IN and (journal := get_args().await_spare):
+            while '"spare_warmed"' not in Path(journal).read_text():
+                time.sleep(0.5)
         self._began = time.monotonic()
         return call()
 
@@ -75,6 +82,8 @@ class Progress:
 
 
 def _record(event: str, **fields: float | str) -> None:
+    if os.environ.get("EVERSTEP_WARM_UP"):
+        return
     args = get_args()
     line = {"event": event, "rank": args.rank, "pid": os.getpid(), "at": time.monotonic(), **fields}
     with Path(args.records).open("a") as file:
@@ -116,6 +125,7 @@ def _loss(losses: Tensor) -> tuple[Tensor, Tensor, dict[str, Tensor]]:
 def _add_arguments(parser: ArgumentParser) -> ArgumentParser:
     parser.add_argument("--records", required=True, help="File for the ranks' records.")
     parser.add_argument("--kill-in", type=int, help="Iteration in which the last rank dies.")
+    parser.add_argument("--await-spare", help="Journal in which to wait for a spare's warm-up.")
     return parser
 
 

@@ -14,7 +14,7 @@ class Recovery(NamedTuple):
     """The seconds from a kill until all ranks have finished the failed iteration, split into
     phases.
 
-    `restart` ends when all new processes have done the script's imports, and `set_up` ends when
+    `restart` ends when all ranks are past the script's imports again, and `set_up` ends when
     their first iteration begins. `redone` is the time to repeat the `lost_steps`.
     """
 
@@ -43,7 +43,9 @@ class Records:
         """The recovery that followed the kill."""
         (kill,) = self._of("kill")
         starts = {start["pid"]: start["at"] for start in self._of("start")}
-        steps = [step for step in self._of("step") if starts[step["pid"]] > kill["at"]]
+        steps = [
+            step for step in self._of("step") if step["began"] >= starts[step["pid"]] > kill["at"]
+        ]
         first = min(step["iteration"] for step in steps)
 
         def latest(field: str, iteration: int) -> float:

@@ -1,19 +1,27 @@
 """Measures the seconds from a SIGKILL until the failed step is done, on Megatron's loop.
 
-    python -m benchmarks.recovery --loop megatron [--runs 10] [--save-interval 20]
+    python -m benchmarks.recovery --loop megatron [--runs 10] [--save-interval 20] [--start-costs 1]
 
 everstep, torchrun and nvidia-resiliency-ext's ft_launcher run the same script with the same flags
-on two ranks, without a spare. The last rank is killed in the middle of a step, halfway between two
-checkpoints. Each launcher is a real command, with all its imports. torchrun and ft_launcher poll
-their ranks every 50 ms, and restart them from the checkpoint. The launchers take turns, so that a
-change of the machine's speed affects all alike.
+on two ranks. The last rank is killed in the middle of a step, halfway between two checkpoints.
+everstep recovers in place and with megatron.recovery=restart, each with and without a spare.
+torchrun and ft_launcher poll their ranks every 50 ms, and restart them from the checkpoint. Each
+launcher is a real command, with all its imports. They take turns, so that a change of the machine's
+speed affects all alike.
+
+With --start-costs, the emulator charges published times for a CUDA context, a communicator and a
+process's first step (tests/emulator/start_costs.py). The job then runs at TP2 x DP2, so that it has
+about as many communicators as the published one.
 """
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from importlib.metadata import distributions
+from itertools import product
 from pathlib import Path
 from statistics import median
 
@@ -22,30 +30,32 @@ from rich.table import Table
 
 from benchmarks.lib.common import BenchmarkError, progress, scratch_folder
 from benchmarks.lib.megatron_jobs import launchers
-from benchmarks.lib.megatron_jobs.launchers import EVERSTEP, FT_LAUNCHER, NVRX, TORCHRUN, Launcher
+from benchmarks.lib.megatron_jobs.launchers import FT_LAUNCHER, NVRX, TORCHRUN, Launcher
 from benchmarks.lib.megatron_jobs.records import Recovery
+from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
+from everstep.elastic.run_files.lines import read_journal
+from everstep.trainer.launch import preflight
 
 RANKS = 2
-TARGET = 3.0
-"""The factor by which everstep should recover faster than torchrun."""
 LIMIT_SECONDS = 900.0
+WARM_SPARE, NO_SPARE = "everstep in place, warm spare", "everstep in place, no spare"
 PARTS = {
-    "restart": "new processes, imports",
+    "restart": "stopping, imports",
     "set_up": "setup, loading",
     "redone": "redone steps",
     "failed_step": "failed step",
 }
 
 
-def compare(runs: int, save_interval: int, systems: Sequence[str], console: Console) -> None:
+def compare(
+    runs: int, save_interval: int, start_costs: float, systems: Sequence[str], console: Console
+) -> None:
     """Measure the launchers whose names begin with one of `systems`, and print the results."""
     if not launchers.has_megatron_training():
         raise BenchmarkError(f"--loop megatron needs {launchers.NEEDED}.")
-    named = {EVERSTEP.name: EVERSTEP, TORCHRUN.name: TORCHRUN}
-    if nvrx := next(iter(distributions(name="nvidia-resiliency-ext", path=[str(NVRX)])), None):
-        named[f"{FT_LAUNCHER.name} {nvrx.version}"] = FT_LAUNCHER
-    else:
-        progress(f"{FT_LAUNCHER.name} is skipped. It needs `make .venv-conda/packages/nvrx`.")
+    if start_costs and launchers.has_real_gpus():
+        raise BenchmarkError("--start-costs is only for emulated GPUs. Leave it out.")
+    named = _launchers()
     found: dict[str, list[Recovery]] = {n: [] for n in named if n.startswith(tuple(systems))}
     if not found:
         raise BenchmarkError(
@@ -55,39 +65,86 @@ def compare(runs: int, save_interval: int, systems: Sequence[str], console: Cons
     with scratch_folder() as scratch:
         for number in range(runs):
             for name, recoveries in found.items():
-                folder = scratch / f"{named[name].name}-{number}"
-                recoveries.append(_measure(named[name], folder, save_interval))
-                progress(f"{name}: {recoveries[-1].seconds:.1f} s")
-    console.print(_table(found, save_interval))
-    ours = found.pop(EVERSTEP.name, None)
-    for name, theirs in found.items() if ours else ():
-        assert ours is not None
+                folder = scratch / re.sub(r"\W+", "-", f"{name} {number}")
+                recoveries.append(_measure(name, named[name], folder, save_interval, start_costs))
+                progress(f"{name}: {recoveries[-1].seconds:.1f} s{_what_was_kept(folder)}")
+    console.print(_table(found, save_interval, start_costs))
+    in_place = {name: found.pop(name) for name in (WARM_SPARE, NO_SPARE) if name in found}
+    for (name, ours), (other, theirs) in product(in_place.items(), found.items()):
         seconds = _median(ours, "seconds")
         ratio = _median(theirs, "seconds") / seconds
         without = median(result.seconds - result.redone for result in theirs) / seconds
-        target = f"; target {TARGET:g}" * (name == TORCHRUN.name)
         console.print(
-            f"{ratio:.1f} x as fast as {name}{target} ({without:.1f} x without its redone steps)"
+            f"{name}: {ratio:.1f} x as fast as {other} ({without:.1f} x without its redone steps)"
         )
 
 
-def _measure(launcher: Launcher, folder: Path, save_interval: int) -> Recovery:
-    killed = launchers.kill_between_checkpoints(folder, save_interval)
-    flags = launchers.TINY, killed, f"--train-iters {2 * save_interval}"
-    return launchers.run(launcher, folder, RANKS, *flags, limit_seconds=LIMIT_SECONDS).recovery
+def _launchers() -> dict[str, Launcher]:
+    # A rank that waits for the spare's warm-up must not count as hung.
+    patient = [f"health.progress_{it}_seconds={LIMIT_SECONDS}" for it in ("floor", "initial")]
+    restart = [*patient, "megatron.recovery=restart"]
+    named = {
+        WARM_SPARE: launchers.everstep(settings=patient, spares=1),
+        NO_SPARE: launchers.everstep(settings=patient),
+        "everstep restart, cold spare": launchers.everstep(settings=restart, spares=1),
+        "everstep restart, no spare": launchers.everstep(settings=restart),
+        TORCHRUN.name: TORCHRUN,
+    }
+    if launchers.has_real_gpus() and preflight.count_accelerators() == RANKS:
+        progress(f"The runs with a spare are skipped. They need {RANKS + 1} GPUs.")
+        named = {name: launcher for name, launcher in named.items() if not launcher.spares}
+    if nvrx := next(iter(distributions(name="nvidia-resiliency-ext", path=[str(NVRX)])), None):
+        named[f"{FT_LAUNCHER.name} {nvrx.version}"] = FT_LAUNCHER
+    else:
+        progress(f"{FT_LAUNCHER.name} is skipped. It needs `make .venv-conda/packages/nvrx`.")
+    return named
+
+
+def _measure(
+    name: str, launcher: Launcher, folder: Path, save_interval: int, start_costs: float
+) -> Recovery:
+    ranks = _ranks(start_costs)
+    flags = [
+        launchers.TINY,
+        launchers.kill_between_checkpoints(folder, save_interval),
+        f"--train-iters {2 * save_interval} --tensor-model-parallel-size {ranks // RANKS}",
+    ]
+    if name == WARM_SPARE:
+        flags.append(f"--await-spare {folder}/run/journal.jsonl")
+    costs = {"EMULATED_START_COSTS": str(start_costs)}
+    launcher = replace(launcher, environment={**launcher.environment, **costs})
+    return launchers.run(launcher, folder, ranks, *flags, limit_seconds=LIMIT_SECONDS).recovery
+
+
+def _ranks(start_costs: float) -> int:
+    return 2 * RANKS if start_costs else RANKS
+
+
+def _what_was_kept(folder: Path) -> str:
+    """Return what the journal says, which shows if a recovery was not as its row's name says."""
+    return "".join(
+        f"; kept {it.kept_ranks} of {it.ranks} ranks and {it.kept_communicators} of "
+        f"{it.communicators} communicators; warm spares: {it.warm_spares}"
+        for it in read_journal(folder / "run")
+        if isinstance(it, RanksKeptEntry)
+    )
 
 
 def _median(recoveries: Sequence[Recovery], field: str) -> float:
     return float(median(getattr(recovery, field) for recovery in recoveries))
 
 
-def _table(found: Mapping[str, Sequence[Recovery]], save_interval: int) -> Table:
+def _table(
+    found: Mapping[str, Sequence[Recovery]], save_interval: int, start_costs: float
+) -> Table:
     gpus = "GPUs" if launchers.has_real_gpus() else "emulated GPUs"
+    if start_costs:
+        gpus += f" with {start_costs:g} x the published start costs"
     title = (
-        f"Seconds from SIGKILL until the failed step is done, medians; {RANKS} {gpus}, "
-        f"a checkpoint every {save_interval} steps, load {os.getloadavg()[1]:.1f}"
+        f"Seconds from SIGKILL until the failed step is done, medians; {_ranks(start_costs)} "
+        f"{gpus}, a checkpoint every {save_interval} steps, load {os.getloadavg()[1]:.1f}"
     )
-    table = Table("", "total (min .. max)", *PARTS.values(), "steps lost", title=title)
+    table = Table("", "total (min .. max)", *PARTS.values(), "steps redone", title=title)
     for name, recoveries in found.items():
         seconds = [recovery.seconds for recovery in recoveries]
         table.add_row(

@@ -45,10 +45,27 @@ def stock_run(folder, checkout, script, arguments, ranks, environment):
         return errors[-1] if errors else str(failure).splitlines()[0]
 
 
-def difference(folder, checkout, script, arguments, ranks, environment, stock):
-    """What is wrong with a job whose rank 0 is killed in the last step but one, if anything."""
+def with_a_kill(folder, checkout, script, arguments, ranks, environment, stock):
+    """Whether a job whose rank 0 is killed in the last step but one ends like the run `stock`, and
+    how it recovered or what is wrong."""
     fault = kill(len(stock.steps) - 2, "backward", heal_at_step=0)
     job = _run(folder, checkout, script, arguments, ranks, environment, fault)
+    problem = _difference(job, arguments, stock)
+    return not problem, problem or _how_it_recovered(job)
+
+
+def _how_it_recovered(job):
+    kept = job.entries("ranks_kept")[-1]
+    if kept["ranks"] == 1:
+        return "a new process, because its only rank was killed"
+    if kept["kept_ranks"] == kept["ranks"] - 1:
+        return "in place"
+    reasons = [each["reason"] for each in job.entries("in_place_failed")] or kept["reasons"]
+    how = "partly in place" if kept["kept_ranks"] else "new processes"
+    return f"{how}, because {'; '.join(reasons)}"
+
+
+def _difference(job, arguments, stock):
     if problem := _problem(job):
         return problem
     early = "saved" if "--save" in arguments else "interrupted"

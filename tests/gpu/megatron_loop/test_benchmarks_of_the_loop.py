@@ -19,7 +19,8 @@ def run(*arguments):
     return done.stdout
 
 
-def test_a_recovery_lasts_until_the_last_rank_has_done_the_failed_step():
+@pytest.mark.parametrize("successor", [1, 2], ids=["in place", "new process"])
+def test_a_recovery_lasts_until_the_last_rank_has_done_the_failed_step(successor):
     def process(pid, started, *steps):
         yield {"event": "start", "pid": pid, "at": started}
         for iteration, began, ended in steps:
@@ -29,7 +30,7 @@ def test_a_recovery_lasts_until_the_last_rank_has_done_the_failed_step():
         {"event": "kill", "iteration": 4, "at": 10},
         # A survivor may still end a step after the kill.
         *process(1, 0, (2, 7, 8), (3, 8, 11)),
-        *process(2, 20, (3, 24, 26), (4, 26, 28), (5, 28, 30)),
+        *process(successor, 20, (3, 24, 26), (4, 26, 28), (5, 28, 30)),
         *process(3, 21, (3, 25, 27), (4, 27, 30), (5, 30, 31)),
     ]
     assert Records(lines).recovery == Recovery(20, 11, 4, 2, 3, lost_steps=1)
@@ -40,7 +41,13 @@ def test_gpu_check_finds_the_bits_of_torchrun(tmp_path):
     output = tmp_path / "gpu-check.json"
     run("benchmarks.gpu_check", "--cpu", "--only", "Megatron", "--output", output)
     rows = {row["what"]: row for row in json.loads(output.read_text())["rows"]}
-    for trial in "everstep", "after a kill", "fewer replicas", "reduced TP":
+    for trial in (
+        "everstep",
+        "kill, new processes",
+        "kill, in place",
+        "fewer replicas",
+        "reduced TP",
+    ):
         assert rows[f"{trial}: trains as under torchrun"]["verdict"] == "holds"
     assert rows["peak memory relative to torchrun"]["verdict"] == "holds"
 
