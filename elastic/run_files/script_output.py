@@ -5,7 +5,8 @@ terminal, and nothing is lost meanwhile. The logs have every line, but the outpu
 
 - a line that another rank has just printed too,
 - a Python warning that was shown before, because each standby process repeats the import warnings,
-- after a restart, Megatron's arguments and any other startup output that was already shown.
+- after a restart, Megatron's arguments and any other startup output that was already shown,
+- what a rank prints while it leaves a plan, such as the false errors of aborted collectives.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-STARTS, RESTARTS, TRAINS = "starts", "restarts", "trains"
+STARTS, RESTARTS, TRAINS, LEAVES = "starts", "restarts", "trains", "leaves"
 POLL_SECONDS = 0.2
 PART_BYTES = 256 << 10
 """The number of bytes read from a log at once. A longer line is split."""
@@ -40,10 +41,10 @@ _NUMBERS = re.compile(r"0x[0-9a-f]+|[ \d]+")
 
 
 def mark_of(rank: int, generation: int, doing: str) -> str:
-    """Return the marker line that a rank logs when it starts, restarts or begins to train.
+    """Return the marker line that a rank logs when it starts, begins to train or leaves a plan.
 
-    `doing` is `STARTS`, `RESTARTS` or `TRAINS`. A rank can tell a restart from a start only if it
-    loads its state from an in-memory snapshot.
+    `doing` is `STARTS`, `RESTARTS`, `TRAINS` or `LEAVES`. A rank can tell a restart from a start
+    only if it loads its state from an in-memory snapshot.
     """
     return f"=== everstep: rank {rank} {doing} in generation {generation} ==="
 
@@ -77,7 +78,7 @@ class Repeats:
             # A rank may have been killed in the middle of a line.
             return mark[1] or None
         doing, message = self._doing.get(log, STARTS), _PREFIX.sub("", line)
-        if self._is_old_warning(log, message):
+        if doing == LEAVES or self._is_old_warning(log, message):
             return None
         if doing == RESTARTS and self._is_argument(log, line):
             return None

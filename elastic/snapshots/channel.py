@@ -15,8 +15,8 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Annotated, Any, TypeVar
 
 import msgspec
@@ -29,6 +29,7 @@ from everstep.elastic.snapshots.checksums import (
     Damaged,
     digest,
 )
+from everstep.elastic.snapshots.commits import SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.elastic.wire.server import HEADER, frame
 from everstep.elastic.wire.signatures import SIGNATURE_BYTES, Signer, check_password, password_of
@@ -50,11 +51,13 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
 class OpenSlot(Message, frozen=True, tag="OpenSlot"):
     """A rank's request to clear one of its snapshot buffers (slots) for writing.
 
-    The response is Done, followed by the file descriptor of the slot's memory.
+    The file descriptors of `offered` buffers that the rank has mapped follow. The response is Done,
+    followed by the descriptor of the slot's memory.
     """
 
     slot: SlotId
     size: BufferSize
+    offered: Annotated[int, msgspec.Meta(ge=0, le=SLOTS)] = 0
 
 
 class _HoldSlot(Message, frozen=True):
@@ -180,12 +183,27 @@ class Channel:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     @classmethod
-    def connect(cls, address: str, token: str, silence_seconds: int) -> Channel:
-        """Connect to the agent at host:port."""
+    def connect(
+        cls,
+        address: str,
+        token: str,
+        silence_seconds: int,
+        created: Callable[[Channel], None] = lambda _: None,
+    ) -> Channel:
+        """Connect to the agent at host:port. `created` gets the channel in time to abort that."""
         host, _, port = address.rpartition(":")
         peer = f"the snapshot server at {address}"
         with _as_connection_error(peer):
-            channel = cls(socket.create_connection((host, int(port)), CONNECT_SECONDS), peer, token)
+            *others, last = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
+            for found in *others, last:
+                with nullcontext() if found is last else suppress(OSError):
+                    channel = cls(socket.socket(found[0]), peer, token)
+                    with channel._closed_on_error():
+                        created(channel)
+                        channel._socket.settimeout(CONNECT_SECONDS)
+                        channel._socket.connect(found[4])
+                    break
+        channel._socket.settimeout(None)
         channel.limit_silence(silence_seconds)
         return channel._introduced()
 

@@ -19,6 +19,7 @@ from typing import BinaryIO, TypeAlias, TypeVar
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
 from everstep.elastic.protocol.snapshots import SnapshotId, SnapshotPlan
 from everstep.elastic.snapshots import files
+from everstep.elastic.snapshots.buffers import Buffers
 from everstep.elastic.snapshots.channel import (
     Channel,
     Describe,
@@ -45,6 +46,7 @@ SILENCE_SECONDS = 60
 MOST_CONNECTIONS = 8
 """The maximum number of connections that a reader keeps open. Each connection costs an agent a
 thread, and all ranks may read from the same agent."""
+ABORTED = "the rank has left its plan"
 
 Ranges: TypeAlias = Sequence[tuple[int, memoryview]]
 """Pairs of an offset in a shard's buffer and the contiguous memory to fill from that offset."""
@@ -59,11 +61,19 @@ class SnapshotWriter:
     """The writer of one rank's snapshots while one plan applies. The rank runs on `node`.
 
     Different threads may call different methods at the same time. The calls block each other only
-    if they use the same snapshot buffer (slot).
+    if they use the same snapshot buffer (slot). If the process has buffers that are `kept` between
+    plans, the writer uses those.
     """
 
     def __init__(
-        self, plan: SnapshotPlan, node: int, token: str, generation: int, rank: int, world_size: int
+        self,
+        plan: SnapshotPlan,
+        node: int,
+        token: str,
+        generation: int,
+        rank: int,
+        world_size: int,
+        kept: Buffers | None = None,
     ) -> None:
         self._generation = generation
         self._rank = rank
@@ -72,32 +82,30 @@ class SnapshotWriter:
         self._opening = _AgentConnection(plan.servers[node], token)
         self._finalizing = _AgentConnection(plan.servers[node], token)
         self._releasing = _AgentConnection(plan.servers[node], token)
-        self._mapped: dict[int, tuple[int, mmap.mmap]] = {}
+        self._buffers, self._keeps_buffers = kept or Buffers(), kept is not None
 
     def memory(self, slot: int, size: int) -> mmap.mmap:
         """Make the agent clear a snapshot buffer (slot), and return the buffer's shared memory.
 
-        The same object is returned as long as the size does not change. For size 0, the memory has
-        one unused byte.
+        The same object is returned as long as the size does not change. It may have a few more
+        bytes than that.
         """
         if not 0 <= size <= MOST_BUFFER_BYTES:
             raise ValueError(
                 f"This rank's snapshot has {size:,} bytes, but the limit is {MOST_BUFFER_BYTES:,}."
             )
-        request = OpenSlot(self._slot(slot), size)
+        slot_id = self._slot(slot)
         with self._opening.use() as agent:
-            # If this request fails, the agent may have replaced the slot's memory.
-            known = self._mapped.pop(slot, None)
-            agent.send(request)
+            offered = self._buffers.offer_for(slot, size)
+            agent.send(OpenSlot(slot_id, size, len(offered)))
+            for descriptor in offered:
+                agent.send_descriptor(descriptor)
             agent.answer(Done)
             descriptor = agent.receive_descriptor()
             try:
-                if known is None or known[0] != size:
-                    known = size, mmap.mmap(descriptor, max(size, 1))
+                return self._buffers.assign(slot, descriptor)
             finally:
                 os.close(descriptor)
-            self._mapped[slot] = known
-            return known[1]
 
     def finalize(self, slot: int, step: int, index: bytes) -> None:
         """Declare that a snapshot buffer (slot) contains the training state after `step`.
@@ -122,11 +130,18 @@ class SnapshotWriter:
             agent.send(Release(SnapshotId(self._generation, committed), self._buddy))
             agent.answer(Done)
 
+    def abort(self) -> None:
+        """Make all calls fail, also those in progress. The agent finishes what it was sent."""
+        for connection in (self._opening, self._finalizing, self._releasing):
+            connection.abort()
+
     def close(self) -> None:
         """Close the connections. No call may be in progress. The agents keep the snapshots."""
         for connection in (self._opening, self._finalizing, self._releasing):
             connection.close()
-        self._mapped.clear()
+        self._buffers.plan_ends()
+        if not self._keeps_buffers:
+            self._buffers.release()
 
     def _slot(self, number: int) -> SlotId:
         if not 0 <= number < SLOTS:
@@ -142,6 +157,7 @@ class _AgentConnection:
         self._token = token
         self._lock = threading.Lock()
         self._channel: Channel | None = None
+        self._is_aborted = False
 
     @contextmanager
     def use(self) -> Iterator[Channel]:
@@ -149,10 +165,17 @@ class _AgentConnection:
             if self._channel is None:
                 self._channel = Channel.connect_locally(self._address, self._token)
             try:
+                if self._is_aborted:
+                    raise ConnectionAbortedError(ABORTED)
                 yield self._channel
             except BaseException:
                 self.close()
                 raise
+
+    def abort(self) -> None:
+        self._is_aborted = True
+        if (channel := self._channel) is not None:
+            channel.abort()
 
     def close(self) -> None:
         if self._channel is not None:
@@ -182,6 +205,8 @@ class SnapshotReader:
         self._lock = threading.Lock()
         self._channels: dict[int, Channel] = {}
         self._unreachable: set[int] = set()
+        self._busy: Channel | None = None
+        self._is_aborted = False
         self._files = _from_disk(Path(plan.folder), _list_shards) if plan.folder else []
         self.world_size = len(self._files or plan.holders)
 
@@ -199,6 +224,12 @@ class SnapshotReader:
         if pieces:
             self._from_intact_copy(rank, lambda copy: _fill(copy, pieces))
 
+    def abort(self) -> None:
+        """Make all reads fail, also one that waits for an agent. Any thread may call this."""
+        self._is_aborted = True
+        if (channel := self._busy) is not None:
+            channel.abort()
+
     def close(self) -> None:
         """Close the connections."""
         with self._lock:
@@ -208,6 +239,8 @@ class SnapshotReader:
     def _from_intact_copy(self, rank: int, use: Callable[[_Copy], Result]) -> Result:
         if not 0 <= rank < self.world_size:
             raise ValueError(f"The snapshot has {self.world_size} ranks, so it has no rank {rank}.")
+        if self._is_aborted:
+            raise ConnectionAbortedError(ABORTED)
         what = f"the snapshot of rank {rank} for step {self._snapshot.step}"
         if not self._files:
             with self._lock:
@@ -259,12 +292,17 @@ class SnapshotReader:
                 channel.answer(Done)
             raise
 
+    def _begin_use(self, channel: Channel) -> None:
+        self._busy = channel
+        if self._is_aborted:
+            raise ConnectionAbortedError(ABORTED)
+
     @contextmanager
     def _connected(self, node: int) -> Iterator[Channel]:
-        channel = self._channels.pop(node, None) or Channel.connect(
-            self._plan.servers[node], self._token, SILENCE_SECONDS
-        )
+        address, known = self._plan.servers[node], self._channels.pop(node, None)
+        channel = known or Channel.connect(address, self._token, SILENCE_SECONDS, self._begin_use)
         try:
+            self._begin_use(channel)
             yield channel
         except BaseException:
             # Blocks of the abandoned request may still arrive, so the connection cannot be reused.

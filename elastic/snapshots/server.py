@@ -19,8 +19,8 @@ import socket
 import threading
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -38,6 +38,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.snapshots import files, host_memory
+from everstep.elastic.snapshots.buffers import NAME_PREFIX, fits
 from everstep.elastic.snapshots.channel import (
     Channel,
     CopySlot,
@@ -81,10 +82,15 @@ _log = logging.getLogger(__name__)
 class _Memory:
     """The memory of a snapshot buffer. It is freed with its last reference, never during a copy."""
 
-    def __init__(self, slot: SlotId, size: int, node: int) -> None:
-        self.size = size
-        self.descriptor = memfd_create("snapshot-g{}-rank{}-slot{}".format(*slot))
+    def __init__(self, descriptor: int, size: int) -> None:
+        self.descriptor, self.size = os.dup(descriptor), size
         weakref.finalize(self, os.close, self.descriptor)
+        self.view = memoryview(mmap.mmap(descriptor, max(size, 1)))[:size]
+
+
+def _allocate(slot: SlotId, size: int, node: int) -> _Memory:
+    descriptor = memfd_create(NAME_PREFIX + "g{}-rank{}-slot{}".format(*slot))
+    try:
         mapped = max(size, 1)
         for start in range(0, mapped, ALLOCATION_BYTES):
             if (lack := host_memory.shortage(mapped - start)) is not None:
@@ -93,8 +99,10 @@ class _Memory:
                     f"{lack}"
                 )
                 raise OSError(errno.ENOMEM, reason)
-            os.posix_fallocate(self.descriptor, start, min(ALLOCATION_BYTES, mapped - start))
-        self.view = memoryview(mmap.mmap(self.descriptor, mapped))[:size]
+            os.posix_fallocate(descriptor, start, min(ALLOCATION_BYTES, mapped - start))
+        return _Memory(descriptor, size)
+    finally:
+        os.close(descriptor)
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +156,8 @@ class SnapshotServer:
         self._lock = threading.Lock()
         self._shards: HeldShards[_Shard] = HeldShards(_steps_in)
         self._memory: dict[SlotId, _Memory] = {}
+        self._in_use: weakref.WeakValueDictionary[int, _Memory] = weakref.WeakValueDictionary()
+        """By inode, the buffers that have a slot or a shard, or that a thread is still reading."""
         self._slot_locks: dict[SlotId, threading.Lock] = defaultdict(threading.Lock)
         self._clients: set[_Client] = set()
         self._listeners: list[socket.socket] = []
@@ -311,8 +321,13 @@ class SnapshotServer:
     def _open(self, client: _Client, request: OpenSlot) -> None:
         if not client.channel.is_local:
             raise ValueError("only a process on this node can map a slot")
-        with self._using(client, request.slot):
-            memory = self._cleared(request.slot, request.size)
+        with ExitStack() as received:
+            offered = []
+            for _ in range(request.offered):
+                offered.append(client.channel.receive_descriptor())
+                received.callback(os.close, offered[-1])
+            with self._using(client, request.slot):
+                memory = self._cleared(request.slot, request.size, offered)
         client.channel.send(Done())
         client.channel.send_descriptor(memory.descriptor)
 
@@ -402,8 +417,8 @@ class SnapshotServer:
         with lock:
             yield
 
-    def _cleared(self, slot: SlotId, size: int) -> _Memory:
-        """Clear a snapshot buffer and return its memory, which is reused if it has this size."""
+    def _cleared(self, slot: SlotId, size: int, offered: Sequence[int] = ()) -> _Memory:
+        """Clear a slot and return its memory: its own, an `offered` buffer, or else a new one."""
         with self._lock:
             self._shards.clear(slot)
             memory = self._memory.get(slot)
@@ -412,11 +427,17 @@ class SnapshotServer:
             self._memory.pop(slot, None)
         # The old memory is freed before the new is allocated, and outside the lock.
         del memory
-        memory = _Memory(slot, size, self._node)
+        idle = next((it for it in offered if self._may_reuse(it, size)), None)
+        memory = _allocate(slot, size, self._node) if idle is None else _Memory(idle, size)
         with self._lock:
+            self._in_use[os.fstat(memory.descriptor).st_ino] = memory
             self._shards.admit(slot.generation)
             self._memory[slot] = memory
         return memory
+
+    def _may_reuse(self, descriptor: int, size: int) -> bool:
+        file = os.fstat(descriptor)
+        return fits(file.st_size, size) and file.st_ino not in self._in_use
 
     def _buddy(self, client: _Client, address: str) -> Channel:
         """Return the connection to the node that backs up a rank's snapshots, opened on first use.

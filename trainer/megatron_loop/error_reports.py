@@ -7,6 +7,7 @@ import traceback
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.faults.in_worker import InjectedFault
+from everstep.elastic.planning.megatron.verdicts import judge_restore
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
     ConnectionLost,
@@ -16,7 +17,7 @@ from everstep.elastic.protocol.messages import (
     ScriptRaised,
     WorkerMessage,
 )
-from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind, Verdict
+from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.assignment import Assignment
@@ -51,10 +52,9 @@ def report_of(error: BaseException, assignment: Assignment, step: int) -> Worker
         # The full job may still load the snapshot, which would save its committed steps.
         is_full = assignment.has_all_replicas
         kind = RecoveryKind.SAME_LAYOUT if is_full else RecoveryKind.FEWER_REPLICAS
-        # A transient error, such as a missing mount, must not cost the snapshots.
-        repeats = any(it.kind is kind and it.stops_ranks for it in assignment.snapshots.verdicts)
-        verdict = Verdict(kind, Outcome.MISMATCH if repeats else Outcome.RETRIED, str(error))
-        return RecoveryChecked(generation, member, (verdict,))
+        plan = assignment.snapshots
+        verdicts = judge_restore(kind, str(error), plan.verdicts, is_in_place=plan.in_place)
+        return RecoveryChecked(generation, member, verdicts)
     if isinstance(error, GuestUnfit):
         return GuestsRefused(generation, member, str(error))
     if isinstance(error, StorageUnreadable):

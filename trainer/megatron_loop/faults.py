@@ -1,8 +1,8 @@
 """Fault injection in a rank of Megatron's loop.
 
 `fault_points` maps each fault phase to a point in Megatron's loop. A fault fires once. If
-it makes a GPU slow or faulty, the effect lasts, because the worker passes the fault to the rank
-processes that it starts later.
+it makes a GPU slow or faulty, the effect lasts, because the worker passes the fault on with each
+later plan.
 """
 
 from __future__ import annotations
@@ -35,20 +35,19 @@ DEFAULT_BIT: Final = 20
 class RankFaults:
     """Fires the injected faults of one rank. It implements `fault_points.FaultInjector`."""
 
-    def __init__(self, gpu: Gpu, assignment: Assignment, link: AgentLink) -> None:
-        self._assignment, self._link, spec = assignment, link, assignment.spec
-        self._now = spec.clock.now
-        self._hook = FaultHook(gpu.faults, assignment.node, spec.started_at, self._announce)
-        self._lasting = list(gpu.lasting_faults)
-        self._step = assignment.plan.resume_step
+    def __init__(self, assignment: Assignment, link: AgentLink) -> None:
+        self._link, self._now = link, assignment.spec.clock.now
         self._cycles = self._added_milliseconds = 0.0
         save = assignment.config.checkpoint.location
         self._storage = StorageFaults(assignment.logs.parent, save, self._now)
-        self._storage.start(gpu.faults)
 
-    def follow(self, assignment: Assignment) -> None:
-        """Fire the faults that target this rank's position in a new plan."""
+    def follow(self, gpu: Gpu, assignment: Assignment) -> None:
+        """Fire those of a GPU's faults that target this rank's position in a new plan."""
         self._assignment, self._step = assignment, assignment.plan.resume_step
+        started_at = assignment.spec.started_at
+        self._hook = FaultHook(gpu.faults, assignment.node, started_at, self._announce)
+        self._lasting = list(gpu.lasting_faults)
+        self._storage.start(gpu.faults)
 
     def receive(self, message: Received) -> None:
         """Handle a message from the node's agent. This runs in the connection's thread."""

@@ -1,9 +1,8 @@
 """What a rank has for as long as one plan lasts: its world, batch split, votes and snapshots.
 
 `prepare` only opens connections, so it does not disturb a generation that still trains. `activate`
-hooks into Megatron, `running` surrounds the rest of the script, and `close` takes the hooks out
-again. Megatron's own globals and process groups are not reset, so workers start a new process for
-each plan.
+hooks into Megatron, `running` surrounds the rest of the script, `interrupt` ends that at any
+moment, and `close` takes the hooks out again. `soundness` explains why this spoils nothing.
 """
 
 from __future__ import annotations
@@ -20,23 +19,28 @@ import torch
 
 from everstep.elastic.faults.in_worker import InjectedFault
 from everstep.elastic.protocol.deferral import Deferral
+from everstep.elastic.run_files.script_output import LEAVES, mark_of
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.trainer.config.megatron_checks import ignored_tolerance
+from everstep.trainer.megatron_loop import pinned_buffers
 from everstep.trainer.megatron_loop.adapter import features, hooks, library
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
 from everstep.trainer.megatron_loop.assignment import Assignment
-from everstep.trainer.megatron_loop.errors import GuestUnfit, describe, is_lost_peer
+from everstep.trainer.megatron_loop.errors import CannotStay, GuestUnfit, describe, is_lost_peer
 from everstep.trainer.megatron_loop.global_batch import divide_global_batch
 from everstep.trainer.megatron_loop.guest import GuestRank
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck, GuestExchange
 from everstep.trainer.megatron_loop.guest_rendezvous import GuestRendezvous
 from everstep.trainer.megatron_loop.reruns import Reruns
+from everstep.trainer.megatron_loop.signed_store import SignedStore
+from everstep.trainer.megatron_loop.soundness import Soundness
 from everstep.trainer.megatron_loop.steps import Steps
 from everstep.trainer.megatron_loop.votes import Votes
 from everstep.trainer.megatron_loop.watch import Watch
 from everstep.trainer.megatron_loop.worlds import World
+from everstep.trainer.process.gpu_metrics import forget_peak_memory
 from everstep.trainer.script.tracebacks import is_device_error
 
 
@@ -61,13 +65,21 @@ class Generation(ABC):
     def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch) -> None:
         self._assignment, self._link, self._watch = assignment, link, watch
         self._interruption = watch.interruption
-        self._world, self._resources = World(assignment), ExitStack()
+        self._world, self._resources = World(assignment, self._interruption), ExitStack()
 
     def activate(self) -> None:
         """Make this process the plan's rank. Any earlier generation must be closed."""
         self._resources.callback(self._watch.detach)
         self._resources.callback(hooks.detach_all)
-        is_updated = self._assignment.snapshots.command is not None
+        assignment = self._assignment
+        # What the script prints from then on may be about garbage.
+        mark = mark_of(assignment.rank, assignment.plan.generation, LEAVES)
+        self._interruption.then(lambda: sys.stdout.write(f"{mark}\n"))
+        if assignment.guest or assignment.snapshots.restore is None:
+            # Without a snapshot, the ranks check the host's memory as if they had no buffers yet.
+            pinned_buffers.release()
+        forget_peak_memory()
+        is_updated = assignment.snapshots.command is not None
         hooks.attach(library.current(), Hyperparameters(is_updated=is_updated))
         self._attach()
         self._watch.attach()
@@ -81,21 +93,30 @@ class Generation(ABC):
         """Handle a message from the node's agent. This runs in the connection's thread."""
 
     def interrupt(self) -> None:
-        """End the rank's waits and its votes. Any thread may call this, before it aborts anything."""
+        """End the rank's votes and waits. Call this from any thread, before anything is aborted.
+
+        Waits for the GPU and for the TCPStore end with `communicators.stop`.
+        """
         self._interruption.set()
 
     def close(self) -> None:
-        """Release all that belongs to the plan, once all of its ranks have stopped."""
-        self._resources.close()
+        """Release all that belongs to the plan, once the GPU is idle. Raises CannotStay."""
+        self.interrupt()
+        try:
+            self._resources.close()
+        except CannotStay:
+            raise
+        except Exception as error:
+            raise CannotStay(f"ending its plan raised {describe(error)}") from error
 
     @abstractmethod
     def _attach(self) -> None:
         """Attach the hooks for this rank's role."""
 
-    def _meet_guests(self) -> GuestRendezvous:
+    def _meet_guests(self, store: SignedStore) -> GuestRendezvous:
         if why := features.why_no_guests():
             raise GuestUnfit(why)
-        rendezvous = GuestRendezvous(self._world.store_for_guests(), self._assignment)
+        rendezvous = GuestRendezvous(store, self._assignment)
         self._resources.callback(rendezvous.close)
         return rendezvous
 
@@ -109,16 +130,20 @@ class _InFullReplica(Generation):
         # A job file or an update may have set it without the launcher's notes.
         if assignment.rank == 0 and (warning := ignored_tolerance(assignment.config)):
             print(warning)
+        soundness = Soundness(assignment, self._world.store, self._interruption)
         guests = GuestCheck(assignment, link)
         if assignment.plan.guests:
-            rendezvous = self._meet_guests()
-            guests = GuestExchange(assignment, link, rendezvous, divide_global_batch(assignment))
+            rendezvous = self._meet_guests(self._world.store_for_guests())
+            replicas = divide_global_batch(assignment)
+            guests = GuestExchange(assignment, link, rendezvous, replicas, soundness)
         elif not (assignment.has_all_replicas and Deferral.of(assignment.snapshots).is_exact):
             divide_global_batch(assignment)
         hooks.attach(Phases(assignment.spec.token))
-        votes = Votes(self._world.store, assignment.rank, assignment.world_size)
-        self._steps = Steps(assignment, link, watch, votes, guests)
-        self._resources.callback(self._steps.close)
+        votes = Votes(
+            self._world.store, assignment.rank, assignment.world_size, soundness.of_launched_work
+        )
+        self._resources.callback(votes.close)
+        self._steps = Steps(assignment, link, watch, votes, guests, self._resources)
         Reruns(assignment, link, watch, self._steps)
 
     def _check_same_features(self) -> None:
@@ -142,6 +167,9 @@ class _InFullReplica(Generation):
             # The GPU is not to blame, and without the buffers for guests the job may fit.
             why = f"a full replica that serves guests raised {describe(error)}"
             raise GuestUnfit(why) from None
+        # The script may have caught the error of an aborted collective, and returned.
+        self._interruption.check()
+        self._resources.callback(_refuse_to_stay)
         _exit_as_python_does()
         self._steps.script_ended()
 
@@ -153,8 +181,12 @@ class _InGuest(Generation):
     """A rank of a replica at reduced TP, which only computes gradients."""
 
     def _attach(self) -> None:
-        rendezvous, replicas = self._meet_guests(), divide_global_batch(self._assignment)
-        self._guest = GuestRank(self._assignment, self._link, self._watch, rendezvous, replicas)
+        assignment, store = self._assignment, self._world.store_for_guests()
+        rendezvous, replicas = self._meet_guests(store), divide_global_batch(assignment)
+        soundness = Soundness(assignment, store, self._interruption)
+        self._guest = GuestRank(
+            assignment, self._link, self._watch, rendezvous, replicas, soundness
+        )
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -162,6 +194,7 @@ class _InGuest(Generation):
             yield
             raise RuntimeError("the script ended without training")
         except (Exception, SystemExit) as error:
+            self._interruption.check()
             # The full replicas may be able to do what this guest cannot.
             is_unfit = not self._guest.has_computed and not is_device_error(error)
             if is_lost_peer(error) or isinstance(error, InjectedFault):
@@ -174,6 +207,10 @@ class _InGuest(Generation):
 
     def receive(self, message: Received) -> None:
         """Do nothing, because a guest takes its orders from rank 0."""
+
+
+def _refuse_to_stay() -> None:
+    raise CannotStay("its script has ended, and Python's exit handlers have run")
 
 
 def _exit_as_python_does() -> None:

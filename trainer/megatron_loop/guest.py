@@ -18,6 +18,7 @@ from everstep.elastic.protocol.messages import RecoveryPhase, StepDone
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
 from everstep.ntp.sync.guest_link import OneByOne, buffer_for
+from everstep.trainer.megatron_loop import communicators
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
@@ -36,6 +37,7 @@ from everstep.trainer.megatron_loop.guest_rendezvous import (
     WEIGHTS,
     GuestRendezvous,
 )
+from everstep.trainer.megatron_loop.soundness import Soundness
 from everstep.trainer.megatron_loop.watch import Watch
 from everstep.trainer.process.gpu_metrics import peak_memory
 
@@ -54,10 +56,11 @@ class GuestRank:
         watch: Watch,
         rendezvous: GuestRendezvous,
         replicas: Callable[[], Replicas],
+        soundness: Soundness,
     ) -> None:
         assert assignment.guest is not None
         self._assignment, self._link, self._watch = assignment, link, watch
-        self._rendezvous, self._replicas = rendezvous, replicas
+        self._rendezvous, self._replicas, self._soundness = rendezvous, replicas, soundness
         self._number = assignment.plan.guests.index(assignment.guest)
         width = len(assignment.guest.replicas)
         self._padded = PaddedModel(assignment.degree, width, rendezvous.vocabulary)
@@ -89,9 +92,12 @@ class GuestRank:
         step."""
         self._padded.mask_logits(self._model)
         self._connect()
+        communicators.evict()
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
         while True:
             self._watch.show(Activity.AWAITING_STEP)
+            if self.has_computed:
+                self._soundness.vouch_as_guest()
             order = self._rendezvous.next_order()
             for done in order.committed:
                 self._report(done)

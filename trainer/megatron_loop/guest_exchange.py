@@ -34,6 +34,7 @@ from everstep.trainer.megatron_loop.guest_rendezvous import (
     GuestRendezvous,
     Order,
 )
+from everstep.trainer.megatron_loop.soundness import Soundness
 
 
 class GuestCheck:
@@ -109,9 +110,10 @@ class GuestExchange(GuestCheck):
         link: AgentLink,
         rendezvous: GuestRendezvous,
         replicas: Callable[[], Replicas],
+        soundness: Soundness,
     ) -> None:
         super().__init__(assignment, link)
-        self._rendezvous, self._replicas = rendezvous, replicas
+        self._rendezvous, self._replicas, self._soundness = rendezvous, replicas, soundness
         self._gives_orders = assignment.rank == 0
         # In a new run, rank 0 may have to build the indexes of the data sets that guests read.
         self._has_indexes = bool(assignment.snapshots.holders)
@@ -171,6 +173,7 @@ class GuestExchange(GuestCheck):
         """
         if not self._is_receiving:
             self._gradients.receive()
+            self._soundness.rely_on_guests()
             self._is_receiving = True
 
     def before_counts_summed(self, tokens: Tensor | None) -> None:

@@ -3,7 +3,8 @@
 A save alternates between writes and collectives, so a rank that raises would leave the others in a
 collective, from which only a restart frees them. The ranks therefore vote before each collective of
 the whole world. A rank that has raised votes against, and none enters it. A save has about a dozen
-such collectives, and the votes do not use the GPU.
+such collectives, and the votes do not use the GPU. They also keep an aborted barrier from passing
+for the end of all writes, after which rank 0 would write the tracker.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ class JointWrite:
     def run(self, work: Callable[[], object]) -> bool:
         """Run `work`, and return whether it succeeded everywhere. All ranks must call this."""
         try:
-            with self._guarded_collectives():
+            with self.guarded_collectives():
                 self.defer(work)
             self.meet()
         except _Abandoned:
@@ -99,7 +100,8 @@ class JointWrite:
             raise _Abandoned
 
     @contextmanager
-    def _guarded_collectives(self) -> Iterator[None]:
+    def guarded_collectives(self) -> Iterator[None]:
+        """Meet before each collective of the whole world, within the `with` block."""
         thread: int | None = threading.get_ident()
 
         def guarded(call: Call) -> Any:

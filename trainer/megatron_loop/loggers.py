@@ -6,11 +6,15 @@ records them in `logged_steps`. After a restart, the new last rank, on whichever
 event files to the iteration that it loaded. It also resumes the W&B run and sends the missing
 steps.
 
-W&B cannot discard a step, so it keeps the first values of a step that is redone.
+W&B cannot discard a step, so it keeps the first values of a step that is redone. If ranks
+recover in place, a step's values may be the garbage of an aborted collective (`soundness`). They
+are thus held back until a later step is logged, which is when W&B would upload them anyway. No
+step can follow a spoiled one, since a rank that aborts launches nothing more.
 """
 
 from __future__ import annotations
 
+import atexit
 import os
 import socket
 import sys
@@ -27,6 +31,8 @@ from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.run_files.speed import speed_scalars
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, wrap
+from everstep.trainer.megatron_loop.errors import CannotStay
+from everstep.trainer.megatron_loop.interruption import Interruption
 from everstep.trainer.megatron_loop.logged_steps import LoggedSteps, Mark, Rows
 
 PATIENCE_SECONDS = 2.0
@@ -34,6 +40,8 @@ PATIENCE_SECONDS = 2.0
 write of an earlier step is overdue."""
 CLOSING_SECONDS = 60.0
 """The time that the end of the script waits for the logs to reach the disk."""
+LEAVING_SECONDS = 10.0
+"""The time that the loggers get to end with a plan, after which a new process is faster."""
 RECORD_FRAME_BYTES = 16
 """The size of the framing around each event in an event file: a length and two checksums."""
 
@@ -41,11 +49,14 @@ RECORD_FRAME_BYTES = 16
 class Loggers:
     """This process's TensorBoard and W&B loggers. `folder` records what each iteration logged.
 
-    The methods do nothing until `follow_tensorboard` or `follow_wandb` has found a logger.
+    The methods do nothing until `follow_tensorboard` or `follow_wandb` has found a logger. Pass the
+    `interruption` if the process may outlive its plan.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, folder: Path, interruption: Interruption | None = None) -> None:
+        self._folder, self._interruption = folder, interruption
+        self._held: list[Call] = []
+        """The calls of `wandb.log` for the newest step."""
         self._record: LoggedSteps | None = None
         self._writer: Any = None
         self._event_file: Path | None = None
@@ -108,6 +119,10 @@ class Loggers:
             self._wandb, self._run, self._first_missing = wandb, run, run.step
             # `wandb.init` has just replaced `wandb.log` with the run's method.
             around(wandb, "log", self._log)
+            for name in ("log", "finish") if self._interruption else ():
+                around(run, name, self._after_held)
+            # This runs before the exit handler with which W&B ends the run.
+            atexit.register(self._send_held)
             with self._recording() as record:
                 if record and run.offline:
                     record.note(offline_file=str(Path(run.settings.sync_file).absolute()))
@@ -183,6 +198,33 @@ class Loggers:
         elif self._writer is not None:
             self._writer.flush()
 
+    def plan_ends(self) -> None:
+        """End the writers, so that the next last rank can take over. Raises CannotStay."""
+        atexit.unregister(self._send_held)
+        self._held.clear()
+        ended = self._thread.submit(self._end_writers)
+        if wait([ended], LEAVING_SECONDS).not_done:
+            raise CannotStay(f"TensorBoard or W&B did not close within {LEAVING_SECONDS:.0f} s")
+        self._thread.shutdown()
+        ended.result()
+
+    def _end_writers(self) -> None:
+        if self._writer is not None:
+            self._writer.close()
+        if self._run is not None:
+            self._run.finish()
+            self._wandb.teardown()
+
+    def _after_held(self, call: Call) -> Any:
+        self._send_held()
+        return call()
+
+    def _send_held(self) -> None:
+        held, self._held = self._held, []
+        if self._interruption is not None and not self._interruption.has_come:
+            for call in held:
+                call()
+
     def _log(self, call: Call) -> None:
         step, data = call.arguments.get("step"), call.arguments["data"]
         if step is not None:
@@ -195,8 +237,14 @@ class Loggers:
             }
             self._rows[-1][1].update(numbers)
         # W&B already has the earlier steps, and would print a warning for each value.
-        if step is None or step >= self._first_missing:
+        if step is not None and step < self._first_missing:
+            return
+        if self._held and self._held[0].arguments["step"] != step:
+            self._send_held()
+        if step is None or self._interruption is None:
             call()
+        else:
+            self._held.append(call)
 
     def _write(self) -> None:
         marks = [self._marks.popleft() for _ in range(len(self._marks))]

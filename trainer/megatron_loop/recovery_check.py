@@ -6,7 +6,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 
 import msgspec
@@ -22,7 +21,6 @@ from everstep.elastic.protocol.recovery_checks import (
     why_unusable,
 )
 from everstep.elastic.worker.link import AgentLink
-from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import repeatability
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
@@ -90,8 +88,7 @@ class RecoveryCheck:
             generation, member = assignment.plan.generation, assignment.spec.member
             self._link.send(RecoveryChecked(generation, member, verdicts))
         if verdicts[0].stops_ranks:
-            self._watch.show(Activity.AWAITING_PLAN)
-            threading.Event().wait()
+            self._watch.await_end()
 
     def _gather(
         self, check: Check, own_result: Callable[[], StepResult], state: TrainingState

@@ -1,6 +1,6 @@
-"""Reruns a step in new processes when Megatron's rerun state machine would end the job.
+"""Reruns a step in a new plan when Megatron's rerun state machine would end the job.
 
-The ranks report the anomaly, such as a NaN, to the controller and wait to be killed. The controller
+The ranks report the anomaly, such as a NaN, to the controller and wait for its order. It
 replaces the suspect GPUs if other GPUs are available, and starts new ranks from the in-memory
 snapshot taken before the step. The new ranks learn from `Plan.pending_rerun` that the step is a
 rerun. `verdict` then derives the diagnosis from Megatron's checks.
@@ -110,11 +110,10 @@ class Reruns:
         ends = finding in (Finding.TRANSIENT, Finding.REPEATED)
         if ends:
             self._steps.commit_pending()
-        ranks: dict[int, Member] = {}
+        # Even a step that has passed needs the vote, which proves that no abort has spoiled it.
+        kind, ranks = self._agree(checked)
         if pending_rerun is not None and finding is Finding.PASSED:
             kind = pending_rerun.kind
-        else:
-            kind, ranks = self._agree(checked)
         found = verdict(finding, tuple(ranks.values()), pending_rerun, self._has_snapshot)
         if found is not None and assignment.reports_for_all:
             named = [f"rank {rank} ({member.device})" for rank, member in ranks.items()]
@@ -133,6 +132,7 @@ class Reruns:
         The ranks that saw no difference wait in Megatron's barrier.
         """
         assignment = self._assignment
+        self._watch.interruption.check()
         if not self._has_snapshot:
             # Megatron also checked the state that it started from.
             sound_before = max(sound_before, assignment.plan.resume_step)

@@ -23,6 +23,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.checksums import checksum_of, checksums
 from everstep.trainer.megatron_loop.errors import StateChanged
+from everstep.trainer.megatron_loop.interruption import Interruption
 from everstep.trainer.megatron_loop.own_state import OwnState, Parts, is_of_optimizer, take_parts
 from everstep.trainer.megatron_loop.restore import Restore
 from everstep.trainer.megatron_loop.snapshot_layout import Index
@@ -39,7 +40,10 @@ class _Saved:
 class Resume:
     """A rank's way from the snapshot that its plan names to its first step."""
 
-    def __init__(self, assignment: Assignment, votes: Votes, own: OwnState) -> None:
+    def __init__(
+        self, assignment: Assignment, votes: Votes, own: OwnState, interruption: Interruption
+    ) -> None:
+        self._interruption = interruption
         self._assignment, self._votes, self._own = assignment, votes, own
         self._is_update = assignment.snapshots.trial is not None
         self._reader: SnapshotReader | None = None
@@ -100,6 +104,7 @@ class Resume:
     def _restore(self) -> Restore:
         assignment = self._assignment
         self._reader = SnapshotReader(assignment.snapshots, assignment.node, assignment.spec.token)
+        self._interruption.then(self._reader.abort)
         return Restore(self._reader, assignment.rank, assignment.world_size)
 
     @cached_property

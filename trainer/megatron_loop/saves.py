@@ -6,11 +6,8 @@ While the job trains, a failed save is only reported, and the controller request
 from __future__ import annotations
 
 import sys
-import threading
-import time
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -23,6 +20,7 @@ from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.interruption import in_background
 from everstep.trainer.megatron_loop.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
 from everstep.trainer.megatron_loop.votes import Votes
 from everstep.trainer.megatron_loop.watch import Watch
@@ -90,7 +88,7 @@ class Saves:
                 f"{self._assignment.config.checkpoint.location}, or repair its storage."
             )
             with self._watch.during(Activity.SAVING):
-                time.sleep(min(pause, left))
+                self._watch.interruption.wait(seconds=min(pause, left))
             pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
             if self._outcome == UNTRACKED:
                 self._track(step)
@@ -146,23 +144,15 @@ class Saves:
 
     def _report_checkpoint(self, step: int) -> None:
         assignment, sizes = self._assignment, list[int]()
-        _tidy(lambda: sizes.append(self._folder.size(step)))
+        self._tidy(lambda: sizes.append(self._folder.size(step)))
         checkpoint = CheckpointId(step, assignment.plan.generation)
         self._link.send(Finalized(checkpoint, assignment.spec.member, sum(sizes)))
-        _tidy(partial(files.remove_up_to, assignment.config.checkpoint.location, step))
+        self._tidy(partial(files.remove_up_to, assignment.config.checkpoint.location, step))
 
     def _say(self, text: str) -> None:
         if self._assignment.rank == 0:
             print(f"everstep: {text}", file=sys.stderr)
 
-
-def _tidy(work: Callable[[], object]) -> None:
-    """Do `work` that the job can do without, and leave it behind if storage fails or stalls."""
-
-    def run() -> None:
-        with suppress(OSError):
-            work()
-
-    thread = threading.Thread(target=run, name="tidying", daemon=True)
-    thread.start()
-    thread.join(TIDYING_SECONDS)
+    def _tidy(self, work: Callable[[], object]) -> None:
+        """Do `work` that the job can do without, and leave it behind if storage fails or stalls."""
+        self._watch.interruption.wait(in_background(work, "tidying"), seconds=TIDYING_SECONDS)

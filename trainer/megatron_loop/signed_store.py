@@ -7,11 +7,9 @@ or deleting a key that is in use only makes the ranks restart.
 
 from __future__ import annotations
 
-import socket
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from datetime import timedelta
-from pathlib import Path
 from typing import Any, Final
 
 import torch.distributed as dist
@@ -43,13 +41,12 @@ class SignedStore:
         self._store: Any = store
         self._token, self._generation = token, generation
         self._names = Signer(token, f"keys of generation {generation}")
-        self._sockets: Iterable[int] = ()
 
     @classmethod
     def connect(
         cls, address: str, token: str, generation: int, interruption: Interruption
     ) -> SignedStore:
-        """Connect to the TCPStore at host:port. The `interruption` makes all calls fail at once."""
+        """Connect to the TCPStore at host:port. Raises Interrupted, as it may be gone for good."""
         host, _, port = address.rpartition(":")
 
         def attempt() -> dist.TCPStore | None:
@@ -57,14 +54,10 @@ class SignedStore:
                 return dist.TCPStore(host, int(port), None, False, CONNECT_TIMEOUT)
             return None
 
-        others = _sockets_to(int(port))
         while (store := interruption.result(in_background(attempt, "store-connect"))) is None:
             interruption.wait(seconds=1.0)
         store.set_timeout(FOREVER)
-        own = cls(store, token, generation)
-        own._sockets = {number for number, _ in _sockets_to(int(port)) - others}
-        interruption.then(own._cut)
-        return own
+        return cls(store, token, generation)
 
     def set(self, name: str, value: bytes) -> None:
         """Write a value. The ranks must not reuse a name, as its older value would stay valid."""
@@ -107,12 +100,6 @@ class SignedStore:
         """Return a store on which to build a process group. torch does not sign its keys."""
         return dist.PrefixStore(self._key(name), self._store)
 
-    def _cut(self) -> None:
-        # torch has no call that ends a wait for a key, and a lost host never answers.
-        for descriptor in self._sockets:
-            with suppress(OSError), _borrowed(descriptor) as connection:
-                connection.shutdown(socket.SHUT_RDWR)
-
     def _key(self, name: str) -> str:
         return f"everstep/{self._names.sign(name.encode()).hex()}"
 
@@ -121,24 +108,3 @@ class SignedStore:
 
     def _signed(self, name: str, value: bytes) -> bytes:
         return frame(self._signer(name).sign(value) + value)
-
-
-def _sockets_to(port: int) -> set[tuple[int, int]]:
-    """Return the descriptor and the local port of each of this process's connections to `port`."""
-    found = set()
-    for path in Path("/proc/self/fd").iterdir():
-        with suppress(OSError), _borrowed(int(path.name)) as connection:
-            is_tcp = connection.family in (socket.AF_INET, socket.AF_INET6)
-            if is_tcp and connection.getpeername()[1] == port:
-                found.add((connection.fileno(), connection.getsockname()[1]))
-    return found
-
-
-@contextmanager
-def _borrowed(descriptor: int) -> Iterator[socket.socket]:
-    # With this type, Python leaves the socket's mode alone even if there is a default timeout.
-    connection = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
-    try:
-        yield connection
-    finally:
-        connection.detach()

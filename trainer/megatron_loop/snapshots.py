@@ -17,7 +17,7 @@ import math
 import mmap
 import threading
 from collections.abc import Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -29,6 +29,7 @@ from torch import Tensor
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.snapshots.checksums import MOST_INDEX_BYTES
 from everstep.trainer.megatron_loop.host_copies import HostCopies, current_stream, wait_for
+from everstep.trainer.megatron_loop.interruption import Interruption
 from everstep.trainer.megatron_loop.snapshot_layout import (
     WEIGHT,
     Entry,
@@ -45,6 +46,8 @@ from everstep.trainer.megatron_loop.state_entries import StateUnsupported
 PIECE_SECONDS = 0.001
 """The interval at which the copy thread checks whether part of a snapshot has reached host memory.
 """
+FINISHING_SECONDS = 0.25
+"""The time that a rank which leaves its plan still gives a snapshot that is in host memory."""
 
 
 class WeightsNotFinite(FloatingPointError):
@@ -81,13 +84,16 @@ class Memory(Protocol):
     """
 
     def memory(self, slot: int, size: int) -> mmap.mmap:
-        """Return the shared memory of this rank's snapshot buffer number `slot`."""
+        """Return the pinned memory of this rank's snapshot buffer number `slot`."""
 
     def finalize(self, slot: int, step: int, index: bytes) -> None:
         """Mark the snapshot shard in buffer `slot` complete, and wait until it is on two nodes."""
 
     def release(self, committed: int) -> None:
         """Release the snapshots that are older than step `committed`."""
+
+    def abort(self) -> None:
+        """Make all calls fail, also those in progress."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +120,7 @@ class _Slot:
     copying.
     """
 
+    mapped: mmap.mmap
     whole: Tensor
     views: list[Tensor]
     pieces: list[list[Tensor]]
@@ -127,9 +134,11 @@ class Snapshots:
     setting `are_on` to False.
     """
 
-    def __init__(self, state: LargeState, memory: Memory, *, are_on: bool = True) -> None:
+    def __init__(
+        self, state: LargeState, memory: Memory, interruption: Interruption, *, are_on: bool = True
+    ) -> None:
         self.are_on, self.problem = are_on, ""
-        self._state, self._memory = state, memory
+        self._state, self._memory, self._interruption = state, memory, interruption
         self._stream, self._small_stream = torch.cuda.Stream(), torch.cuda.Stream()
         on_this_gpu = (torch.cuda.set_device, (torch.cuda.current_device(),))
         self._copier = ThreadPoolExecutor(1, "snapshot-copy", *on_this_gpu)
@@ -148,8 +157,12 @@ class Snapshots:
         self._encoded, self._end_of_regions, self._size = b"", 0, 0
         self._slots: dict[int, _Slot] = {}
 
-    def take(self, step: int, slot: int, small: SmallState) -> None:
-        """Start a snapshot of the current state in the background."""
+    def take(self, step: int, slot: int, small: SmallState, proof: Future[Any] | None) -> None:
+        """Start a snapshot of the current state in the background.
+
+        The agent gets it only once the vote `proof` has a result (`soundness`).
+        """
+        self._interruption.check()
         if self.problem:
             return
         copies = HostCopies(small.tensors, self._small_stream)
@@ -159,7 +172,7 @@ class Snapshots:
         bulky = {name: it.detach() for name, it in small.tensors.items() if is_bulky(it)}
         launched = self._launched = self._copier.submit(self._launch, slot, updated, bulky)
         self._arrived = self._copier.submit(self._await_copies, slot, launched, copies)
-        self._sent[step] = self._sender.submit(self._send, step, slot, small, self._arrived)
+        self._sent[step] = self._sender.submit(self._send, step, slot, small, self._arrived, proof)
 
     def check_weights(self, step: int) -> None:
         """Raise WeightsNotFinite immediately if a weight is not finite. This waits for the GPU."""
@@ -175,7 +188,7 @@ class Snapshots:
         if self._launched is not None:
             self._is_awaited.set()
             with suppress(StateUnsupported):
-                current_stream().wait_event(self._launched.result())
+                current_stream().wait_event(self._interruption.result(self._launched))
             self._launched = None
 
     def wait_for_gpu(self) -> None:
@@ -183,7 +196,7 @@ class Snapshots:
         self._is_awaited.set()
         if self._arrived is not None:
             with suppress(StateUnsupported):
-                self._arrived.result()
+                self._interruption.result(self._arrived)
 
     def is_complete(self, step: int) -> bool:
         """Return whether this rank's snapshot of `step` is stored on two nodes.
@@ -205,7 +218,7 @@ class Snapshots:
         self._is_awaited.set()
         for sent in self._sent.values():
             with suppress(StateUnsupported):
-                sent.result()
+                self._interruption.result(sent)
 
     def release(self, committed: int) -> None:
         """Free the snapshots before step `committed`, once all ranks have that step's snapshot."""
@@ -215,11 +228,14 @@ class Snapshots:
             self._sender.submit(self._memory.release, committed)
 
     def close(self) -> None:
-        """End the background threads, and unpin the buffers. The agent keeps the snapshots."""
+        """End the background threads. From then on, nothing writes to the buffers or the agent."""
         self._is_awaited.set()
+        wait(self._sent.values(), FINISHING_SECONDS)
+        self._memory.abort()
         self._copier.shutdown()
         self._sender.shutdown()
-        self._unpin()
+        self._stream.synchronize()
+        self._slots.clear()
 
     def _launch(
         self, number: int, updated: torch.cuda.Event, bulky: dict[str, Tensor]
@@ -231,7 +247,7 @@ class Snapshots:
         self._bulky, size = lay_out_bulky(bulky, self._end_of_regions)
         if size > self._size:
             self._size = size
-            self._unpin()
+            self._slots.clear()
         slot = self._slot(number)
         with torch.cuda.stream(self._stream), torch.no_grad():
             self._stream.wait_event(updated)
@@ -239,6 +255,7 @@ class Snapshots:
                 # Training's small copies would wait for everything queued on the same copy engine.
                 while not self._stream.query() and not self._is_awaited.wait(PIECE_SECONDS):
                     pass
+                self._interruption.check()
                 torch._foreach_copy_(targets, sources, non_blocking=True)
             event: torch.cuda.Event = self._stream.record_event()
         return event
@@ -249,29 +266,19 @@ class Snapshots:
         self._entries, self._end_of_regions = lay_out(regions)
         self._encoded = msgspec.msgpack.encode(self._entries)
         if self._end_of_regions > self._size:
-            self._unpin()
-        self._slots = {number: self._laid_out(slot.whole) for number, slot in self._slots.items()}
+            self._slots.clear()
+        self._slots = {number: self._laid_out(slot.mapped) for number, slot in self._slots.items()}
 
     def _slot(self, number: int) -> _Slot:
         mapped = self._memory.memory(number, self._size)
-        if number not in self._slots:
-            whole = torch.frombuffer(mapped, dtype=torch.uint8)
-            if error := int(torch.cuda.cudart().cudaHostRegister(whole.data_ptr(), self._size, 0)):
-                raise RuntimeError(
-                    f"CUDA cannot pin {self._size:,} bytes of host memory for a snapshot (code "
-                    f"{error}). Give the job more memory, or raise `ulimit -l`."
-                )
-            self._slots[number] = self._laid_out(whole)
+        if number not in self._slots or self._slots[number].mapped is not mapped:
+            self._slots[number] = self._laid_out(mapped)
         return self._slots[number]
 
-    def _laid_out(self, whole: Tensor) -> _Slot:
+    def _laid_out(self, mapped: mmap.mmap) -> _Slot:
+        whole = torch.frombuffer(mapped, dtype=torch.uint8)
         views = [view_of(entry, whole) for entry in self._entries]
-        return _Slot(whole, views, in_segments(views))
-
-    def _unpin(self) -> None:
-        while self._slots:
-            _, slot = self._slots.popitem()
-            torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(slot.whole.data_ptr()))
+        return _Slot(mapped, whole, views, in_segments(views))
 
     def _await_copies(
         self, number: int, launched: Future[torch.cuda.Event], copies: HostCopies
@@ -279,12 +286,23 @@ class Snapshots:
         wait_for(launched.result())
         placed = list(zip(self._entries, self._slots[number].views, strict=True))
         tensors = copies.result()
+        # An aborted all-gather of the next step may have written into what was being copied.
+        self._interruption.check()
         for entry in self._bulky:
             view_of(entry, self._slots[number].whole).copy_(tensors.pop(entry.parameter).flatten())
         return placed, self._encoded, tensors, self._bulky
 
-    def _send(self, step: int, slot: int, small: SmallState, arrived: Future[Any]) -> None:
+    def _send(
+        self,
+        step: int,
+        slot: int,
+        small: SmallState,
+        arrived: Future[Any],
+        proof: Future[Any] | None,
+    ) -> None:
         placed, entries, tensors, bulky = arrived.result()
+        if proof is not None:
+            proof.result()
         for entry, view in placed:
             if _is_weight(entry.kind, view) and not math.isfinite(_sum(view).item()):
                 raise WeightsNotFinite(step, entry.parameter)

@@ -152,6 +152,11 @@ class StepReports:
         for pending in self._waiting.values():
             pending.result()
 
+    def close(self) -> None:
+        """End the background thread, once the GPU is idle."""
+        if "_thread" in vars(self):
+            self._thread.shutdown()
+
     def report(self, committed: int, *, is_saved: bool = False) -> list[StepDone]:
         """Send the controller the reports of all steps up to `committed`, and return them.
 

@@ -31,6 +31,7 @@ from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop import communicators, pinned_buffers
 from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
 from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
@@ -79,7 +80,7 @@ class Steps:
 
     The hooks also run the votes in which the ranks agree on when to do so. Ranks of reduced-TP
     replicas do not use this class. The class implements `adapter.steps.loop.Listener`. Create it
-    before the script runs.
+    before the script runs, and close `resources` when the plan has ended.
     """
 
     def __init__(
@@ -89,22 +90,29 @@ class Steps:
         watch: Watch,
         votes: Votes,
         guests: GuestCheck,
+        resources: ExitStack,
     ) -> None:
         self._assignment, self._link, self._watch, self._guests = assignment, link, watch, guests
-        self._loggers = Loggers(assignment.logs / "loggers")
+        self._interruption, self._may_stay = watch.interruption, assignment.config.megatron.may_stay
+        self._resources = resources
+        self._loggers = Loggers(
+            assignment.logs / "loggers", self._interruption if self._may_stay else None
+        )
+        resources.callback(self._loggers.plan_ends)
         if assignment.rank == assignment.world_size - 1:
             hooks.attach(LoggerHooks(self._loggers))
             atexit.register(self._loggers.close)
+            resources.callback(atexit.unregister, self._loggers.close)
         # Megatron measures --exit-duration-in-mins by the wall clock.
         spec = assignment.spec
         job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
         loop = BridgeLoop if assignment.config.megatron.bridge else MegatronLoop
         self._loop: BridgeLoop | MegatronLoop = loop(self, job_started)
         self._reports = StepReports(assignment, link)
+        resources.callback(self._reports.close)
         self._commits = Commits()
         self._state: TrainingState
         self._snapshots: Snapshots | None = None
-        self._resources = ExitStack()
         self.votes = votes
         self._vote: Future[Result] | None = None
         self._votes_cast = 0
@@ -120,6 +128,7 @@ class Steps:
         # The link's thread sets these two.
         self._save_request, self._wants_pause = assignment.save_request, False
         self._saves = Saves(assignment, link, watch, votes, chosen_iteration(assignment))
+        resources.callback(self._saves.close)
         self._owes_checkpoint = self._has_trained = self._is_retrying = False
         self._is_between_steps = False
         self._can_read_state = True
@@ -128,13 +137,13 @@ class Steps:
         self._doubts: set[str] = set()
         self._is_loading = self._has_begun = False
         self._own = OwnState(self.do_without_snapshots)
-        self._resources.callback(self._own.close)
+        resources.callback(self._own.close)
         self._next_audit = 0
         self._resume: Resume | None = None
         """The recovery from a snapshot, until its first step begins."""
         if assignment.snapshots.restore is not None:
-            self._resume = Resume(assignment, votes, self._own)
-            self._resources.callback(self._resume.close)
+            self._resume = Resume(assignment, votes, self._own, self._interruption)
+            resources.callback(self._resume.close)
         self._check = RecoveryCheck(assignment, link, watch, votes)
         hooks.attach(self._loop)
         prepare_load(assignment, self._load_early)
@@ -223,11 +232,12 @@ class Steps:
             assignment.plan.generation,
             assignment.rank,
             assignment.world_size,
+            pinned_buffers.OF_PROCESS,
         )
         # A step's logs reach the disk before its snapshot is committed.
         around(memory, "finalize", self._loggers.once_written)
         self._snapshots = Snapshots(
-            self._state.optimizer, memory, are_on=not self._why_no_snapshots
+            self._state.optimizer, memory, self._interruption, are_on=not self._why_no_snapshots
         )
         self._snapshots.problem = self._objection
         self._resources.callback(memory.close)
@@ -238,6 +248,8 @@ class Steps:
             if assignment.snapshots.trial is None:
                 self.commit_now()
         self._guests.training_begins(self._loop.training_callback, self._own.outside_optimizer())
+        communicators.evict()
+        self._interruption.check()
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
 
@@ -312,6 +324,7 @@ class Steps:
 
     def step_logged(self, step: int, logged: Logged) -> None:
         """Queue a step's metrics, to be reported once a failure can no longer undo the step."""
+        self._interruption.check()
         self._done = step
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
         self._check.step_computed(step, self._reports.result_of, self._state)
@@ -338,6 +351,9 @@ class Steps:
         self._confirm_resume()
         began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.SAVING):
+            if self._may_stay:
+                # No rank writes before all have vouched for the state (`soundness`).
+                self.votes.cast("sound").result()
             if self._snapshots is not None and self._can_read_state:
                 # A checkpoint commits its step too, and would be loaded rather than a snapshot.
                 self._snapshots.check_weights(step)
@@ -417,7 +433,8 @@ class Steps:
             self._own.add_to(values, tensors)
             unreported, save_seconds = self._reports.unreported, self._reports.save_seconds
             small = SmallState(state.position, tensors, values, unreported, owes, save_seconds)
-            self._snapshots.take(self._done, slot, small)
+            # Without a pending vote, one has just been counted.
+            self._snapshots.take(self._done, slot, small, self._vote if self._may_stay else None)
             self._snapshot_step = self._done
         return slot is not None
 
@@ -460,6 +477,7 @@ class Steps:
         self._guests.steps_reported(reported)
 
     def _report_no_snapshots(self, why: str) -> None:
+        self._interruption.check()
         spec, generation = self._assignment.spec, self._assignment.plan.generation
         self._link.send(SnapshotInterval(generation, spec.member, self._done, 1.0, why))
 
@@ -483,6 +501,7 @@ class Steps:
             self._snapshots.wait_for_gpu()
             self._snapshots.before_update()
         self._reports.wait_for_gpu()
+        self.votes.wait_for_gpu()
 
     # Checkpoints, and the end.
 
@@ -566,9 +585,3 @@ class Steps:
         # The store ends with rank 0, which may be gone as soon as all have voted.
         with suppress(RuntimeError):
             self.votes.cast("leave").result()
-
-    def close(self) -> None:
-        """Flush the logs, and release the snapshot buffers and the connections to the agents."""
-        atexit.unregister(self._loggers.close)
-        self._loggers.close()
-        self._resources.close()

@@ -47,10 +47,18 @@ class Votes:
     """Lets a rank vote with all other ranks on joint actions, such as saving a checkpoint.
 
     All ranks must vote in the same order. `peak_memory` is the highest peak GPU memory that any
-    rank has reported in the votes counted so far.
+    rank has reported in the votes counted so far. `vouching` is `Soundness.of_launched_work`.
     """
 
-    def __init__(self, store: SignedStore, rank: int, world_size: int) -> None:
+    def __init__(
+        self,
+        store: SignedStore,
+        rank: int,
+        world_size: int,
+        vouching: Callable[[], Callable[[], object]] = lambda: lambda: None,
+    ) -> None:
+        self._vouching = vouching
+        self._vouched: Future[object] | None = None
         self._store, self._rank, self._world_size = store, rank, world_size
         self._thread = ThreadPoolExecutor(1, "votes")
         self._number = 0
@@ -68,11 +76,27 @@ class Votes:
 
         The last rank, which has the loss, also calls `news` and sends its bytes to all others.
         """
-        return self._thread.submit(self._vote, name, tuple(words), news, peak_memory)
+        vouched = self._vouched = self._thread.submit(_in_turn, self._vouched, self._vouching())
+        return self._thread.submit(self._vote, vouched, name, tuple(words), news, peak_memory)
+
+    def wait_for_gpu(self) -> None:
+        """Wait until the background thread has stopped using the GPU."""
+        if self._vouched is not None:
+            self._vouched.result()
+
+    def close(self) -> None:
+        """End the background thread, once the votes are over or the connection is cut."""
+        self._thread.shutdown()
 
     def _vote(
-        self, name: str, words: tuple[str, ...], news: Callable[[], bytes], peak_memory: int
+        self,
+        vouched: Future[object],
+        name: str,
+        words: tuple[str, ...],
+        news: Callable[[], bytes],
+        peak_memory: int,
     ) -> Result:
+        vouched.result()
         store, is_last_rank = self._store, self._rank == self._world_size - 1
         # The number keeps the ballots of an earlier vote with the same name from being valid.
         self._number += 1
@@ -111,3 +135,10 @@ class Votes:
             ballots[max(ballots)].news,
             max(ballot.peak_memory for ballot in ballots.values()),
         )
+
+
+def _in_turn(earlier: Future[object] | None, vouch: Callable[[], object]) -> object:
+    """Vouch for some work, unless that has failed for the work on which it builds."""
+    if earlier is not None:
+        earlier.result()
+    return vouch()

@@ -123,12 +123,12 @@ class Watch:
 
     def __init__(self, gpu: Gpu, assignment: Assignment, link: AgentLink) -> None:
         self._link, self._gpu, spec = link, gpu.index, assignment.spec
-        self._faults, self._own_time = RankFaults(gpu, assignment, link), OwnTime()
+        self._faults, self._own_time = RankFaults(assignment, link), OwnTime()
         self._profiler = Profiler(spec, link, has_gpu=True)
         self._log = RankLog(assignment, self._patience)
         self._locator = Locator(gpu.index, spec.health.heartbeat_seconds)
         self._fault_points: FaultPoints | None = None
-        self.follow(assignment)
+        self.follow(gpu, assignment)
         seconds = spec.health.heartbeat_seconds, spec.health.slow_user_code_seconds
         heartbeats = HeartbeatSender(spec.member, link, *seconds)
         heartbeats.log = self._log
@@ -138,12 +138,12 @@ class Watch:
         """Handle a message from the node's agent. This runs in the connection's thread."""
         self._faults.receive(message)
 
-    def follow(self, assignment: Assignment) -> None:
+    def follow(self, gpu: Gpu, assignment: Assignment) -> None:
         """Report as the rank of a new plan, which is starting."""
         os.environ.update(ENVIRONMENT)
         self.interruption = Interruption()
         self._assignment, self._log.identity = assignment, identity_of(assignment)
-        self._faults.follow(assignment)
+        self._faults.follow(gpu, assignment)
         self._waits = Waits(self._log.reading, self._step_returned)
         self._in_step_since: float | None = None
         self.step = self._next_step = assignment.plan.resume_step

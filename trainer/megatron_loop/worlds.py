@@ -15,6 +15,7 @@ from setproctitle import setproctitle
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.trainer.megatron_loop import communicators
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.interruption import Interruption
 from everstep.trainer.megatron_loop.signed_store import SignedStore
 from everstep.trainer.megatron_loop.variables import FOREVER, store_address, store_key
 
@@ -22,8 +23,8 @@ from everstep.trainer.megatron_loop.variables import FOREVER, store_address, sto
 class World:
     """A rank's connections to the TCPStores of one plan. Creating it joins its own."""
 
-    def __init__(self, assignment: Assignment) -> None:
-        self._assignment = assignment
+    def __init__(self, assignment: Assignment, interruption: Interruption) -> None:
+        self._assignment, self._interruption = assignment, interruption
         self.store = self._join(store_key(assignment))
 
     def store_for_guests(self) -> SignedStore:
@@ -33,9 +34,8 @@ class World:
     def _join(self, key: str) -> SignedStore:
         assignment = self._assignment
         communicators.disconnect_at_end(address := store_address(assignment, key))
-        host, _, port = address.rpartition(":")
-        store = dist.TCPStore(host, int(port), None, False, FOREVER)
-        return SignedStore(store, assignment.spec.token, assignment.plan.generation)
+        token, generation = assignment.spec.token, assignment.plan.generation
+        return SignedStore.connect(address, token, generation, self._interruption)
 
 
 def host_store(assignment: Assignment, worker: Connection) -> None:

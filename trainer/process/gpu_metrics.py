@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import Final
 
 import torch
@@ -75,6 +76,13 @@ def peak_memory(device: torch.device) -> int | None:
     except RuntimeError:  # A pluggable allocator keeps no statistics.
         return None
     return int(stats["allocated_bytes"]["all"]["peak"])
+
+
+def forget_peak_memory() -> None:
+    """Start a new peak, since that of an earlier layout would mislead the planner."""
+    if torch.cuda.is_initialized():
+        with suppress(RuntimeError):  # A pluggable allocator keeps no statistics.
+            torch.cuda.reset_peak_memory_stats()
 
 
 class MemoryGauge:

@@ -13,9 +13,11 @@ import socket
 import subprocess
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +29,7 @@ from everstep.elastic.checkpoint import retries
 from everstep.elastic.protocol.messages import SnapshotDamaged, SnapshotWritten, WriteSnapshot
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId, SnapshotPlan
 from everstep.elastic.snapshots import client, files, host_memory
+from everstep.elastic.snapshots.buffers import Buffers
 from everstep.elastic.snapshots.channel import (
     Channel,
     CopySlot,
@@ -88,10 +91,15 @@ class Nodes:
             stack.callback(server.close)
 
     def writer(
-        self, generation: int = 1, rank: int = 0, world_size: int = 1, token: str = TOKEN
+        self,
+        generation: int = 1,
+        rank: int = 0,
+        world_size: int = 1,
+        token: str = TOKEN,
+        kept: Buffers | None = None,
     ) -> SnapshotWriter:
         plan = SnapshotPlan(servers=self.addresses, buddies={0: 1, 1: 0})
-        writer = SnapshotWriter(plan, rank % 2, token, generation, rank, world_size)
+        writer = SnapshotWriter(plan, rank % 2, token, generation, rank, world_size, kept)
         return self.stack.enter_context(closing(writer))
 
     def reader(
@@ -195,6 +203,63 @@ def test_the_committed_share_is_never_overwritten(nodes: Nodes) -> None:
     with pytest.raises(ConnectionError, match="committed snapshot of step 0"):
         to_buddy.answer(Done)
     assert whole(nodes.reader(0)) == whole(nodes.reader(1)) == state(0)
+
+
+def run_first_plan(nodes: Nodes, kept: Buffers, *steps_to_keep: int) -> list[mmap.mmap]:
+    with closing(nodes.writer(kept=kept)) as writer:
+        mapped = [take(writer, step) for step in range(SLOTS)]
+    nodes.servers[0].keep(2, *(SnapshotId(1, step) for step in steps_to_keep))
+    join_threads("snapshots")
+    return mapped
+
+
+def test_the_next_plan_reuses_buffers_but_not_the_restored_snapshot_or_its_fallback(
+    nodes: Nodes,
+) -> None:
+    old = run_first_plan(nodes, kept := Buffers(), 0, 1)
+    with closing(nodes.writer(2, rank=2, kept=kept)) as writer:
+        assert take(writer, 3, size=SIZE - 64) is old[2]
+        assert take(writer, 4) not in old
+        for step in 0, 1:
+            with closing(nodes.reader(0, snapshot=SnapshotId(1, step))) as reader:
+                assert whole(reader) == state(step)
+    nodes.servers[0].keep(3)
+    join_threads("snapshots")
+    writer = nodes.writer(3, kept=kept)
+    assert sum(take(writer, step) in old for step in range(SLOTS)) == 2
+
+
+def test_a_dropped_buffer_is_not_reused_while_the_agent_still_reads_it(nodes: Nodes) -> None:
+    old = run_first_plan(nodes, kept := Buffers(), 0)
+    being_written_to_disk = nodes.servers[0]._find(FIRST, 0)
+    nodes.servers[0].keep(3)
+    writer = nodes.writer(3, kept=kept)
+    assert old[0] not in [take(writer, step) for step in range(3, 6)]
+    assert being_written_to_disk.memory.view == state(0)
+
+
+@pytest.mark.parametrize("size", [SIZE // 2, SIZE + 1])
+def test_buffers_of_another_layout_are_freed_before_new_ones_are_made(
+    nodes: Nodes, size: int
+) -> None:
+    old = [*map(weakref.ref, run_first_plan(nodes, kept := Buffers()))]
+    assert kept.offer_for(0, size) == []
+    assert [each() for each in old] == [None] * SLOTS
+
+
+def test_an_abort_ends_the_waits_for_a_silent_node_and_keeps_the_own_copy(nodes: Nodes) -> None:
+    with ThreadPoolExecutor() as threads, socket.create_server((HOST, 0)) as silent:
+        nodes.addresses[1] = f"{HOST}:{silent.getsockname()[1]}"
+        writer, reader = nodes.writer(), nodes.reader(1)
+        for user, call in (writer, partial(take, writer, 0)), (reader, partial(reader.index, 0)):
+            waiting = threads.submit(call)
+            with silent.accept()[0]:
+                user.abort()
+                assert isinstance(waiting.exception(TIMEOUT_SECONDS / 2), ConnectionError)
+            with pytest.raises(ConnectionError, match="has left its plan"):
+                call()
+    join_threads("snapshots")
+    assert whole(nodes.reader(0)) == state(0)
 
 
 def test_too_little_memory_is_refused_and_is_no_lost_connection(

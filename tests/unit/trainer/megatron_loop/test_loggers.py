@@ -14,6 +14,7 @@ from torch.utils.tensorboard import SummaryWriter
 
 from everstep.elastic.protocol.messages import StepDone, StepMetrics
 from everstep.trainer.megatron_loop import loggers as module
+from everstep.trainer.megatron_loop.interruption import Interruption
 from everstep.trainer.megatron_loop.logged_steps import LoggedSteps
 from everstep.trainer.megatron_loop.loggers import Loggers
 
@@ -41,7 +42,10 @@ class Service:
             wandb.log = log
             wandb.upload = lambda last: stored.update({n: rows[n] for n in rows if n <= last})
             settings = SimpleNamespace(mode="online")
-            return SimpleNamespace(log=log, step=first, offline=False, settings=settings)
+            wandb.teardown, finish = list, lambda: stored.update(rows)
+            return SimpleNamespace(
+                log=log, finish=finish, step=first, offline=False, settings=settings
+            )
 
         wandb.init = init
         return wandb
@@ -156,3 +160,24 @@ def test_speed_is_the_mean_over_megatrons_interval_without_its_saves(tmp_path: P
     assert curve(tmp_path, "speed/tokens_per_second_per_gpu") == [(2, 200.0), (4, 400.0)]
     assert curve(tmp_path, "speed/tflops_per_gpu") == [(2, 1.0), (4, 2.0)]
     assert curve(tmp_path, "speed/peak_memory_bytes") == [(2, 20.0), (4, 30.0)]
+
+
+def test_the_step_in_which_a_rank_is_interrupted_never_reaches_wandb(tmp_path: Path) -> None:
+    service, threads = Service(), set(threading.enumerate())
+    for first, losses in (0, [1.0, 2.0, -99.0]), (2, [3.0, 4.0]):
+        loggers = Loggers(tmp_path / "record", interruption := Interruption())
+        loggers.follow_tensorboard(writer := SummaryWriter(str(tmp_path / "curves")))
+        loggers.follow_wandb(wandb := service.client())
+        run = wandb.init()
+        loggers.begin(first)
+        for iteration, loss in enumerate(losses, first + 1):
+            writer.add_scalar("loss", loss, iteration)
+            wandb.log({"loss": loss}, iteration)
+            loggers.mark(iteration)
+        if not first:
+            interruption.set()
+        run.finish()
+        loggers.plan_ends()
+    assert [*service.runs.values()] == [{n: {"loss": n} for n in range(1, 5)}]
+    assert curve(tmp_path, "loss") == [(n, n) for n in range(1, 5)]
+    assert set(threading.enumerate()) <= threads

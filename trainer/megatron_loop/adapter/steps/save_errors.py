@@ -52,7 +52,8 @@ class SaveErrors:
     def save(self, call: Call) -> None:
         # Megatron also saves to convert a checkpoint, and nothing would repeat that save.
         if not self._is_loops_save:
-            call()
+            with JointWrite(self._agree).guarded_collectives():
+                call()
             return
         is_regular = not call.arguments.get("non_persistent_ckpt")
         self._step = self._library.iteration(call) - 1 if is_regular else None
