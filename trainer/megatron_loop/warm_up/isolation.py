@@ -73,6 +73,8 @@ class Isolation:
         self._undo.enter_context(patch.object(tempfile, "tempdir", tempfile.tempdir))
         self._temporary_roots = {_real(tempfile.gettempdir()), _real("/dev/shm")}
         self._temporary: set[Path] = set()
+        # These stay alive, because Dynamo remembers the built-in functions by their ids.
+        self._replacements: list[_Intercepted] = []
         self._discard_output()
         self._discard_file_changes()
         # Unlike a fork, such a process would not be isolated.
@@ -99,7 +101,7 @@ class Isolation:
 
     def intercept(self, owner: object, name: str, handler: Callable[..., Any]) -> None:
         """Pass a module's function and the arguments of each call to `handler`, until `end`."""
-        intercepted = _Intercepted(self, getattr(owner, name), handler)
+        self._replacements.append(intercepted := _Intercepted(self, getattr(owner, name), handler))
         self._undo.enter_context(patch.object(owner, name, intercepted))
 
     def forbid(self, owner: object, name: str, deed: str) -> None:

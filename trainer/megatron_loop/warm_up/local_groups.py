@@ -108,7 +108,7 @@ class LocalGroup(dist.ProcessGroup):
     group_desc = ""
 
     def __init__(self, rank: int, size: int, peers: Peers) -> None:
-        super().__init__(rank, size)  # type: ignore[arg-type, call-arg]
+        super().__init__(rank, size)  # type: ignore[call-arg]
         self._peers = peers
 
     def _get_backend(self, device: torch.device) -> Any:

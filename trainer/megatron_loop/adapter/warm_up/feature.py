@@ -15,14 +15,16 @@ from everstep.trainer.megatron_loop.adapter.warm_up.single_step import SingleSte
 from everstep.trainer.megatron_loop.errors import CannotStay
 
 _BRIDGE = "megatron.bridge.training"
+_FSDP = "megatron.core.distributed.fsdp.src.megatron_fsdp.param_and_grad_buffer"
 _COLD = "Spares stay cold."
 _IN_BOTH_LOOPS: Final[Table] = {
     "train_step": SingleStep.train_step,
     "save_checkpoint": SingleStep.skip,
     # Rank 0 has run `make` already.
     "megatron.core.datasets.utils:compile_helpers?": SingleStep.skip,
-    # The invented activations may well lead to a NaN.
+    # The invented activations may lead to a NaN, and the invented shards do not add up.
     "megatron.core.rerun_state_machine:RerunStateMachine.validate_result": SingleStep.skip,
+    f"{_FSDP}:validate_uneven_dtensor?": SingleStep.skip,
     "torch.distributed.checkpoint.filesystem:FileSystemReader.read_data": SingleStep.refuse_load,
 }
 _SERVICES: Final = (
