@@ -229,6 +229,8 @@ class Rank:
             self._watch.follow(order)
         if order.config.megatron.may_stay:
             hooks.attach(self._data)
+            full = order.config.parallel.tensor
+            self._runs.use_degree(order.degree if isinstance(order, Assignment) else full)
 
     def _listen(self) -> None:
         """Start to read the agent's messages, which have waited in the socket until now."""

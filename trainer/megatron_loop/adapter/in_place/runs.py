@@ -42,6 +42,7 @@ class ScriptRuns:
         self._settings: Settings | None = None
         self._importing, self._pid = _Importing(), os.getpid()
         self._is_running = False
+        self._degree: int | None = None
         self._tried: set[str] = set()
         self._threads: list[threading.Thread] = []
         self._exit_handlers: list[Callable[..., object]] = []
@@ -70,6 +71,17 @@ class ScriptRuns:
             self._modules.lasting(everywhere=everywhere),
         ):
             yield
+
+    def use_degree(self, degree: int) -> None:
+        """Drop the compiled graphs if they were made for another TP degree.
+
+        Otherwise torch.compile would replace them for good with slower ones, for dynamic shapes.
+        """
+        import torch
+
+        if self._degree not in (None, degree):
+            torch.compiler.reset()
+        self._degree = degree
 
     def accept_patches(self) -> None:
         """Take note of the functions that everstep has patched or restored since the last run."""

@@ -1,0 +1,141 @@
+"""Undoing a run of a script. A small package named modelopt stands for Megatron."""
+
+import gc
+import os
+import sys
+from textwrap import dedent
+
+import pytest
+
+from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
+from everstep.trainer.megatron_loop.children import Child
+from everstep.trainer.megatron_loop.errors import CannotStay
+from everstep.trainer.script import snapshot, user_files
+
+FILES = {
+    "site-packages/modelopt/__init__.py": """
+        from functools import cache
+        ARGS, REGISTRY = None, {"layers": []}
+        class Tracker:
+            total = 0
+        TRACKER = Tracker()
+        def loss(): return 1
+        def fused(x): return x.sin() + len(x)
+        @cache
+        def cached_args(): return ARGS
+    """,
+    "site-packages/modelopt/lazy.py": """
+        from modelopt import REGISTRY, loss
+        REGISTRY["layers"].append("lazy")
+    """,
+    "site-packages/patch_library.py": """
+        import modelopt
+        def apply(plain=modelopt.loss): modelopt.loss = lambda: plain() + 1
+    """,
+    "site-packages/patches_on_import.py": "import patch_library; patch_library.apply()",
+    "site-packages/knows_rank.py": "import os; RANK = os.getenv('RANK')",
+    "helper.py": """
+        import modelopt, os
+        RANK, plain = os.environ["RANK"], modelopt.loss
+        modelopt.loss = lambda: plain() * 2
+    """,
+}
+
+
+def run_twice(folder, script):
+    """Run `script` as ranks 0 and 1 in one process, and return why that could not stay, or ""."""
+    for name, text in (
+        FILES | {"script.py": "import os, sys, torch, modelopt\n" + dedent(script)}
+    ).items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(dedent(text))
+
+    def main(parent):
+        for name in [name for name in sys.modules if name.startswith("modelopt")]:
+            del sys.modules[name]
+        sys.path[:0] = str(folder), str(folder / "site-packages")
+        snapshot.switch_to(user_files.of_script(path := str(folder / "script.py")))
+        gc.freeze()
+        runs = ScriptRuns()
+        try:
+            for rank in "01":
+                os.environ["RANK"] = rank
+                runs.begin(None)
+                snapshot.run_script(path)
+                runs.undo()
+        except CannotStay as error:
+            parent.send(str(error))
+        else:
+            parent.send("")
+
+    child = Child(main, ())
+    try:
+        return child.connection.recv()
+    finally:
+        child.join()
+
+
+def test_globals_are_reset_and_what_an_import_registered_stays(tmp_path):
+    script = """
+        assert modelopt.ARGS is None and modelopt.TRACKER.total == 0
+        modelopt.ARGS = os.environ["RANK"]
+        modelopt.Tracker.total = modelopt.TRACKER.total = 5
+        modelopt.REGISTRY["layers"].append("script")
+        import modelopt.lazy
+        assert sorted(modelopt.lazy.REGISTRY["layers"]) == ["lazy", "script"]
+        assert modelopt.cached_args() == os.environ["RANK"]
+    """
+    assert not run_twice(tmp_path, script)
+
+
+def test_each_patch_is_applied_once(tmp_path):
+    script = """
+        import functools, patches_on_import, helper
+        assert modelopt.loss() == 4 and helper.RANK == os.environ["RANK"]
+        torch.add = functools.partial(torch.add, torch.ones(()))
+        torch.nn.modules.module.register_module_forward_hook(lambda _, __, output: output * 3)
+        if not hasattr(torch, "is_patched"):
+            torch.is_patched, plain = True, torch.nn.ReLU.forward
+            torch.nn.ReLU.forward = lambda self, x: plain(self, x) * 5
+        assert torch.nn.ReLU()(torch.add(1)) == 30
+    """
+    assert not run_twice(tmp_path, script)
+
+
+def test_processes_files_and_registered_state_do_not_double(tmp_path):
+    script = """
+        import everstep, fcntl, multiprocessing, psutil, subprocess
+        assert not psutil.Process().children()
+        subprocess.Popen(["sleep", "60"])
+        fcntl.flock(file := open(__file__), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        everstep.register_state("average", torch.nn.Linear(1, 1))
+        loader = torch.utils.data.DataLoader([1], num_workers=1, multiprocessing_context="fork")
+        batches = iter(loader)
+    """
+    assert not run_twice(tmp_path, script)
+
+
+@pytest.mark.chaos
+def test_a_compiled_function_is_not_compiled_again(tmp_path):
+    script = """
+        assert torch.compile(modelopt.fused, backend="aot_eager")(torch.zeros(1)) == 1
+        graphs = torch._dynamo.utils.counters["stats"]["unique_graphs"]
+        assert vars(sys).setdefault("graphs", graphs) == graphs > 0
+    """
+    assert not run_twice(tmp_path, script)
+
+
+@pytest.mark.parametrize(
+    ("script", "reason"),
+    [
+        ("import patch_library; patch_library.apply()", "patch_library patches modelopt.loss"),
+        ("import helper, modelopt.lazy", "the script's code into modelopt.lazy.loss"),
+        ("import knows_rank", "knows_rank reads RANK"),
+        (
+            "from threading import *; Thread(None, lambda: Event().wait(), 'monitor').start()",
+            "thread 'monitor' is still running",
+        ),
+    ],
+)
+def test_a_run_that_cannot_be_undone_says_why(tmp_path, script, reason):
+    assert reason in run_twice(tmp_path, script)
