@@ -94,9 +94,11 @@ class Rank:
             threading.Event().wait()
 
     def _follow_plans(self, why_not: str) -> NoReturn:
+        from everstep.trainer.megatron_loop import pinned_buffers
+
         while not why_not:
             self._link.send(Left())
-            self._gpu, assignment = self._assignments.next()
+            self._gpu, assignment = self._assignments.next(as_spare=pinned_buffers.release)
             self._pool_communicators(assignment)
             if self.set_variables(assignment):
                 self._take_part(assignment)
@@ -226,7 +228,7 @@ class Rank:
                     self._listen()
                 self._visible_index = index
         elif isinstance(order, Assignment):
-            self._watch.follow(order)
+            self._watch.follow(self._gpu, order)
         if order.config.megatron.may_stay:
             hooks.attach(self._data)
             full = order.config.parallel.tensor

@@ -7,10 +7,10 @@ modules, such as torch, keep their state and only lose the script's patches.
 
 from __future__ import annotations
 
-import re
+import ast
 import sys
 from collections.abc import Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from itertools import takewhile
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
@@ -21,7 +21,6 @@ from everstep.trainer.script import snapshot
 _RESET: Final = frozenset({"megatron", "transformer_engine", "modelopt", "nvidia_resiliency_ext"})
 _OF_KERNELS: Final = "megatron.core.tuning"
 """This package patches Triton once, and its choices belong to the kernels that are kept."""
-_ASSIGNED: Final = re.compile(rb"(?<!self)\.(\w+)\s*=(?!=)|setattr\([^,]+,\s*[\"'](\w+)")
 _MOST_WRAPPERS: Final = 8
 
 Globals = Mapping[str, Any]
@@ -77,7 +76,7 @@ class Owners:
         """Return the attributes that the forgotten code assigns, going by its source."""
         files = (globals_of(sys.modules[name]).get("__file__") for name in self.scripts_modules())
         sources = (self._files.get(snapshot.absolute(str(it)), b"") for it in (self._entry, *files))
-        return {b"".join(found).decode() for it in sources for found in _ASSIGNED.findall(it)}
+        return {name for source in sources for name in _assigned_in(source)}
 
     def _forgets(self, code: Globals) -> bool:
         return self.is_forgotten(str(code.get("__name__")), code.get("__file__"))
@@ -124,3 +123,20 @@ def homes_of(value: Any) -> Iterator[Globals]:
                 yield globals_of(module) or {"__name__": name}
             if (value := globals_of(value).get("__wrapped__")) is None:
                 return
+
+
+@cache
+def _assigned_in(source: bytes) -> set[str]:
+    names = set()
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Attribute(value=ast.Name("self")):
+                pass
+            # A constant may hold the name that `setattr` gets.
+            case (
+                ast.Attribute(attr=name, ctx=ast.Store())
+                | ast.Call(ast.Name("setattr"), [_, ast.Constant(str(name)), _])
+                | ast.Assign(value=ast.Constant(str(name)))
+            ):
+                names.add(name)
+    return names
