@@ -103,7 +103,7 @@ def record_ranks(folder):
         with (folder / "processes").open("a") as file:
             print(assignment.plan.generation, assignment.rank, os.getpid(), file=file)
 
-    def close(self, plain=steps.Steps.close):
+    def close(self, plain=generation.Generation.close):
         plain(self)
         recorders.clear()
 
@@ -114,7 +114,7 @@ def record_ranks(folder):
         results.write_rank(target, assignment.rank, recorder.result())
 
     steps.Steps.__init__, generation._exit_as_python_does = begin_recording, write
-    steps.Steps.close = close
+    generation.Generation.close = close
 
 
 def kill(step, phase, replica=0, slot=0, stage=0, **more):
