@@ -53,7 +53,7 @@ class _Relay(dist.Store):
     def check(self, keys: list[str]) -> bool:
         return (target := self.target) is not None and bool(target.check(keys))
 
-    def wait(self, keys: list[str], *timeout: timedelta) -> None:  # type: ignore[override]
+    def wait(self, keys: list[str], *timeout: timedelta) -> None:
         self._present().wait(keys, *timeout)
 
     def clone(self) -> _Relay:
