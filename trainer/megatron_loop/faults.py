@@ -35,11 +35,12 @@ DEFAULT_BIT: Final = 20
 class RankFaults:
     """Fires the injected faults of one rank. It implements `fault_points.FaultInjector`."""
 
-    def __init__(self, assignment: Assignment, link: AgentLink) -> None:
+    def __init__(self, gpu: Gpu, assignment: Assignment, link: AgentLink) -> None:
         self._link, self._now = link, assignment.spec.clock.now
         self._cycles = self._added_milliseconds = 0.0
         save = assignment.config.checkpoint.location
         self._storage = StorageFaults(assignment.logs.parent, save, self._now)
+        self.follow(gpu, assignment)
 
     def follow(self, gpu: Gpu, assignment: Assignment) -> None:
         """Fire those of a GPU's faults that target this rank's position in a new plan."""

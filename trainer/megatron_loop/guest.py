@@ -93,6 +93,7 @@ class GuestRank:
         self._padded.mask_logits(self._model)
         self._connect()
         communicators.evict()
+        self._link.send(communicators.counts())
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
         while True:
             self._watch.show(Activity.AWAITING_STEP)

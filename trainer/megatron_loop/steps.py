@@ -251,6 +251,7 @@ class Steps:
         communicators.evict()
         self._interruption.check()
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
+        self._link.send(communicators.counts())
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
 
     def _confirm_resume(self) -> None:

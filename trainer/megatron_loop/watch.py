@@ -123,7 +123,7 @@ class Watch:
 
     def __init__(self, gpu: Gpu, assignment: Assignment, link: AgentLink) -> None:
         self._link, self._gpu, spec = link, gpu.index, assignment.spec
-        self._faults, self._own_time = RankFaults(assignment, link), OwnTime()
+        self._faults, self._own_time = RankFaults(gpu, assignment, link), OwnTime()
         self._profiler = Profiler(spec, link, has_gpu=True)
         self._log = RankLog(assignment, self._patience)
         self._locator = Locator(gpu.index, spec.health.heartbeat_seconds)
