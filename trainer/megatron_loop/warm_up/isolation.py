@@ -25,6 +25,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial, update_wrapper
 from importlib.util import find_spec
 from pathlib import Path
+from types import FrameType
 from typing import Any, Final, NoReturn
 from unittest.mock import patch
 
@@ -37,7 +38,7 @@ from everstep.trainer.script.file_changes import WRITING, changed_paths
 _COMPILER: Final = re.compile(
     r"(torch\._(inductor|dynamo|functorch)|triton|transformer_engine|cutlass|tilelang)\b"
 )
-_ACTS_FOR_CALLER: Final = sys.stdlib_module_names | {"filelock", "setuptools"}
+_ACTS_FOR_CALLER: Final = sys.stdlib_module_names | {"everstep", "filelock", "setuptools"}
 _ONLY_ASKS: Final = re.compile(
     r"(\S*/)?(git (-C \S+ )?(rev-parse|describe|log|show|version)\b[^;&|>`$\n]*"
     r"|nvidia-smi( (-L|-q|topo -m|--(query|format|id)[\w=,.-]*))*"
@@ -69,6 +70,7 @@ class Isolation:
     def __init__(self) -> None:
         self.refusal, self.is_active = "", True
         self._thread, self._undo = _Thread(), ExitStack()
+        self._earlier_threads = {*threading.enumerate()}
         # The directory is not settled yet, since the script may set TMPDIR.
         self._undo.enter_context(patch.object(tempfile, "tempdir", tempfile.tempdir))
         self._temporary_roots = {_real(tempfile.gettempdir()), _real("/dev/shm")}
@@ -85,12 +87,8 @@ class Isolation:
         """Let the process act again. Raises Refused if the isolation may have left a trace."""
         if self.refusal:
             raise Refused(self.refusal)
-        for link in Path("/proc/self/fd").iterdir():
-            with suppress(FileNotFoundError):
-                found = re.match(rf"/memfd:{_DISCARDED}(.*) \(deleted\)", str(link.readlink()))
-                # What the real rank writes there would be lost.
-                if found and int(link.name) > STDERR:
-                    self.refuse(f"keeps {found[1]} open")
+        self._check_open_files()
+        self._check_threads()
         self._undo.close()
         self.is_active = False
 
@@ -116,6 +114,22 @@ class Isolation:
         is_temporary = not self._temporary.isdisjoint((real, *real.parents))
         is_bytecode = "__pycache__" in real.parts or ".pyc" in real.suffixes
         return is_temporary or is_bytecode or _is_compiling()
+
+    def _check_open_files(self) -> None:
+        for link in Path("/proc/self/fd").iterdir():
+            with suppress(FileNotFoundError):
+                found = re.match(rf"/memfd:{_DISCARDED}(.*) \(deleted\)", str(link.readlink()))
+                # What the real rank writes there would be lost.
+                if found and int(link.name) > STDERR:
+                    self.refuse(f"keeps {found[1]} open")
+
+    def _check_threads(self) -> None:
+        """Refuse a library's new thread, which may yet deliver what the script has logged."""
+        for thread in {*threading.enumerate()} - self._earlier_threads:
+            frame = sys._current_frames().get(thread.ident or 0)
+            for module in _actors(frame) if frame else ():
+                if not (_COMPILER.match(module) or module.startswith("tqdm.")):
+                    self.refuse(f"leaves a thread of {module} running")
 
     def _discard_output(self) -> None:
         _flush_output()
@@ -206,7 +220,7 @@ class Isolation:
 
     def _check_address(self, address: Any) -> None:
         if isinstance(address, tuple) and address[1]:
-            if any(module.startswith("huggingface_hub") for module in _callers()):
+            if _is_within("huggingface_hub"):
                 # It then takes the tokenizer from its cache.
                 raise ConnectionRefusedError("A spare warms up without the network.")
             self.refuse(f"uses the network ({address[0]}:{address[1]})")
@@ -218,7 +232,7 @@ class Isolation:
 
     def _check_command(self, words: list[str]) -> None:
         line = words[2] if words[:2] == ["/bin/sh", "-c"] else shlex.join(words)
-        if not (_ONLY_ASKS.fullmatch(line) or _is_compiling() or "ctypes.util" in _callers()):
+        if not (_ONLY_ASKS.fullmatch(line) or _is_compiling() or _is_within("ctypes.util")):
             # The arguments may hold a secret.
             self.refuse(f"runs {line.partition(' ')[0]}")
 
@@ -256,16 +270,24 @@ def _real(path: Any, folder: int | None = None) -> Path:
     return Path(os.path.realpath(Path(start, os.fsdecode(path))))
 
 
-def _callers() -> Iterator[str]:
-    """Yield the modules on this thread's stack, from the innermost to the outermost."""
-    frames = traceback.walk_stack(sys._getframe())
-    modules = (str(frame.f_globals.get("__name__")) for frame, _ in frames)
-    return (module for module in modules if module not in (__name__, "torch.utils._filelock"))
+def _modules(frame: FrameType) -> Iterator[str]:
+    """Return the modules of a stack, from the innermost to the outermost."""
+    return (str(each.f_globals.get("__name__")) for each, _ in traceback.walk_stack(frame))
+
+
+def _actors(frame: FrameType) -> Iterator[str]:
+    """Yield the modules of a stack, except for those that only do what their caller asks."""
+    for module in _modules(frame):
+        if module.partition(".")[0] not in _ACTS_FOR_CALLER and module != "torch.utils._filelock":
+            yield module
+
+
+def _is_within(package: str) -> bool:
+    return any(module.startswith(package) for module in _modules(sys._getframe()))
 
 
 def _is_compiling() -> bool:
-    actors = (module for module in _callers() if module.partition(".")[0] not in _ACTS_FOR_CALLER)
-    return bool(_COMPILER.match(next(actors, "")))
+    return bool(_COMPILER.match(next(_actors(sys._getframe()), "")))
 
 
 def _is_own_process(pid: int) -> bool:

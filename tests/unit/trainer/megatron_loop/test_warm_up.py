@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import save_file
 
+from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
 from everstep.trainer.megatron_loop.children import Child
 from everstep.trainer.megatron_loop.warm_up.run import ranks_to_play, warm_up
 
@@ -131,8 +132,10 @@ def test_a_warm_spare_writes_again_even_through_functions_that_it_imported_meanw
 
 def test_compilers_fill_their_caches():
     def script():
-        code = "import os; os.mkdir('cache'); os.system('echo kernel > cache/cubin')"
-        exec(code, {"__name__": "triton.runtime.cache"})
+        # This puts one of everstep's frames between a compiler and its subprocess.
+        ScriptRuns().begin(None)
+        code = "os.mkdir('cache'); subprocess.run('echo kernel > cache/cubin', shell=True)"
+        exec(code, globals() | {"__name__": "triton.runtime.cache"})
 
     assert why_cold(script) == ""
     assert Path("cache/cubin").read_text() == "kernel\n"
@@ -147,6 +150,16 @@ def run_in_thread():
     thread.join()
 
 
+def start_logger():
+    def deliver():
+        meeting.wait()
+        meeting.wait()
+
+    meeting = threading.Barrier(2)
+    threading.Thread(target=deliver).start()
+    meeting.wait()
+
+
 UNFIT = {
     "runs rm": lambda: subprocess.run(["rm", "log"], check=False),
     "runs uname;": run_in_thread,
@@ -154,6 +167,7 @@ UNFIT = {
     "log in a way": lambda: _io.FileIO("log", "w"),
     "runs.db in a way": lambda: sqlite3.connect("runs.db"),
     "log open": lambda: logging.getLogger("own").addHandler(logging.FileHandler("log")),
+    "leaves a thread": start_logger,
     "sends a signal": lambda: os.kill(os.getppid(), signal.SIGCONT),
     "spawns": lambda: multiprocessing.get_context("spawn").Process(target=print).start(),
     "its own FileStore": lambda: dist.FileStore("store", 1),

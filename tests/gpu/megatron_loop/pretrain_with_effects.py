@@ -1,0 +1,29 @@
+"""pretrain_numbered.py, with output of a warm-up that must appear nowhere, and planted troubles."""
+
+import logging
+import os
+import signal
+import subprocess
+import threading
+from pathlib import Path
+
+import torch
+from pretrain_numbered import add_arguments, pretrain_from_config
+
+TROUBLES = {
+    "program": lambda: subprocess.run(["touch", "leaked"], check=True),
+    "crash": lambda: signal.raise_signal(signal.SIGKILL),
+    "hang": threading.Event().wait,
+}
+
+if os.environ.get("EVERSTEP_WARM_UP"):
+    print("leaked")
+    Path("leaked").touch()
+    torch.save(0, "leaked.pt")
+    logging.getLogger("own").addHandler(logging.FileHandler("leaked.log"))
+    if trouble := os.environ.get("WARM_UP_TROUBLE"):
+        TROUBLES[trouble]()
+
+pretrain_from_config(
+    extra_args_provider=add_arguments, args_defaults={"tokenizer_type": "NullTokenizer"}
+)
