@@ -162,7 +162,7 @@ class Isolation:
         has_name = flags & os.O_TMPFILE != os.O_TMPFILE
         if flags & WRITING and has_name and not self.may_change(path, folder):
             real = _real(path, folder)
-            reads = flags & os.O_RDWR and not flags & os.O_TRUNC
+            reads = flags & os.O_RDWR and not flags & (os.O_TRUNC | os.O_APPEND)
             if reads and real.is_file() and real.stat().st_size:
                 self.refuse(f"edits {real}")
             if real != Path(os.devnull):

@@ -82,7 +82,7 @@ def test_output_and_changes_to_files_are_discarded(before, capfd):
     def script():
         os.write(1, b"iteration 1")
         Path("log").write_text("mine")
-        with Path("log").open("a") as file:
+        with Path("log").open("a+") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             file.write("more")
         assert Path("log").read_text() == before["log"]
