@@ -152,9 +152,9 @@ class SimSupervisor:
         """All ranks have committed their step, and stop."""
         self.hear(Quiesced(self.rank.plan.generation, self.member, None, False, 0.0))
 
-    def _rank_ended(self) -> None:
+    def _rank_ended(self, ended: restarts.RankEnded) -> None:
         self.rank = None
-        self._decide(restarts.RankEnded())
+        self._decide(ended)
 
     def _decide(self, event: restarts.Event, *, is_awaited: bool = True) -> None:
         before, now = self._restarts.deadline, self.clocks.now()
@@ -175,7 +175,9 @@ class SimSupervisor:
             case restarts.KillRank():
                 if self.rank is not None:
                     self.rank.die()
-                self.process.after(self.world.clock.delay(0.5), self._rank_ended)
+                self.process.after(
+                    self.world.clock.delay(0.5), self._rank_ended, restarts.RankEnded()
+                )
             case _:
                 is_early = isinstance(effect, Quiesced) and self.rank is not None
                 self.world.clock.check(not is_early, "%s answers too soon", self.member)
