@@ -19,7 +19,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any, TypeVar
+
+from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.controller.events import Effect, ForgetPlan
@@ -30,6 +33,7 @@ from everstep.elastic.controller.journal_entries import (
 )
 from everstep.elastic.controller.phases import Transition
 from everstep.elastic.planning.situation import Answers
+from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, CheckpointRefusedEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry, StragglerEntry
@@ -53,6 +57,7 @@ from everstep.elastic.protocol.messages import (
     SaveRequested,
     ScaleRequested,
     ScaleState,
+    ScriptRaised,
     Stop,
     StopRequested,
     StoreMessage,
@@ -159,7 +164,7 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
             if (record.node, record.life) not in dismissed
         ),
         dismissed=dismissed,
-        statuses=statuses,
+        statuses=_without_spoiled(statuses, plans, newest),
         committed=_committed(statuses, reports, history_since),
         stalls={node.node: node.stall for node in progress},
         failures=tuple(sorted(every(Failed), key=lambda failed: failed.failure.at)),
@@ -173,6 +178,30 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
         scale_requested=next(iter(every(ScaleRequested)), None),
         update_requests=tuple(sorted(every(UpdateRequested), key=lambda request: request.id)),
     )
+
+
+def _without_spoiled(
+    statuses: Mapping[Member, WorkerStatus], plans: Mapping[int, Plan], announced: Quiesce | None
+) -> Mapping[Member, WorkerStatus]:
+    """Drop the errors that an abort may have caused, which the previous leader has ignored."""
+    aborted = {old for old, new in pairwise(plans) if plans[new].is_in_place}
+    if announced is not None and announced.urgent and announced.in_place:
+        aborted.add(max(plans))
+    if not aborted:
+        return statuses
+
+    def cleaned(status: WorkerStatus) -> WorkerStatus:
+        script, anomaly = status.script, status.anomaly
+        errors = {
+            "script": script if isinstance(script, ScriptRaised) else None,
+            "anomaly": anomaly if anomaly and anomaly.kind is AnomalyKind.WEIGHTS else None,
+            "guests_refused": status.guests_refused,
+            "refused": status.refused,
+        }
+        spoiled = (name for name, error in errors.items() if error and error.generation in aborted)
+        return replace(status, **dict.fromkeys(spoiled))
+
+    return {member: cleaned(status) for member, status in statuses.items()}
 
 
 def _committed(

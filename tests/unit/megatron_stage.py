@@ -45,6 +45,7 @@ from everstep.elastic.protocol.messages import (
     Finalized,
     NodeProgress,
     NodeReport,
+    Origin,
     PhaseDone,
     Quiesced,
     RecoveryPhase,
@@ -102,6 +103,8 @@ class MegatronStage:
         self.memory: defaultdict[int, dict[SnapshotId, set[int]]] = defaultdict(dict)
         self.results: dict[SnapshotId, tuple[StepResult, ...]] = {}
         self.ready = {device: Member(device, 1) for device in self.devices}
+        self.processes: dict[Member, tuple[Origin, str]] = {}
+        """What the workers answer about their processes, if these are not simply new."""
         self.lives = {device.node: 1 for device in self.devices}
         self._stored: dict[str, Any] = {}
         self._recorder = recorder
@@ -210,7 +213,10 @@ class MegatronStage:
         generation = self.controller.generation
         for node in nodes or [n for n in self.lives if agent_key("job", n) in self._stored]:
             members = (m for device, m in self.ready.items() if device.node == node)
-            workers = tuple(Quiesced(generation, m, None, False, self.now) for m in members)
+            workers = tuple(
+                Quiesced(generation, m, None, False, self.now, *self.processes.get(m, ()))
+                for m in members
+            )
             held = tuple(
                 HeldSnapshot(
                     snapshot,

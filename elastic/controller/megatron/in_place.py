@@ -150,7 +150,7 @@ class InPlace:
         if snapshots is None or plan.members.isdisjoint(self._resting(now)):
             return plan
         seconds = max(STAGE_STARTS * self.start_seconds, job.limits.quiesce_timeout_seconds)
-        if not snapshots.holders:
+        if plan.checkpoint is not None or snapshots.folder:
             seconds += job.checkpoint_settings.timeout_seconds
         return replace(plan, snapshots=replace(snapshots, in_place=True, stage_seconds=seconds))
 

@@ -15,6 +15,7 @@ from collections import Counter
 from dataclasses import replace
 from random import Random
 
+from clock import Clock
 from guest_world import GuestWorld
 from megatron_world import MegatronWorld
 from sim_ranks import Stopped
@@ -194,6 +195,9 @@ class Staying:
         self.mishap_rate = rng.choice((0.0, 0.1, 0.3))
         self.seen = Counter()
         super().__init__(seed)
+
+    def new_clock(self, seed):
+        return Clock(seed, test="test_in_place_simulation.py")
 
     def draw_shape(self):
         shape = super().draw_shape()

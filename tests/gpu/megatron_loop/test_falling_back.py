@@ -1,0 +1,94 @@
+"""New processes take over where a recovery in place fails, and no GPU is blamed for that."""
+
+import os
+import threading
+
+import pytest
+import torch
+
+from tests.gpu.megatron_loop.jobs import check_in_place, kill, run_job
+from tests.gpu.stock_megatron.jobs import SMALL, TUNED
+
+STUCK, RUINED = 0, 2
+"""GPUs. The worker of the first also serves the TCPStore."""
+
+
+def is_on(gpu):
+    return os.environ["LOCAL_RANK"] == str(gpu)
+
+
+def ruin_context():
+    """Index out of bounds, as a kernel may behind an aborted collective. The error is sticky."""
+    torch.zeros(1, device="cuda")[torch.full((1,), 7, device="cuda")]
+
+
+def spoil_leaving():
+    """A patch: one rank's aborts never return, and another's leave its CUDA context ruined."""
+    from everstep.elastic.worker.restarts import Restarts
+    from everstep.trainer.megatron_loop import communicators
+    from everstep.trainer.megatron_loop.communicators.aborts import Aborts
+
+    create, start, settle = Restarts.__init__, Aborts.start, communicators.settle
+
+    def with_less_patience(restarts, member, *more, **named):
+        create(restarts, member, *more, **named)
+        if member.device.index == STUCK:
+            restarts._leave_seconds = 4.0
+
+    def starting(aborts, owner, abort):
+        start(aborts, owner, threading.Event().wait if is_on(STUCK) else abort)
+
+    def settling():
+        if is_on(RUINED):
+            ruin_context()
+        settle()
+
+    Restarts.__init__, Aborts.start, communicators.settle = with_less_patience, starting, settling
+
+
+def test_ranks_with_a_stuck_abort_or_a_sticky_cuda_error_are_replaced_alone(stock, tmp_path):
+    faults = [kill(3, "backward", replica=3, heal_at_step=0)]
+    job = run_job(tmp_path, SMALL, TUNED, gpus=4, faults=faults, patches=[spoil_leaving])
+
+    check_in_place(job, stock(SMALL, TUNED, ranks=4), kept=[1])
+    stuck, ruined, *_ = job.entries("ranks_kept")[0]["reasons"]
+    assert "node0/0" in stuck and "did not leave its step and abort within" in stuck
+    assert "node0/2" in ruined and "device-side assert" in ruined
+    assert [failure["device"] for failure in job.entries("failure")] == ["node0/3"]
+
+
+def spoil_second_runs():
+    """A patch: a kept process ruins its context in the first attempt, and hangs in the second."""
+    from everstep.elastic.worker.restarts import Restarts
+    from everstep.trainer.megatron_loop.steps import Steps
+
+    built, begin_phase, runs = Steps.model_built, Restarts._begin_phase, []
+
+    def building(steps, state):
+        runs.append(steps._assignment.plan.generation)
+        if runs == [1, 2]:
+            ruin_context()
+        elif len(runs) > 1:
+            threading.Event().wait()
+        built(steps, state)
+
+    def with_less_patience(restarts, plan, now):
+        skipped = plan.snapshots.stage_seconds - 8 if plan.generation > 2 else 0
+        begin_phase(restarts, plan, now - skipped)
+
+    Steps.model_built, Restarts._begin_phase = building, with_less_patience
+
+
+@pytest.mark.chaos
+def test_after_two_failed_attempts_the_job_uses_new_processes(stock, tmp_path):
+    flags = SMALL, TUNED, "--train-iters 13"
+    faults = [kill(step, "backward", replica=1, heal_at_step=0) for step in (3, 7, 11)]
+    settings = ["parallel.min_replicas=2"]
+    job = run_job(tmp_path, *flags, faults=faults, settings=settings, patches=[spoil_second_runs])
+
+    check_in_place(job, stock(*flags, ranks=2), kept=[1, 0, 1, 0, 0])
+    crash, hang = job.entries("in_place_failed")
+    assert "device-side assert" in crash["reason"] and "start was stuck" in hang["reason"]
+    assert (crash["restarts_seconds"], hang["restarts_seconds"]) == (0, 24 * 3600)
+    assert [failure["device"] for failure in job.entries("failure")] == ["node0/1"] * 3
+    assert not job.entries("attempt_failed") + job.entries("taken_back")

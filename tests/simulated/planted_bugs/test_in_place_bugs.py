@@ -1,0 +1,52 @@
+"""Planted bugs in the recovery in place: each is found, by the invariant that it breaks."""
+
+import pytest
+from in_place_world import InPlaceUpdateWorld, LosingWorld
+from violations import first_violation
+
+from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.controller.megatron import in_place
+from everstep.elastic.controller.megatron.in_place import InPlace
+from everstep.elastic.controller.megatron.job import MegatronJob
+from everstep.elastic.worker import restarts
+from everstep.elastic.worker.restarts import Restarts
+
+BUGS = {
+    "no deadline for leaving": ((HealthConfig, "leave_seconds", 1e9), "", "is blamed|is fenced"),
+    "no deadline for the start": (
+        (Restarts, "_begin_phase", lambda *_: None),
+        "never starts",
+        "stuck",
+    ),
+    "a crash ends the worker": ((Restarts, "is_failure", lambda *_: True), "crashes", "dies with"),
+    "errors are passed on": ((restarts, "_error_in", lambda _: ""), "finds NaN", "is the job's"),
+    "a hang blames its GPU": ((MegatronJob, "_falls_back", False), "hangs", "is blamed"),
+    "an attempt counts": ((InPlace, "is_attempt", False), "disconnects", "toward a halt"),
+    "attempts never end": ((in_place, "RESTARTS_SECONDS", 0.0), "raises", "a third attempt"),
+}
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_missing_safeguard_is_found(monkeypatch, bug):
+    patch, flaw, expected = BUGS[bug]
+
+    def world_of(seed):
+        world = LosingWorld(seed)
+        world.kept_flaw, world.mishap_rate = flaw, 0.0 if flaw else 0.5
+        return world
+
+    monkeypatch.setattr(*patch)
+    found = first_violation(seeds=20, world=world_of)[0]
+    assert any(words in found for words in expected.split("|")), found
+
+
+def test_a_process_that_is_kept_through_an_update_is_found(monkeypatch):
+    adopt = Restarts._adopt
+
+    def whatever_the_command(worker, plan, now):
+        worker._command = plan.snapshots.command
+        return adopt(worker, plan, now)
+
+    monkeypatch.setattr(Restarts, "_adopt", whatever_the_command)
+    monkeypatch.setattr(MegatronJob, "_why_new_processes", lambda job: "")
+    assert "a second command" in first_violation(seeds=20, world=InPlaceUpdateWorld)[0]
