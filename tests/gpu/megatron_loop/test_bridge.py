@@ -10,7 +10,7 @@ import yaml
 from everstep.trainer.launch.exit_codes import ExitCode
 from tests.gpu.megatron_loop.bridge_jobs import EXACT, RECIPE, STOCK, run_recipe
 from tests.gpu.megatron_loop.disturbances import lose_memory_with_workers, signal_the_job
-from tests.gpu.megatron_loop.jobs import check_same_bits, kill
+from tests.gpu.megatron_loop.jobs import check_in_place, check_same_bits, kill
 from tests.gpu.megatron_loop.test_no_overhead import launched
 from tests.gpu.megatron_loop.test_updates import run_with, update
 from tests.gpu.stock_megatron.bridge import with_bridge
@@ -23,7 +23,7 @@ def test_a_recipe_ends_on_the_bits_of_its_stock_run(stock, tmp_path, monkeypatch
     reference = stock(ranks=2, **STOCK)
     monkeypatch.setenv("WITH_FAULT_TOLERANCE", "1")
     job = run_recipe(tmp_path, gpus=3, spares=1, faults=[kill(3, "backward", 1)], options="")
-    check_same_bits(job, reference)
+    check_in_place(job, reference, kept=[1])
     assert "runs on Megatron's loop" in job.run.output
     for name in "ft", "inprocess_restart":
         assert f"config.{name}: Switched off" in job.run.output

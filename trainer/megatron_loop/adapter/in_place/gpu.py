@@ -84,8 +84,8 @@ def release_memory() -> None:
     while (left := torch.cuda.memory_allocated()) > MOST_LEFT * _Peak.bytes:
         if not gc.collect():
             raise CannotStay(
-                f"{left / 2**20:,.1f} MiB of GPU memory could not be freed, because a library "
-                "still refers to the script's tensors"
+                f"{left / 2**20:,.1f} MiB of GPU memory could not be freed; look for a "
+                "library that still refers to the script's tensors"
             )
     torch.cuda.empty_cache()
 

@@ -55,12 +55,16 @@ class Modules:
             contents = globals_of(sys.modules.get(name))
             if package_of(name) in ("everstep", "__main__") or not self._is_new(contents):
                 continue
-            if self._owners.is_reset(str(contents.get("__name__"))):
-                self._record_state(name, contents, _DEEPEST)
-                if follows_script:
-                    self._check_imported_names(name, contents)
-            else:
-                self._record_functions(name, contents)
+            try:
+                if self._owners.is_reset(str(contents.get("__name__"))):
+                    self._record_state(name, contents, _DEEPEST)
+                    if follows_script:
+                        self._check_imported_names(name, contents)
+                else:
+                    self._record_functions(name, contents)
+            # An odd object in some library must not stop a job in which nothing has failed.
+            except Exception as error:
+                self.obstacle = f"recording the globals of {name} raised {error!r}"
 
     @contextmanager
     def lasting(self, *, everywhere: bool) -> Iterator[None]:
@@ -193,7 +197,7 @@ class Modules:
             self.obstacle = f"{package} patches {names.path}.{name} after its own import"
 
     def _check_imported_names(self, module: str, contents: dict[str, Any]) -> None:
-        for name, value in contents.items():
+        for name, value in contents.copy().items():
             if self._owners.is_scripts(value):
                 self._found_patch_before_import(f"{module}.{name}")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from operator import is_
 from typing import Any, Final
 
@@ -14,24 +14,25 @@ ABSENT: Final = object()
 class Names:
     """The entries of a dict, or the attributes of a class. `path` names it in messages."""
 
-    __slots__ = ("_live", "_owner", "path", "saved")
+    __slots__ = ("_keys", "_owner", "_values", "path", "saved")
 
     def __init__(self, path: str, owner: type | dict[Any, Any]) -> None:
         self.path, self._owner = path, owner
-        self._live: Any = vars(owner) if isinstance(owner, type) else owner
-        self.saved: dict[Any, Any] = dict(self._live.copy())
+        # A subclass of dict may do anything when it is read.
+        self._keys: Collection[Any] = (
+            vars(owner).keys() if isinstance(owner, type) else dict.keys(owner)
+        )
+        self._values: Collection[Any] = (
+            vars(owner).values() if isinstance(owner, type) else dict.values(owner)
+        )
+        self.saved = self._read()
 
     def changes(self) -> dict[Any, Any]:
         """Return the present values of the names that were assigned or deleted."""
-        live, saved = self._live, self.saved
-        is_same_size = len(live) == len(saved)
-        if (
-            is_same_size
-            and all(map(is_, live.values(), saved.values()))
-            and all(map(is_, live, saved))
-        ):
+        saved = self.saved
+        if _are_same(self._values, saved.values()) and _are_same(self._keys, saved):
             return {}
-        now = dict.fromkeys(saved, ABSENT) | dict(live.copy())
+        now = dict.fromkeys(saved, ABSENT) | self._read()
         return {name: it for name, it in now.items() if it is not saved.get(name, ABSENT)}
 
     def accept(self, name: Any, value: object) -> None:
@@ -48,6 +49,12 @@ class Names:
         else:
             setattr(self._owner, name, value)
 
+    def _read(self) -> dict[Any, Any]:
+        try:
+            return dict(zip(self._keys, self._values, strict=True))
+        except (RuntimeError, ValueError):  # Another thread has just added a name.
+            return self._read()
+
 
 class Items:
     """The items of a list, a set or a deque."""
@@ -59,7 +66,7 @@ class Items:
 
     def added(self) -> Mapping[int, object]:
         """Return the new items by their `id`."""
-        if self._is_unchanged():
+        if _are_same(self._live, self._saved):
             return {}
         known = {*map(id, self._saved)}
         return {id(it): it for it in [*self._live] if id(it) not in known}
@@ -71,12 +78,16 @@ class Items:
 
     def undo(self) -> None:
         """Put the saved items back."""
-        if not self._is_unchanged():
+        if not _are_same(self._live, self._saved):
             self._live.clear()
             (self._live.update if isinstance(self._live, set) else self._live.extend)(self._saved)
 
-    def _is_unchanged(self) -> bool:
-        return len(self._live) == len(self._saved) and all(map(is_, self._live, self._saved))
+
+def _are_same(live: Collection[Any], saved: Collection[Any]) -> bool:
+    try:
+        return len(live) == len(saved) and all(map(is_, live, saved))
+    except RuntimeError:  # Another thread has just changed its size.
+        return False
 
 
 def _assign(entries: dict[Any, Any], name: Any, value: object) -> None:
