@@ -35,6 +35,7 @@ class Costs(NamedTuple):
     in_place: float
     cold_rank: float
     fallback: float
+    failed_attempt: float
     regroup: float
     drop_rejoin: float
     nccl: float
@@ -67,6 +68,8 @@ SOURCES = {
     "spare, plus one communicator over all ranks from FT-HSDP",
     "cold_rank": "what a new process or a new guest adds to that; TrainMover, 2.3",
     "fallback": "the share of those attempts that end in a restart of all ranks; assumed",
+    "failed_attempt": "the time that such an attempt wastes; assumed to equal a restart, between "
+    "the deadlines for an abort and for a start",
     "regroup": "dropping a replica; ncclCommShrink in NVIDIA-NeMo/RL, pull request 3334, "
     "extrapolated above 1,024 ranks",
     "drop_rejoin": "adding a replica for drop; FT-HSDP (arXiv 2602.00277, second-hand)",
@@ -116,6 +119,7 @@ def costs_at(gpus: int, replicas: int, overrides: Mapping[str, float]) -> Costs:
         in_place=rank_scale * (_WARM_SWAP + by_size(17, 200)),
         cold_rank=rank_scale * _SET_UP,
         fallback=0.1,
+        failed_attempt=rank_restart,
         regroup=overrides.get("nccl", 3.2 + 0.0025 * replicas),
         drop_rejoin=100.0,
         nccl=by_size(_COMMUNICATORS, 200),

@@ -155,7 +155,7 @@ class MegatronLoop(Strategy):
         in_place = costs.in_place
         if not is_warm:
             in_place = max(in_place, min(in_place + costs.cold_rank, costs.rank_restart))
-        attempt = in_place + costs.fallback * costs.rank_restart
+        attempt = in_place + costs.fallback * (costs.failed_attempt + costs.rank_restart - in_place)
         return self._tried * attempt + (1 - self._tried) * costs.rank_restart
 
     def recovery_from(self, hits: Collection[Failure]) -> float:
