@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from benchmarks.gpu_check.session import Row, Session, measured, needs, promise
+from benchmarks.gpu_check.session import Row, Session, Verdict, measured, needs, promise
 from benchmarks.lib.common import EVERSTEP, BenchmarkError, command
 from benchmarks.lib.megatron_jobs import launchers
 from everstep.elastic.protocol.journal.recovery import PlanEntry
@@ -19,7 +19,7 @@ from everstep.trainer.verify.report import Report, Result, Trial
 from everstep.trainer.verify.table import TITLES
 
 MOST_GPUS, MOST_EMULATED_GPUS = 8, 2
-JOBS = 4
+JOBS = 5
 """The most jobs that one `everstep verify` runs."""
 MOST_MEMORY = 1.01
 LARGE = """--num-layers 8 --hidden-size 1024 --num-attention-heads 16 --seq-length 1024
@@ -56,7 +56,7 @@ def bfloat16(session: Session) -> Iterator[Row]:
         yield needs(launchers.NEEDED)
         return
     report = _verify(session, "bfloat16", "")
-    yield from _rows(report, Trial.NO_FAILURE, Trial.KILL)
+    yield from _rows(report, Trial.NO_FAILURE, Trial.KILL, Trial.IN_PLACE)
     stock, ours = (row.peak_memory_bytes for row in report.rows[:2])
     if stock and ours:
         yield promise("peak memory relative to torchrun", ours < MOST_MEMORY * stock, ours / stock)
@@ -83,7 +83,8 @@ def reduced_tp(session: Session) -> Iterator[Row]:
 
 def _memory_forecasts(report: Report) -> Iterator[Row]:
     """Compare the full replicas' peak after the loss of a GPU with what the planner expected."""
-    folders = {Trial.FEWER_REPLICAS: "kill", Trial.REDUCED_TP: "reduced-tp"}
+    shrunk = "in-place" if Path(report.run_dir, "in-place").exists() else "kill"
+    folders = {Trial.FEWER_REPLICAS: shrunk, Trial.REDUCED_TP: "reduced-tp"}
     for row in report.rows:
         if row.trial in folders and row.peak_memory_bytes:
             journal = read_journal(Path(report.run_dir, folders[row.trial], "run"))
@@ -131,7 +132,9 @@ def _killed(session: Session, name: str, flags: str, can_run: bool, gpu: str) ->
     elif not can_run:
         yield needs(f"{gpu}, and Transformer Engine")
     else:
-        yield from _rows(_verify(session, name, flags), Trial.NO_FAILURE, Trial.KILL)
+        yield from _rows(
+            _verify(session, name, flags), Trial.NO_FAILURE, Trial.KILL, Trial.IN_PLACE
+        )
 
 
 def _rows(report: Report, *trials: Trial) -> Iterator[Row]:
@@ -139,6 +142,9 @@ def _rows(report: Report, *trials: Trial) -> Iterator[Row]:
     stock = report.rows[0].step_seconds
     for row in (row for row in report.rows if row.trial in trials):
         title, holds = TITLES[row.trial], row.result in (Result.SAME_BITS, Result.CLOSE)
+        if (row.trial, row.result) == (Trial.IN_PLACE, Result.SKIPPED):
+            yield Row(title, Verdict.NOT_TRIED, row.details)
+            continue
         found = row.result, None if holds else row.first_difference, row.details.partition("\n")[0]
         yield promise(f"{title}: trains as under torchrun", holds, "; ".join(filter(None, found)))
         if stock and row.step_seconds:

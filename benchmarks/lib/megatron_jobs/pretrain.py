@@ -56,7 +56,8 @@ class Progress:
     def train_step(self, call: Callable[[], Any], iteration: int, **_: Any) -> Any:
         """Note that an iteration begins."""
         if self._started is not None:
-            _record("start", at=self._started)
+            free, total = torch.cuda.mem_get_info()
+            _record("start", at=self._started, used_bytes=total - free)
         self._iteration, self._microbatches, self._started = iteration + 1, 0, None
         if self._iteration == SPARE_AWAITED_IN and (journal := get_args().await_spare):
             while '"spare_warmed"' not in Path(journal).read_text():

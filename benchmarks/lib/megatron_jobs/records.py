@@ -62,5 +62,9 @@ class Records:
         lost_steps = kill["iteration"] - first
         return Recovery(moments[-1] - kill["at"], restart, set_up, redone, failed, lost_steps)
 
+    def used_bytes(self, rank: int) -> list[int]:
+        """Return the memory in use on a rank's GPU, NCCL's included, at each of its starts."""
+        return [start["used_bytes"] for start in self._of("start") if start["rank"] == rank]
+
     def _of(self, event: str) -> list[dict[str, Any]]:
         return [line for line in self.lines if line["event"] == event]

@@ -1,7 +1,9 @@
 """pretrain_focal.py with state that nothing saves: a count of its losses, or with AUGMENTS=1 a
-random generator in its data set."""
+random generator in its data set. With COUNTS_RUNS=1, it counts its runs in a process instead, in a
+place that everstep does not reset."""
 
 import itertools
+import mimetypes
 import os
 import random
 import runpy
@@ -10,6 +12,9 @@ from pathlib import Path
 from megatron import training
 
 calls, generator = itertools.count(), random.Random(0)
+if os.environ.get("COUNTS_RUNS"):
+    mimetypes.knownfiles.append("a run")
+    calls = itertools.repeat(mimetypes.knownfiles.count("a run"))
 
 
 class Augmented:

@@ -53,6 +53,16 @@ def test_gpu_check_finds_the_bits_of_torchrun(tmp_path):
 
 
 @pytest.mark.chaos
+def test_gpu_check_finds_that_ranks_recover_in_place(tmp_path):
+    output = tmp_path / "gpu-check.json"
+    run("benchmarks.gpu_check", "--cpu", "--only", "in place", "--output", output)
+    assert {row["verdict"] for row in json.loads(output.read_text())["rows"]} == {
+        "holds",
+        "measured",
+    }
+
+
+@pytest.mark.chaos
 def test_the_host_time_is_measured_with_a_thousand_tensors():
     said = run("benchmarks.snapshot", "--only", "host-time")
     assert int(re.search(r"(\d+) tensors", said)[1]) >= 1000

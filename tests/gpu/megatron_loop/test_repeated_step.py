@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.jobs import check_in_place, check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import SMALL
 
 SCRIPT = {
@@ -24,6 +24,17 @@ def test_a_script_with_hidden_state_starts_again_as_under_torchrun(stock, tmp_pa
     assert outcomes(job) == ["same_layout retried", "same_layout mismatch", "checkpoint verified"]
     assert "failed its check" in job.entries("no_snapshots")[0]["reason"]
     check_same_bits(job, stock(*flags, ranks=1, **SCRIPT))
+
+
+def test_a_script_that_changes_with_each_run_gets_new_processes_and_loses_no_step(
+    stock, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("COUNTS_RUNS", "1")
+    job = run_job(tmp_path, SMALL, faults=[kill(3, "optimizer", heal_at_step=0)], **SCRIPT)
+    assert outcomes(job) == ["in_place retried", "same_layout verified", "in_place mismatch"]
+    assert not job.run.summary["lost_steps"] and not job.entries("no_snapshots")
+    reference = stock(SMALL, ranks=2, environment={"COUNTS_RUNS": "1"}, **SCRIPT)
+    check_in_place(job, reference, kept=[1, 0])
 
 
 @pytest.mark.chaos

@@ -54,8 +54,10 @@ def test_half_a_batch_is_never_committed(tmp_path, flags, patches, reason):
         patches=[miss_the_scripts_schedule, *patches],
         settings=["cluster.return_timeout_seconds=1"],
     )
-    assert verdicts(job)[-1:] == [("fewer_replicas", "mismatch")], job.run.output
-    assert reason in job.entries("recovery_checked")[-1]["reason"]
+    *_, last = (it for it in job.entries("recovery_checked") if it["kind"] != "in_place")
+    assert (last["kind"], last["outcome"]) == ("fewer_replicas", "mismatch"), job.run.output
+    assert reason in last["reason"]
+    assert ("in_place", "mismatch") not in verdicts(job)
     assert job.run.summary["outcome"] != "completed"
     assert [line["step"] for line in job.run.steps] in ([0], [0, 1])
 
@@ -65,9 +67,11 @@ def test_a_guest_with_wrong_gradients_is_dropped_and_frozen_rows_stay(stock, tmp
     flags = f"{JOB} --tensor-model-parallel-size 2 --habit=frozen_rows"
     job = run_with_guests(tmp_path, flags, gpus=4, script=FORKED, faults=[LOSS], patches=[bug])
     assert verdicts(job) == [
+        ("in_place", "retried"),
         ("reduced_tp", "retried"),
+        ("in_place", "verified"),
         ("reduced_tp", "mismatch"),
         ("fewer_replicas", "verified"),
     ], job.run.output
-    assert degrees(job) == [[2, 2], [2, 1], [2, 1], [2]]
+    assert degrees(job) == [[2, 2], [2, 1], [2, 1], [2, 1], [2]]
     check_like_stock(job, stock(flags, ranks=4, script=FORKED, transformer_engine=True))

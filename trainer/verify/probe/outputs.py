@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from everstep.trainer.script.file_changes import changed_paths
 from everstep.trainer.verify.orders import PLACEHOLDER, Orders
 
 _MOVED: Final = (
@@ -30,12 +31,6 @@ _SECTIONS: Final = ("checkpoint", "logger", "train", "dataset")
 _WATCHED: Final = {*_MOVED, *_SWITCHED_OFF, *_CACHES, *_SECTIONS, "load", "save_interval"}
 _TRACKERS: Final = ("latest_checkpointed_iteration.txt", "latest_train_state.pt")
 _NEVER: Final = 10**9
-_CHANGED_PATHS: Final = {
-    **dict.fromkeys(("open", "os.mkdir", "os.remove", "os.rmdir", "shutil.rmtree"), (0,)),
-    **dict.fromkeys(("os.link", "os.symlink"), (1,)),
-    "os.rename": (0, 1),
-}
-"""Python's audit events that change files, with the positions of those files' paths."""
 _REMEDY: Final = (
     f"Pass that directory in the script's arguments, and write {PLACEHOLDER} in place of its path. "
     "Each job then gets an empty directory there."
@@ -50,7 +45,7 @@ class Outputs:
         self._protected = {_real(folder) for folder in orders.protected}
         self._originals: dict[str, Any] = {}
         self._is_training = False
-        self._watched_classes: set[type] = set()
+        self._watchers: set[object] = set()
         self.settings: dict[int, Any] = {}
         """Megatron's `args`, config containers and their sections, by `id`."""
 
@@ -95,14 +90,7 @@ class Outputs:
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """End the job before Python changes a protected file. This is an audit hook."""
-        if event not in _CHANGED_PATHS:
-            return
-        if event == "open" and not arguments[2] & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
-            return
-        if event in ("os.remove", "os.rmdir") and arguments[1] != -1:
-            # The path is relative to an open directory, as in `rmtree`, which has its own event.
-            return
-        for path in (arguments[position] for position in _CHANGED_PATHS[event]):
+        for path in changed_paths(event, arguments):
             if self._is_protected(path) and not (event == "os.mkdir" and _real(path).exists()):
                 self._refuse_write(path)
 
@@ -138,10 +126,9 @@ class Outputs:
         )
 
     def _watch(self, kind: Any) -> None:
-        if kind in self._watched_classes:
+        # A recovery in place removes the watchers from Megatron's classes, but not from others.
+        if (assign := kind.__setattr__) in self._watchers:
             return
-        self._watched_classes.add(kind)
-        assign = kind.__setattr__
 
         def assign_and_redirect(settings: object, name: str, value: object) -> None:
             assign(settings, name, value)
@@ -151,6 +138,7 @@ class Outputs:
         # A subclass would end up in checkpoints. A built-in class relies on `check_training`.
         with suppress(TypeError):
             kind.__setattr__ = assign_and_redirect
+            self._watchers.add(assign_and_redirect)
 
     def _is_ours(self, path: Path) -> bool:
         return path.is_relative_to(self._orders.folder)
