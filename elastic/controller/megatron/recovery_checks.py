@@ -162,7 +162,9 @@ class RecoveryChecks:
         origin = self._job.plans.get(state.snapshot.generation) if state.snapshot else None
         if origin is None or not state.holders or not self._is_reliable(origin):
             return check, state
-        is_unproven = _of(origin).in_place and not self._checked_reentries
+        # Every check that dropout did not blur covers the same layout too.
+        has_proof = Reentry(RecoveryKind.SAME_LAYOUT) in self._checked_reentries
+        is_unproven = _of(origin).in_place and not has_proof
         if is_unproven and check.reentry is None:
             return check, state
         known = {result.step: result for result in self._results_of(origin)}

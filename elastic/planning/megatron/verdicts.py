@@ -104,8 +104,14 @@ def _in_place(check: Check, seen: Evidence, covered: tuple[Reentry, ...]) -> Ver
     if known is None or outcome is Outcome.POSTPONED:
         return Verdict(kind, outcome, reason, None, covered)
     is_blurred = check.has_other_layout and seen.why_random
-    if _apart(known, seen.result, OTHER_MASKS if is_blurred else TOLERANCES[seen.precision]) > 1:
+    if (
+        _apart(known, seen.result, OTHER_MASKS if is_blurred else _in_place_tolerance(check, seen))
+        > 1
+    ):
         outcome, reason = Outcome.RETRIED, _comparison(known, seen.result)
+    elif check.is_known_unproven:
+        why = "but the processes that computed it before had not been checked either"
+        return Verdict(kind, Outcome.POSTPONED, f"{reason}, {why}", None, covered)
     layouts = {reentry.layout}
     if outcome is Outcome.VERIFIED:
         layouts.add(RecoveryKind.SAME_LAYOUT)
@@ -127,16 +133,26 @@ def _in_new_processes(
     mismatch = found(Outcome.MISMATCH, "which new processes did not reproduce")
     if known is None or theirs is None or theirs.step != seen.result.step:
         return *verdicts, mismatch
-    apart, noise = (_distance(it, seen.result, seen.precision) for it in (theirs, known))
+    tolerance = _in_place_tolerance(check, seen)
+    apart, noise = (_apart(it, seen.result, tolerance) for it in (theirs, known))
     if apart <= 1:
         return *verdicts, found(Outcome.VERIFIED, "and so it has in new processes")
-    if outcome is Outcome.NOT_VERIFIED and apart * NOISE_IN_PLACE <= noise:
-        return *verdicts, found(outcome, "but new processes do not reproduce the step either")
+    if not verdicts[0].stops_ranks and apart * NOISE_IN_PLACE <= noise:
+        why = "but new processes do not reproduce the step either"
+        return *verdicts, found(Outcome.NOT_VERIFIED, why)
     if check.is_known_unproven and noise > 1:
         why = "the known result followed an unchecked recovery in place, and may be wrong too"
         return Verdict(check.kind, Outcome.POSTPONED, why), mismatch
     # One more attempt shows whether the job is deterministic.
     return verdicts if outcome is Outcome.RETRIED else (*verdicts, mismatch)
+
+
+def _in_place_tolerance(check: Check, seen: Evidence) -> Tolerance:
+    """In the same layout, a forward pass rounds as before, so even a small loss term shows."""
+    tolerance = TOLERANCES[seen.precision]
+    return (
+        tolerance if check.has_other_layout else tolerance._replace(loss=TOLERANCES["float32"].loss)
+    )
 
 
 def _on_layout(

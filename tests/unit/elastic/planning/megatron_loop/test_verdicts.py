@@ -113,3 +113,15 @@ def test_a_wrong_restore_in_place_does_not_count_against_the_layout():
     assert [it.outcome for it in judge(GUEST, seen(), first)] == ["verified", "mismatch"]
     second = judge_restore(GUEST.kind, "it differs", first, is_in_place=False)
     assert [it.outcome for it in second] == ["retried", "postponed"]
+
+
+def test_unchecked_processes_do_not_verify_themselves():
+    assert (
+        after_attempts(seen(), check=replace(GUEST, is_known_unproven=True)) == "postponed verified"
+    )
+
+
+def test_a_small_loss_term_that_is_doubled_in_place_shows_in_bfloat16():
+    check, wrong = Check(RecoveryKind.SAME_LAYOUT, GUEST.known), seen("bfloat16", 1.001)
+    assert after_attempts(wrong, seen("bfloat16"), check=check) == "mismatch verified"
+    assert after_attempts(wrong, seen("bfloat16", 0.999), check=check) == "not_verified verified"
