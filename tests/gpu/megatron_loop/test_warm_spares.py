@@ -7,10 +7,11 @@ import pytest
 
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.megatron_loop import test_fsdp, test_mimo
-from tests.gpu.megatron_loop.bridge_jobs import STOCK, run_recipe
+from tests.gpu.megatron_loop.bridge_jobs import STOCK, run_recipe, write_base
 from tests.gpu.megatron_loop.disturbances import wait_for_growth
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_same_bits_as_stock import EXPERTS
+from tests.gpu.megatron_loop.test_what_a_job_leaves import LOGGERS, find_optional_packages
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 
 SCRIPT = Path(__file__).with_name("pretrain_with_effects.py")
@@ -103,16 +104,32 @@ def preload_nothing_in_spare():
 
 
 @pytest.mark.chaos
-def test_a_warm_spare_joins_a_recipe_of_bridge(stock, tmp_path):
-    check_warm_spare_joined(job := run_recipe(tmp_path, **losing(2, replica=1)))
-    check_same_bits(job, stock(ranks=2, **STOCK))
+def test_a_spare_starts_its_loggers_only_as_the_real_last_rank(tmp_path, monkeypatch):
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path / "cache"))
+    options = losing(2, stage=1)
+    options["patches"].append(find_optional_packages)
+    flags = FLAGS, LOGGERS, "--pipeline-model-parallel-size 2"
+    check_warm_spare_joined(run_job(tmp_path, *flags, **options, **OPTIONS))
+    assert len([*tmp_path.glob("curves/*")]) == len([*tmp_path.glob("wandb/offline-run-*")]) == 2
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("has_adapters", [False, True])
+def test_a_warm_spare_joins_a_recipe_of_bridge(stock, tmp_path, has_adapters):
+    given = f"peft=LoRA base={write_base(tmp_path)}" if has_adapters else ""
+    check_warm_spare_joined(job := run_recipe(tmp_path, given, **losing(2, replica=1)))
+    check_same_bits(job, stock(given, ranks=2, **STOCK))
 
 
 @pytest.mark.parametrize(
     ("flags", "options"),
     [
         chaos("FSDP", f"{SMALL} --bf16 {test_fsdp.ALL}", {"transformer_engine": True}),
-        chaos("MIMO", f"{test_mimo.FLAGS} {TUNED} --modules apart", test_mimo.OPTIONS),
+        chaos(
+            "MIMO", f"{test_mimo.FLAGS} {TUNED} --modules apart --encoder-dp 1", test_mimo.OPTIONS
+        ),
     ],
 )
 def test_a_warm_spare_joins_other_kinds_of_job(stock, tmp_path, flags, options):
@@ -138,13 +155,8 @@ def treat_job_as_long():
     warm_ups.WORTH_WAITING = 0
 
 
-@pytest.mark.parametrize(
-    ("trouble", "why"),
-    [
-        pytest.param("program", "the script runs touch", id="program"),
-        chaos("crash", "crash", "KILL"),
-    ],
-)
+@pytest.mark.chaos
+@pytest.mark.parametrize(("trouble", "why"), [("program", "runs touch"), ("crash", "SIGKILL")])
 def test_a_failed_warm_up_leaves_a_cold_spare(stock, tmp_path, monkeypatch, trouble, why):
     monkeypatch.setenv("WARM_UP_TROUBLE", trouble)
     job = run_job(tmp_path, FLAGS, **losing(1), **OPTIONS)

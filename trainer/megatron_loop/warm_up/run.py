@@ -39,6 +39,7 @@ def warm_up(config: RunConfig, gpu: int, run_script: RunScript) -> str:
         for rank in ranks_to_play(config):
             with _playing(rank, config, gpu):
                 run_script(lambda: _attach_hooks(isolation))
+        _forget_peak_memory()
         isolation.end()
     except BaseException as error:
         return isolation.refusal or _describe(error)
@@ -107,6 +108,14 @@ def _attach_hooks(isolation: Isolation) -> None:
     from everstep.trainer.megatron_loop.adapter.warm_up import feature
 
     feature.attach(isolation.refuse)
+
+
+def _forget_peak_memory() -> None:
+    """Keep the rank from reporting the peak of another stage."""
+    from torch import cuda
+
+    if cuda.is_initialized():
+        cuda.reset_peak_memory_stats()
 
 
 def _describe(error: BaseException) -> str:
