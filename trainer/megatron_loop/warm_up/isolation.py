@@ -10,6 +10,7 @@ The module does not import torch.
 
 from __future__ import annotations
 
+import _posixshmem
 import builtins
 import io
 import multiprocessing.spawn
@@ -20,7 +21,7 @@ import sys
 import tempfile
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial, update_wrapper
 from importlib.util import find_spec
@@ -81,7 +82,14 @@ class Isolation:
         self._discard_file_changes()
         # Unlike a fork, such a process would not be isolated.
         self.forbid(multiprocessing.spawn, "get_preparation_data", "spawns a Python process")
+        for name in "shm_open", "shm_unlink":
+            self.forbid(_posixshmem, name, "uses shared memory")
         sys.addaudithook(self._audit)
+
+    def check_imports(self, modules: Iterable[str]) -> None:
+        """Refuse the modules that cannot be isolated."""
+        for name in filter(find_spec, _NATIVE_CLIENTS.intersection(modules)):
+            self.refuse(f"imports {name}, whose writes everstep cannot discard")
 
     def end(self) -> None:
         """Let the process act again. Raises Refused if the isolation may have left a trace."""
@@ -161,6 +169,8 @@ class Isolation:
         folder = named.get("dir_fd")
         has_name = flags & os.O_TMPFILE != os.O_TMPFILE
         if flags & WRITING and has_name and not self.may_change(path, folder):
+            if _is_within("filelock"):
+                return self._private_lock()
             real = _real(path, folder)
             reads = flags & os.O_RDWR and not flags & (os.O_TRUNC | os.O_APPEND)
             if reads and real.is_file() and real.stat().st_size:
@@ -169,6 +179,12 @@ class Isolation:
                 return _stand_in_for(str(real))
         with self._exempt():
             return plain(path, flags, *given, **named)
+
+    def _private_lock(self) -> int:
+        """Open a lock file that delays no rank. `filelock` rejects one that has no name."""
+        descriptor, name = tempfile.mkstemp(".lock", dir="/dev/shm")
+        self._undo.callback(os.unlink, name)
+        return descriptor
 
     def _change(self, plain: Callable[..., None], path: Any, *given: Any, **named: Any) -> None:
         if self.may_change(path, named.get("dir_fd")):
@@ -207,8 +223,8 @@ class Isolation:
                 self.refuse(f"sends a signal to process {arguments[0]}")
             case "sqlite3.connect" if arguments[0] != ":memory:":
                 self._check_change(arguments[0])
-            case "import" if arguments[0] in _NATIVE_CLIENTS and find_spec(arguments[0]):
-                self.refuse(f"imports {arguments[0]}, whose writes everstep cannot discard")
+            case "import":
+                self.check_imports(arguments[:1])
             # `rmtree` removes each file through `os`.
             case _ if event != "shutil.rmtree" and not self._thread.is_exempt:
                 for changed in changed_paths(event, arguments):

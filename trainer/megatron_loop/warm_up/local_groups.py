@@ -26,13 +26,15 @@ _MOST_REMEMBERED_BYTES: Final = 1 << 20
 class Peers:
     """Invents what the other ranks send, from what this process has sent in their roles."""
 
-    def __init__(self) -> None:
+    def __init__(self, isolation: Isolation) -> None:
+        self._isolation = isolation
         self._from_rank_0: list[Tensor] = []
         self._unread: deque[Tensor] = deque()
         self._integers: dict[torch.Size, Tensor] = {}
 
-    def replace_backends(self, isolation: Isolation) -> None:
-        """Make every process group a `LocalGroup`, for as long as the `isolation` lasts."""
+    def replace_backends(self) -> None:
+        """Make every process group a `LocalGroup`, for as long as the isolation lasts."""
+        isolation = self._isolation
         dist.Backend.register_backend(
             _BACKEND,
             lambda _, rank, size, __: LocalGroup(rank, size, self),
@@ -47,6 +49,14 @@ class Peers:
         )
         for store in dist.TCPStore, dist.FileStore:
             isolation.forbid(store, "__init__", f"opens its own {store.__name__}")
+
+    def check_alone(self) -> None:
+        """Raise if the process is a real rank by now, which must never get an invented answer."""
+        if not self._isolation.is_active:
+            raise RuntimeError(
+                "A library still uses a process group of this spare's warm-up. Let it ask Megatron "
+                "for the group each time, or pass --set megatron.recovery=restart."
+            )
 
     def broadcast_from_rank_0(self, tensor: Tensor) -> None:
         """Remember or repeat a broadcast to all ranks, such as whether there is training data."""
@@ -93,6 +103,7 @@ def _collective(answer: Callable[..., None]) -> Any:
     """Turn a function that fills the outputs into a method that returns a finished `Work`."""
 
     def method(group: LocalGroup, *given: Any, **named: Any) -> Any:
+        group._peers.check_alone()
         answer(group, *given, *named.values())
         (future := torch.futures.Future[Any]()).set_result([])
         return vars(torch._C._distributed_c10d)["_create_work_from_future"](future)
@@ -109,7 +120,11 @@ class LocalGroup(dist.ProcessGroup):
 
     def __init__(self, rank: int, size: int, peers: Peers) -> None:
         super().__init__(rank, size)  # type: ignore[call-arg]
-        self._peers = peers
+        self._rank, self._peers = rank, peers
+
+    def rank(self) -> int:
+        self._peers.check_alone()
+        return self._rank
 
     def _get_backend(self, device: torch.device) -> Any:
         return self

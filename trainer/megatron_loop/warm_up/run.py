@@ -35,6 +35,7 @@ def warm_up(config: RunConfig, gpu: int, run_script: RunScript) -> str:
     """
     isolation = Isolation()
     try:
+        isolation.check_imports([*sys.modules])
         when_imported("torch", lambda: _isolate_torch(isolation))
         for rank in ranks_to_play(config):
             with _playing(rank, config, gpu):
@@ -98,7 +99,14 @@ def _isolate_torch(isolation: Isolation) -> None:
         is_discarded = isinstance(file, str | os.PathLike) and not isolation.may_change(file)
         return plain(os.devnull if is_discarded else file)
 
-    Peers().replace_backends(isolation)
+    def map_file(plain: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        if named.get("shared") or any(given[1:2]):
+            isolation.refuse("maps a file with shared=True")
+        return plain(*given, **named)
+
+    Peers(isolation).replace_backends()
+    for owner in torch, torch.UntypedStorage:
+        isolation.intercept(owner, "from_file", map_file)
     isolation.intercept(torch.serialization, "_open_zipfile_writer", open_archive)
     isolation.intercept(safetensors.torch, "serialize_file", lambda *_, **__: None)
     isolation.forbid(torch.autograd.profiler, "_prepare_profiler", "starts torch's profiler")

@@ -10,9 +10,11 @@ import signal
 import socket
 import sqlite3
 import subprocess
+import sys
 import tempfile
 import threading
 from contextlib import suppress
+from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -20,6 +22,7 @@ import numpy
 import pytest
 import torch
 import torch.distributed as dist
+from filelock import FileLock
 from safetensors.torch import save_file
 
 from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
@@ -96,7 +99,8 @@ def test_output_and_changes_to_files_are_discarded(before, capfd):
             shutil.copy(own, "log")
             shutil.move(own, "log")
         assert not own.exists()
-        Path("latest").symlink_to("saved")
+        with FileLock("saved/lock", timeout=0):
+            Path("latest").symlink_to("saved")
         numpy.save("index.npy", numpy.zeros(2))
         torch.save(torch.zeros(2), "log")
         save_file({"a": torch.zeros(2)}, "log")
@@ -168,6 +172,9 @@ UNFIT = {
     "runs.db in a way": lambda: sqlite3.connect("runs.db"),
     "log open": lambda: logging.getLogger("own").addHandler(logging.FileHandler("log")),
     "leaves a thread": start_logger,
+    "shared memory": lambda: SharedMemory(create=True, size=1).unlink(),
+    "maps a file": lambda: torch.from_file("log", shared=True, size=1).zero_(),
+    "SystemExit: not for me": lambda: sys.exit("not for me"),
     "sends a signal": lambda: os.kill(os.getppid(), signal.SIGCONT),
     "spawns": lambda: multiprocessing.get_context("spawn").Process(target=print).start(),
     "its own FileStore": lambda: dist.FileStore("store", 1),
@@ -194,12 +201,14 @@ def test_a_spare_connects_to_no_server():
 
 
 def test_collectives_are_answered_locally_and_later_stages_hear_rank_0():
+    kept = []
+
     def script():
         dist.init_process_group("gloo")
         rank, gathered = dist.get_rank(), [None] * 4
         dist.broadcast_object_list(name := ["run 7" if rank == 0 else None])
         dist.all_gather_object(gathered, rank)
-        pair = dist.new_group([0, 2])
+        kept.append(pair := dist.new_group([0, 2]))
         dist.all_reduce(count := torch.tensor(3), group=pair, async_op=True).wait()
         assert (name, gathered, count, dist.get_backend(pair)) == (["run 7"], [rank] * 4, 6, "gloo")
         dist.all_to_all_single(tokens := torch.empty(4), torch.arange(4.0), [2, 2], [2, 2], pair)
@@ -213,5 +222,7 @@ def test_collectives_are_answered_locally_and_later_stages_hear_rank_0():
     def as_rank():
         dist.init_process_group("gloo", store=dist.FileStore("store", 1), rank=0, world_size=1)
         assert type(dist.group.WORLD) is dist.ProcessGroup
+        with pytest.raises(RuntimeError, match="group of this spare's warm-up"):
+            dist.all_reduce(torch.ones(1), group=kept[-1])
 
     assert why_cold(script, as_rank, pipeline=2) == ""
