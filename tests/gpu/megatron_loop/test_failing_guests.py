@@ -143,7 +143,7 @@ def test_a_guest_that_raises_at_its_start_is_dropped(check, tmp_path):
 
     (refusal,) = job.entries("guests_refused")
     assert "ValueError: the shards of the data need two ranks" in refusal["reason"]
-    assert degrees(job) == [[2, 2], [2, 1], [2]]
+    assert degrees(job) == [[2, 2], [2, 1], [2, 1], [2]]
     assert devices_blamed(job) == [LOST]
     check(job, SHORT)
 

@@ -48,9 +48,17 @@ def spoil_leaving():
 
 def test_ranks_with_a_stuck_abort_or_a_sticky_cuda_error_are_replaced_alone(stock, tmp_path):
     faults = [kill(3, "backward", replica=3, heal_at_step=0)]
-    job = run_job(tmp_path, SMALL, TUNED, gpus=4, faults=faults, patches=[spoil_leaving])
+    job = run_job(
+        tmp_path,
+        SMALL,
+        TUNED,
+        gpus=4,
+        faults=faults,
+        patches=[spoil_leaving],
+        transformer_engine=True,
+    )
 
-    check_in_place(job, stock(SMALL, TUNED, ranks=4), kept=[1])
+    check_in_place(job, stock(SMALL, TUNED, ranks=4, transformer_engine=True), kept=[1])
     stuck, ruined, *_ = job.entries("ranks_kept")[0]["reasons"]
     assert "node0/0" in stuck and "did not leave its step and abort within" in stuck
     assert "node0/2" in ruined and "device-side assert" in ruined
@@ -84,9 +92,16 @@ def test_after_two_failed_attempts_the_job_uses_new_processes(stock, tmp_path):
     flags = SMALL, TUNED, "--train-iters 13"
     faults = [kill(step, "backward", replica=1, heal_at_step=0) for step in (3, 7, 11)]
     settings = ["parallel.min_replicas=2"]
-    job = run_job(tmp_path, *flags, faults=faults, settings=settings, patches=[spoil_second_runs])
+    job = run_job(
+        tmp_path,
+        *flags,
+        faults=faults,
+        settings=settings,
+        patches=[spoil_second_runs],
+        transformer_engine=True,
+    )
 
-    check_in_place(job, stock(*flags, ranks=2), kept=[1, 0, 1, 0, 0])
+    check_in_place(job, stock(*flags, ranks=2, transformer_engine=True), kept=[1, 0, 1, 0, 0])
     crash, hang = job.entries("in_place_failed")
     assert "device-side assert" in crash["reason"] and "start was stuck" in hang["reason"]
     assert (crash["restarts_seconds"], hang["restarts_seconds"]) == (0, 24 * 3600)

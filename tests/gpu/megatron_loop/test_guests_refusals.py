@@ -44,10 +44,11 @@ def lack_memory_for_buffers():
     ("patch", "reason", "planned"),
     [
         (add_a_module, "decoder.mixer is a Mixer", [[2, 2], [2]]),
-        (lack_memory_for_buffers, "CUDA out of memory", [[2, 2], [2, 1], [2]]),
+        (lack_memory_for_buffers, "CUDA out of memory", [[2, 2], [2, 1], [2, 1], [2]]),
     ],
 )
 def test_the_replica_is_dropped_and_no_gpu_is_blamed(stock, tmp_path, patch, reason, planned):
+    """Guests that fail in place are tried once more, in new processes."""
     job = run_with_guests(tmp_path, JOB, gpus=4, faults=[kill(2, "forward", 1)], patches=[patch])
     (refusal,) = job.entries("guests_refused")
     assert reason in refusal["reason"]
@@ -65,7 +66,8 @@ def test_the_replica_is_dropped_and_no_gpu_is_blamed(stock, tmp_path, patch, rea
 )
 def test_a_loss_that_would_see_padded_logits_gets_no_guest_in_bfloat16(tmp_path, habit, reason):
     flags, faults = f"{JOB} {TP3} --bf16 --habit={habit}", [kill(1, "forward", 1)]
-    job = run_with_guests(tmp_path, flags, gpus=6, faults=faults, script=FORKED)
+    settings = ["megatron.recovery=restart"]
+    job = run_with_guests(tmp_path, flags, gpus=6, faults=faults, script=FORKED, settings=settings)
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert reason in job.entries("guests_refused")[0]["reason"]
     assert degrees(job) == [[3, 3], [3, 2], [3]]
