@@ -61,6 +61,15 @@ class Reading:
 HardwareSignal = Message | Reading
 
 
+def is_bad_access(signal: HardwareSignal) -> bool:
+    """Return whether a signal is one of the XIDs that a kernel causes with a wrong index."""
+    return (
+        isinstance(signal, Message)
+        and signal.section is Section.XID
+        and signal.code in (13, 31, 43)
+    )
+
+
 class ProbeState(StrEnum):
     """The working state of a probe. `ABSENT` means that this host lacks the probe's source."""
 

@@ -110,6 +110,7 @@ from everstep.health.classify import Fenced
 from everstep.health.events import DeviceId, FaultKind, Scope
 from everstep.health.hardware import HardwareHealth
 from everstep.health.rules import NO_RULES, Rules
+from everstep.health.signals import HardwareSignal, is_bad_access
 
 
 class State(StrEnum):
@@ -209,6 +210,8 @@ class AgentMachine:
             self, node, life, devices, faults, health, self.hardware, failures
         )
         self._announced = 0
+        self._staying: frozenset[Member] = frozenset()
+        """The workers in a recovery in place, from the order to stop until the next step."""
         self._drains_since: float | None = None
         self._held: list[Adopt | PlanChange] = []
         self._plans = PlanHistory()
@@ -347,7 +350,7 @@ class AgentMachine:
                 if not signals and not self.hardware.is_waiting:
                     return []
                 self._progress.throttle_reasons.observe(signals)
-                return self.devices.see_hardware(signals, at)
+                return self.devices.see_hardware(self._unexcused(signals), at)
             case events.ProbeNews(change, at):
                 notice = ProbeChanged(self._node, change.probe, change.state, change.reason, at)
                 return self.notify(notice)
@@ -426,6 +429,8 @@ class AgentMachine:
     def _announce(self, quiesce: Quiesce) -> list[Effect]:
         self._announced = max(self._announced, quiesce.generation)
         self._answers = _Answers(quiesce.generation, set(self.devices.ready))
+        if quiesce.in_place:
+            self._staying = frozenset(self.devices.ready)
         effects: list[Effect] = []
         if quiesce.ask_agents:
             effects.append(events.Write(NodeAlive(quiesce.generation, self._node)))
@@ -443,10 +448,17 @@ class AgentMachine:
             if self._plans.add(plan):
                 snapshots = (plan.plan if isinstance(plan, Adopt) else plan).snapshots
                 if snapshots is not None:
+                    if not snapshots.in_place:
+                        self._staying = frozenset()
                     kept = snapshots.restore, snapshots.fallback
                     effects.append(events.KeepSnapshot(generation_of(plan), *kept))
                 effects.append(self._send_to_ready(plan))
         return effects
+
+    def _unexcused(self, signals: Iterable[HardwareSignal]) -> tuple[HardwareSignal, ...]:
+        """Leave out the XIDs of kernels that may have run on garbage from an aborted collective."""
+        excused = {member.device for member in self._staying}
+        return tuple(it for it in signals if not (it.device in excused and is_bad_access(it)))
 
     def _answered(self, answer: Quiesced) -> list[Effect]:
         if answer.generation != self._answers.generation:
@@ -486,6 +498,8 @@ class AgentMachine:
 
     def _add_report(self, member: Member, report: WorkerReport) -> list[Effect]:
         self._progress.add_report(member, report)
+        if self._staying and isinstance(report, StepDone) and report.generation >= self._announced:
+            self._staying = frozenset()
         if is_awaited(report):
             return self._report_progress()
         if self._report_is_due:

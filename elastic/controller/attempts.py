@@ -63,13 +63,18 @@ class Attempts:
         self._repeated: list[AttemptFailedEntry] = []
         """The attempts with the same error, until the job gets past their step."""
         self._suspects: frozenset[DeviceId] = frozenset()
+        self.has_aborted = False
+        """Whether the latest plan's ranks were told to abort in place. One that has not heard of
+        that yet may receive garbage, so the errors that it finds alone mean nothing."""
 
     def begin(self) -> None:
         """Record that a new plan was published."""
-        self._errors, self._other_cause = [], None
+        self._errors, self._other_cause, self.has_aborted = [], None, False
 
     def record_failure(self, failed: Failed, step: int) -> None:
         """Record the failure of a worker that the latest plan needs."""
+        if self.follows_abort(failed):
+            return
         failure = failed.failure
         if (kind := kind_of(failed)) is not None:
             self.record_error(kind, failure.crash, failure.at, failed.member, [failure.device])
@@ -91,12 +96,17 @@ class Attempts:
         """Record an event that explains the latest plan's crashes, hangs and lost connections."""
         self._other_cause = step
 
+    def follows_abort(self, failed: Failed) -> bool:
+        """Return whether a worker may have crashed only because another rank aborted."""
+        return self.has_aborted and kind_of(failed) not in (None, ErrorKind.HANG)
+
     def is_excused(self, failed: Failed, generation: int, step: int) -> bool:
         """Return whether a failure says nothing new about its GPU, and so causes no quarantine."""
         if not may_be_software(failed):
             return False
         plan = self._plans.get(generation)
-        if plan is not None and plan.is_in_place and step <= plan.resume_step:
+        is_attempt = plan is not None and plan.is_in_place and step <= plan.resume_step
+        if is_attempt or self.follows_abort(failed):
             return True
         return kind_of(failed) in OF_SOFTWARE or any(
             earlier.generation < generation and abs(earlier.step - step) <= self._lag

@@ -122,6 +122,8 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The measured time that new processes last took from their plan to its first step."""
     failed_in_place: int = 0
     """The number of recoveries in place that have failed in a row."""
+    is_delayed: bool = False
+    """Whether this recovery is one of them, because it had to wait for a rank that was stuck."""
     restarts_until: float = 0.0
     """The time on the job's clock until which these failures rule out another attempt."""
     rendezvous: dict[int, str] = msgspec.field(default_factory=dict)

@@ -198,7 +198,8 @@ class Restarts:
         """Answer the order to stop, and start the next rank, now that the last one is over."""
         effects: list[Effect] = []
         if not self._is_answered:
-            process = self._origin, self._why_new
+            is_late = bool(self._why_new) and self._leave_took >= self._leave_seconds
+            process = self._origin, self._why_new, is_late
             effects.append(Quiesced(self._generation, self._member, None, False, now, *process))
         # Other ranks may still use the store while they leave.
         self.needs_store &= self._order is not None and self._order.in_place

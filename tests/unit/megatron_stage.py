@@ -45,7 +45,6 @@ from everstep.elastic.protocol.messages import (
     Finalized,
     NodeProgress,
     NodeReport,
-    Origin,
     PhaseDone,
     Quiesced,
     RecoveryPhase,
@@ -103,7 +102,7 @@ class MegatronStage:
         self.memory: defaultdict[int, dict[SnapshotId, set[int]]] = defaultdict(dict)
         self.results: dict[SnapshotId, tuple[StepResult, ...]] = {}
         self.ready = {device: Member(device, 1) for device in self.devices}
-        self.processes: dict[Member, tuple[Origin, str]] = {}
+        self.processes: dict[Member, tuple[Any, ...]] = {}
         """What the workers answer about their processes, if these are not simply new."""
         self.lives = {device.node: 1 for device in self.devices}
         self._stored: dict[str, Any] = {}

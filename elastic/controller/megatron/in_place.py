@@ -7,6 +7,9 @@ Such a plan is an *attempt* until it commits a step. The attempt fails if a rank
 the ranks hang or lose a connection, unless a kill or a hardware error explains that. It also fails
 if no rank manages to stay. All ranks are then new, and nothing counts against a GPU, a layout or a
 limit. Plans carry the number of failures, so that a new leader knows it.
+
+A rank that is stuck while it leaves is replaced alone. But waiting for it is slower than a restart,
+so that recovery adds to the number of failures too.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from everstep.elastic.protocol.journal.recovery import (
 from everstep.elastic.protocol.messages import (
     Origin,
     Quiesce,
+    Quiesced,
 )
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.topology import Member
@@ -48,9 +52,6 @@ class InPlace:
         self._trouble = ""
         """The first sign that the latest plan's attempt has failed."""
         self._why_killed = ""
-        self.has_aborted = False
-        """Whether the latest plan's ranks were told to abort. A rank that has not heard of that yet
-        may receive garbage, so errors that it finds alone mean nothing."""
 
     # The outcome of an attempt.
 
@@ -66,7 +67,7 @@ class InPlace:
 
     def record_order(self, quiesce: Quiesce) -> None:
         """Record an order to stop, which may be all that a new leader knows of a hung attempt."""
-        self.has_aborted |= quiesce.urgent and quiesce.in_place
+        self._job.attempts.has_aborted |= quiesce.urgent and quiesce.in_place
         if quiesce.ask_agents and self.is_attempt:
             self.record_trouble(quiesce.cause)
 
@@ -75,11 +76,28 @@ class InPlace:
         """The reason why the latest plan's attempt has failed, or ""."""
         return "" if self._job.attempts.has_other_cause else self._trouble
 
-    def _why_none_stayed(self) -> str:
-        answers = self._job.quiescence.answers.by_member.values()
-        if any(answer.origin is not Origin.NEW for answer in answers):
-            return ""
-        return next((f"no rank could stay: {it.why_new}" for it in answers if it.why_new), "")
+    @property
+    def _failed_before(self) -> int:
+        """The number of attempts in a row that had failed when the latest plan's ranks stopped."""
+        plan = self._job.plan
+        if plan is None or plan.snapshots is None:
+            return 0
+        has_worked = plan.is_in_place and self._job.has_trained and not self.failure
+        return 0 if has_worked and not plan.snapshots.is_delayed else plan.snapshots.failed_in_place
+
+    @property
+    def _answers(self) -> Collection[Quiesced]:
+        return self._job.quiescence.answers.by_member.values()
+
+    def _why_leaving_failed(self) -> str:
+        """Return why the way in which the ranks have left rules out a plan in place, or ""."""
+        gave_up = [answer for answer in self._answers if answer.why_new]
+        if gave_up and all(answer.origin is Origin.NEW for answer in self._answers):
+            return f"no rank could stay: {gave_up[0].why_new}"
+        late = next((answer for answer in gave_up if answer.is_late), None)
+        if late is not None and self._failed_before + 1 >= ATTEMPTS:
+            return f"on {late.member.device}, {late.why_new}"
+        return ""
 
     # The order to stop.
 
@@ -119,7 +137,9 @@ class InPlace:
     # The plan.
 
     def _resting(self, now: float) -> Collection[Member]:
-        return () if self.why_not(now) or self._why_none_stayed() else self._job.quiescence.resting
+        return (
+            () if self.why_not(now) or self._why_leaving_failed() else self._job.quiescence.resting
+        )
 
     def is_warm(self, plan: Plan | NoPlan, now: float) -> bool:
         """Return whether `plan` needs no new process."""
@@ -168,29 +188,25 @@ class InPlace:
     def close(self, plan: Plan, now: float) -> tuple[Plan, list[Effect]]:
         """Judge the latest attempt, and write the outcome into the next `plan`."""
         job, before = self._job, self._job.plan
-        failure, self._trouble, self.has_aborted = self.failure, "", False
         if before is None or rules_of(job.shape).why_new_processes:
+            self._trouble = ""
             return plan, []
         assert before.snapshots is not None and plan.snapshots is not None
-        failed, until = before.snapshots.failed_in_place, before.snapshots.restarts_until
-        if before.is_in_place and job.has_trained and not failure:
-            failed = 0
-        entries: list[Effect] = []
-        if reason := failure or self._why_none_stayed():
-            failed += 1
-            seconds = RESTARTS_SECONDS if failed >= ATTEMPTS else 0.0
-            until = now + seconds if seconds else 0.0
-            generation = (before if failure else plan).generation
-            entries = [
-                InPlaceFailedEntry(generation=generation, reason=reason, restarts_seconds=seconds)
-            ]
+        reason = self.failure or self._why_leaving_failed()
+        is_delayed = any(answer.is_late for answer in self._answers)
+        failed = self._failed_before + bool(reason or is_delayed)
+        seconds = RESTARTS_SECONDS if failed >= ATTEMPTS else 0.0
+        generation = (before if self.failure else plan).generation
+        entry = InPlaceFailedEntry(generation=generation, reason=reason, restarts_seconds=seconds)
         snapshots = replace(
             plan.snapshots,
             start_seconds=self.start_seconds,
-            failed_in_place=failed,
-            restarts_until=until,
+            failed_in_place=failed % ATTEMPTS,
+            is_delayed=is_delayed,
+            restarts_until=now + seconds if seconds else before.snapshots.restarts_until,
         )
-        return replace(plan, snapshots=snapshots), entries
+        self._trouble = ""
+        return replace(plan, snapshots=snapshots), [entry] if reason else []
 
 
 def _neighbors(plan: Plan, lost: Collection[Member], size: int) -> tuple[Member, ...]:

@@ -190,9 +190,7 @@ class MegatronJob(Job):
             case ScriptRaised() | GuestsRefused() if self.updates.was_reverted(note.generation):
                 # The error came from a command that has been reverted.
                 return []
-            case ScriptRaised() | GuestsRefused() | SnapshotInterval() if (
-                self._in_place.has_aborted
-            ):
+            case ScriptRaised() | GuestsRefused() | SnapshotInterval() if self.attempts.has_aborted:
                 return []
             case ScriptRaised() if self.updates.is_on_trial(note.generation):
                 self._fail_trial(f"{note.member.device} raised {note.error}", note.traceback)
@@ -229,14 +227,18 @@ class MegatronJob(Job):
 
     def record_failure(self, failed: Failed | DeviceNotice) -> JournalEntry:
         """Record a failure, which a recovery in place may have caused."""
-        is_suspect = isinstance(failed, Failed) and may_be_software(failed)
+        is_suspect = (
+            isinstance(failed, Failed)
+            and may_be_software(failed)
+            and not self.attempts.follows_abort(failed)
+        )
         if is_suspect and self._in_place.is_attempt and failed.member in self.placed:
             self._in_place.record_trouble(f"on {failed.member.device}, {failed.failure.evidence}")
         return super().record_failure(failed)
 
     def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
         """Give up or retry a checkpoint, unless an abort may have disturbed its load."""
-        return [] if self._in_place.has_aborted else super().refuse_checkpoint(refused, now)
+        return [] if self.attempts.has_aborted else super().refuse_checkpoint(refused, now)
 
     def _record_check(self, checked: RecoveryChecked) -> list[Effect]:
         verdict = checked.verdicts[0]
@@ -293,7 +295,7 @@ class MegatronJob(Job):
         `complete_if_done` acts on the report. The report is accepted even if an unrelated recovery
         has begun, because a recovery restarts all ranks and none would report the result again.
         """
-        if anomaly.kind is AnomalyKind.WEIGHTS and self._in_place.has_aborted:
+        if anomaly.kind is AnomalyKind.WEIGHTS and self.attempts.has_aborted:
             return []
         if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
             self._fail_trial(f"{describe(anomaly)}: {anomaly.reason}")

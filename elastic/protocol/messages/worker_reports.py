@@ -64,6 +64,8 @@ class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
     """On Megatron's loop, the kind of process that the worker has for its next rank."""
     why_new: str = ""
     """The reason why its last rank could not keep its process, although it tried to."""
+    is_late: bool = False
+    """Whether that rank used up its time for leaving, for which the whole job had to wait."""
 
 
 class PhaseDone(msgspec.Struct, frozen=True, tag="PhaseDone", array_like=True):

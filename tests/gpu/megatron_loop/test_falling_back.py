@@ -19,7 +19,12 @@ def is_on(gpu):
 
 def ruin_context():
     """Index out of bounds, as a kernel may behind an aborted collective. The error is sticky."""
-    torch.zeros(1, device="cuda")[torch.full((1,), 7, device="cuda")]
+    from tests.emulator.library import Hold
+
+    table, index = torch.ones(3, device="cuda"), torch.full((1,), 7, device="cuda")
+    hold = Hold(torch.cuda.current_stream(), "a collective")
+    table.index_select(0, index)
+    hold.release()
 
 
 def spoil_leaving():

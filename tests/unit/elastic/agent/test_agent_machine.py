@@ -10,6 +10,7 @@ from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFaul
 from everstep.elastic.agent.machine import AgentMachine, State
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.node_local import LocalCheckpoint
+from everstep.elastic.config.device_rules import load_rules
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.messages import (
     FaultFired,
@@ -18,6 +19,7 @@ from everstep.elastic.protocol.messages import (
     ForkServerLost,
     HealRequested,
     NodeProgress,
+    Quiesce,
     Ready,
     RemoveOld,
     Stop,
@@ -25,6 +27,8 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
 from everstep.health.classify import ProcessExited
 from everstep.health.events import DeviceId
+from everstep.health.rules import Section
+from everstep.health.signals import Message
 
 DEVICE, OTHER = DeviceId(0, 0), DeviceId(0, 1)
 HEALTH = HealthConfig(spawn_attempts=3, drain_timeout_seconds=25.0)
@@ -185,3 +189,22 @@ def test_a_node_has_an_nvlink_domain_only_if_its_gpus_agree(second: str, fabric:
     for member, name in (Member(DEVICE, 1), "rack"), (Member(OTHER, 1), second):
         machine.handle(events.WorkerWrote(member, Ready(member, fabric=name)))
     assert machine.record.fabric == fabric
+
+
+def test_page_faults_in_a_recovery_in_place_do_not_degrade_the_gpu() -> None:
+    machine = AgentMachine(0, 1, (DEVICE,), "host:1", (), HEALTH, rules=load_rules())
+    worker, fault = Member(DEVICE, 1), Message(Section.XID, 31, DEVICE, "NVML")
+
+    def is_degraded_by_faults(*times: float) -> bool:
+        for at in times:
+            machine.handle(events.HardwareSeen((fault,), at))
+            machine.handle(events.HardwareSeen((), at + 2))
+        return bool(machine.hardware.degraded)
+
+    machine.handle(events.Recorded(()))
+    machine.handle(Notice.FORK_SERVER_READY)
+    machine.handle(events.WorkerWrote(worker, Ready(worker)))
+    machine.handle(Quiesce(2, True, (), "a failure", in_place=True))
+    assert not is_degraded_by_faults(0, 20)
+    machine.handle(events.WorkerWrote(worker, step_done(2, worker, 5, 30)))
+    assert is_degraded_by_faults(40, 60)

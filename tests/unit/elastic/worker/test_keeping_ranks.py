@@ -89,7 +89,7 @@ def test_a_second_failure_reaches_the_rank_but_does_not_extend_its_30_seconds(wo
     assert worker.handle(Left(), 30) == []
     (answer,) = worker.handle(RankEnded(), 31)
     assert (answer.generation, answer.origin) == (3, Origin.NEW)
-    assert "abort within 30" in answer.why_new
+    assert "abort within 30" in answer.why_new and answer.is_late
 
 
 @pytest.mark.parametrize("quiesce", [0.5, 6, 45, 120, 3600])

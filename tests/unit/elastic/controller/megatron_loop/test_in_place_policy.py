@@ -10,6 +10,7 @@ from everstep.elastic.controller.megatron.in_place import RESTARTS_SECONDS
 from everstep.elastic.protocol.messages import (
     CommunicatorCounts,
     ConnectionLost,
+    Failed,
     GuestsRefused,
     InPlaceFailed,
     Origin,
@@ -20,6 +21,7 @@ from everstep.elastic.protocol.messages import (
     WarmedUp,
     WarmSpares,
 )
+from everstep.health.classify import ProcessExited, classify
 from everstep.health.events import DeviceId
 
 GPU = DeviceId(1, 0)
@@ -93,6 +95,7 @@ def test_two_failed_attempts_blame_nothing_and_mean_new_processes_for_a_day(succ
     assert not recover(stage)
     train(stage)
     stage.now += RESTARTS_SECONDS
+    fail_attempt(stage, how)
     assert recover(stage)
 
 
@@ -114,6 +117,34 @@ def test_a_kill_during_an_attempt_is_not_its_fault(successors):
     raises(stage)
     answer(stage)
     assert stage.plan.is_in_place and not stage.entries("in_place_failed")
+
+
+@with_any_leader
+def test_one_stuck_abort_is_replaced_alone_but_not_in_every_recovery(successors):
+    stage, found = training(successors=successors), []
+    for _ in range(2):
+        stage.replace(stage.kill(GPU))
+        stage.processes = dict.fromkeys(stage.ranks, (Origin.KEPT,))
+        stage.processes[stage.ranks[0]] = Origin.NEW, "its abort is stuck", True
+        stage.answer()
+        found.append(stage.plan.is_in_place)
+        train(stage)
+    assert found == [True, False]
+    assert stage.entries("in_place_failed")[0]["restarts_seconds"] == RESTARTS_SECONDS
+
+
+@pytest.mark.parametrize("error", ["device-side assert triggered", "an illegal memory access"])
+def test_a_crash_that_follows_an_abort_is_replaced_alone_and_not_blamed(error):
+    stage = training()
+    for killed in GPU, DeviceId(1, 1):
+        stage.replace(stage.kill(killed))
+        crash = ProcessExited(*(victim := stage.ranks[0]), 1, "", f"CUDA error: {error}")
+        stage.handle(Failed(classify(crash, device_healthy=True, now=stage.now), None, None, None))
+        stage.replace(victim)
+        answer(stage)
+        assert stage.plan.is_in_place
+        train(stage)
+    assert not stage.entries("attempt_failed") + stage.entries("quarantined")
 
 
 def test_an_attempt_fails_if_every_abort_is_stuck():
