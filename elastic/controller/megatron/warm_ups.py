@@ -85,7 +85,9 @@ class WarmUps:
         if not (due := self._due(job.members.alive(), now)):
             self._joins_at = None
             return []
-        return [Send(WarmSpares(job.generation, tuple(sorted(due)), self._seconds))]
+        # A spare may also have to import what the measured start had preloaded.
+        seconds = self._seconds + job.limits.spawn_timeout_seconds
+        return [Send(WarmSpares(job.generation, tuple(sorted(due)), seconds))]
 
     def are_awaited(self, newcomers: Iterable[Member], now: float) -> bool:
         """Return whether the job should train on without `newcomers` until they are warm."""

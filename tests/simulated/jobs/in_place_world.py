@@ -18,6 +18,7 @@ from random import Random
 from clock import Clock
 from guest_world import GuestWorld
 from megatron_world import MegatronWorld
+from outage_world import OutageWorld
 from sim_ranks import Stopped
 from update_world import CheckingSupervisor, UpdateWorld
 
@@ -237,6 +238,19 @@ class LosingWorld(InPlaceWorld):
             self._next_loss, self.injector.last_fault_at = worker.step + 5, self.clock.now
             self.oracle.avoidance.is_calm = False
             self.kill(worker, returns=("at once",))
+
+
+class InPlaceOutageWorld(OutageWorld):
+    """One start of a run with real deadlines, through outages and terminations."""
+
+    kept_flaw, mishap_rate = "", 0.2
+
+    def draw_shape(self):
+        self.staying = Random(f"{self.clock.seed} in place")
+        return super().draw_shape().with_megatron(why_new_processes="")
+
+    def new_worker(self, *arguments):
+        return KeepingSupervisor(self, *arguments)
 
 
 WORLDS = InPlaceWorld, InPlaceGuestWorld, InPlaceUpdateWorld, LosingWorld

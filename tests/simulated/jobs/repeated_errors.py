@@ -1,7 +1,7 @@
 """Errors of the user's script that come back in every attempt, and what a job must do about them.
 
-No plan fails more than twice for the same reason. The job takes another layout, waits, or saves and
-halts with the first real error. It quarantines no GPU for such an error.
+No plan fails more than twice for the same reason in new processes. The job takes another layout,
+waits, or saves and halts with the first real error. It quarantines no GPU for such an error.
 """
 
 from __future__ import annotations
@@ -58,6 +58,8 @@ class CrashingScript(Script):
         """The failure of a worker has reached the store."""
         if (plan := self._crashed.get(member)) is None:
             self.harmed([member.device])
+            return
+        if plan.is_in_place:
             return
         gpus = tuple(str(each.device) for _, each in plan.placement)
         failed = self._failed_in[len(gpus) if self.trouble == "layout" else gpus]

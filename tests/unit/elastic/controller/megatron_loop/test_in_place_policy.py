@@ -241,9 +241,9 @@ def with_returned_node(**options):
 def test_a_returning_node_joins_when_its_warm_up_ends_or_is_overdue(why_not):
     stage = with_returned_node()
     order = stage.sent(WarmSpares)[-1]
-    assert (stage.controller.generation, order.seconds) == (2, 200)
+    assert (stage.controller.generation, order.seconds) == (2, 200 + LIMITS.spawn_timeout_seconds)
     if why_not is None:
-        stage.wait(order.seconds)
+        stage.wait(200)
         stage.wait()
     else:
         stage.report(2, *(WarmedUp(2, member, why_not) for member in order.members))
