@@ -223,6 +223,6 @@ def test_collectives_are_answered_locally_and_later_stages_hear_rank_0():
         dist.init_process_group("gloo", store=dist.FileStore("store", 1), rank=0, world_size=1)
         assert type(dist.group.WORLD) is dist.ProcessGroup
         with pytest.raises(RuntimeError, match="group of this spare's warm-up"):
-            dist.all_reduce(torch.ones(1), group=kept[-1])
+            kept[-1].allreduce([torch.ones(1)])
 
     assert why_cold(script, as_rank, pipeline=2) == ""
