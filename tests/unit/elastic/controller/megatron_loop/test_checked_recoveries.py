@@ -12,12 +12,14 @@ from megatron_stage import MegatronStage, shape_of
 from everstep.elastic.planning.job_shape import GuestRules
 from everstep.elastic.planning.megatron.verdicts import Evidence, judge
 from everstep.elastic.protocol.deferral import Deferral
-from everstep.elastic.protocol.messages import RecoveryChecked
+from everstep.elastic.protocol.messages import Origin, RecoveryChecked
 from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.events import DeviceId
 
-SHAPE = shape_of(tensor=3, batch=24, guests=GuestRules(degrees=(1, 2, 3), always=True))
+SHAPE = shape_of(
+    tensor=3, batch=24, why_new_processes="", guests=GuestRules(degrees=(1, 2, 3), always=True)
+)
 LOST, NORM = DeviceId(0, 0), 2.0
 
 
@@ -191,3 +193,35 @@ def test_snapshots_are_kept_if_the_checkpoint_gives_the_same_new_result(stage):
     train(stage, 10)
     kill_process(stage)
     assert stage.plan.snapshots.restore.step == 11
+
+
+def fail_in_place(stage, committed, fail=kill_process, origin=Origin.KEPT):
+    """Train and fail, with survivors that keep their processes. Returns the next plan's check."""
+    train(stage, committed)
+    stage.processes = dict.fromkeys(stage.ranks, (origin, ""))
+    fail(stage)
+    return stage.plan.snapshots.check
+
+
+def test_in_place_is_checked_again_with_a_warm_spare_and_with_another_layout(stage):
+    fail_in_place(stage, 4)
+    repeat(stage)
+    assert fail_in_place(stage, 10) is None
+    stage.run()
+    assert fail_in_place(stage, 20, origin=Origin.WARM_SPARE).kind == "in_place"
+    repeat(stage)
+    fail_in_place(stage, 30, lose_gpu)
+    repeat(stage)
+    kinds = "same_layout", "in_place", "in_place", "reduced_tp", "in_place"
+    assert outcomes(stage) == [f"{kind} verified" for kind in kinds]
+
+
+def test_after_a_mismatch_in_place_new_processes_repeat_the_same_step(stage):
+    fail_in_place(stage, 4, lose_gpu)
+    repeat(stage, 2 * NORM)
+    assert (stage.plan.is_in_place, stage.plan.snapshots.restore.step) == (False, 5)
+    repeat(stage)
+    assert outcomes(stage) == ["in_place retried", "reduced_tp verified", "in_place mismatch"]
+    fail_in_place(stage, 10)
+    assert stage.plan.guests and not stage.plan.is_in_place
+    assert not any(plan["lost_steps"] for plan in stage.entries("plan"))
