@@ -29,7 +29,7 @@ from benchmarks.lib.common import (
 from benchmarks.lib.peers.offspring import no_offspring
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry
-from everstep.elastic.protocol.journal.recovery import PlanEntry, QuiesceEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry, QuiesceEntry, RanksKeptEntry
 from everstep.elastic.run_files.lines import read_journal, read_summary
 
 EXAMPLE = Path("examples/megatron_script")
@@ -174,6 +174,8 @@ def _narration(entry: JournalEntry) -> str | None:
         case PlanEntry() if entry.generation > 1:
             degrees = " + ".join(f"TP{stages[0]}" for stages in entry.degrees)
             return f"Training continues with iteration {entry.resume_step + 1} at {degrees}."
+        case RanksKeptEntry():
+            return f"{entry.kept_ranks} of {entry.ranks} ranks have kept their processes."
     return None
 
 

@@ -201,6 +201,8 @@ def install():
         ),
         # There are no CUDA graphs, and nothing listens to NVTX.
         _CUDAGraph=type("_CUDAGraph", (), {}),
+        _cuda_CUDAAllocator_AllocatorState=type("AllocatorState", (), {}),
+        _set_cached_tensors_enabled=lambda _: None,
         _graph_pool_handle=lambda: (0, 0),
         _cuda_isCurrentStreamCapturing=lambda: False,
         _nvtx=SimpleNamespace(rangePushA=lambda _: 0, rangePop=lambda: 0, markA=lambda _: None),

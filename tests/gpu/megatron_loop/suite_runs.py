@@ -74,6 +74,8 @@ def _difference(job, arguments, stock):
             job, stock, outcome=early if "--exit-interval" in arguments else "completed"
         )
     except AssertionError as error:
+        if not str(error) and (reports := reports_beyond(stock, job.reports)):
+            return f"the emulator reports: {next(iter(reports)).text}"
         return f"outcome {job.run.summary['outcome']}: {str(error)[-500:]}"
     failures, plan = len(job.entries("failure")), job.entries("plan")[-1]
     if failures != 1 or plan["snapshot"] is None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import mmap
 import os
 import sys
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, partial
@@ -37,7 +38,7 @@ class _Probe:
     def __init__(self, orders: mmap.mmap) -> None:
         self._mapped, self._orders = orders, msgspec.json.decode(orders[:], type=Orders)
         self._outputs = Outputs(self._orders)
-        self._bridge_state: Any = None
+        self._bridge_state: Callable[[], Any] = lambda: None
         self._run: tuple[str | None, bool] | None = None
 
     def install(self) -> None:
@@ -84,9 +85,9 @@ class _Probe:
 
     def _iteration(self) -> int | None:
         """Return the number of iterations that are done, from wherever this Megatron counts."""
-        if self._bridge_state is not None:
-            return int(self._bridge_state.train_state.step)
-        counters = [*self._outputs.settings.values()]
+        if (state := self._bridge_state()) is not None:
+            return int(state.train_state.step)
+        counters = self._outputs.settings
         with suppress(KeyError, AttributeError, AssertionError):
             counters.append(sys.modules["megatron.training.global_vars"].get_train_state())
         found = [
@@ -99,7 +100,7 @@ class _Probe:
         is_warm_up = bool(os.environ.get("EVERSTEP_WARM_UP"))
         run = os.environ.get("TORCHELASTIC_RESTART_COUNT"), is_warm_up
         if run != self._run and (self._run or is_warm_up):
-            self._bridge_state = None
+            self._bridge_state = lambda: None
             self._outputs.begin_run()
             self._updates.begin_run(is_warm_up=is_warm_up)
         self._run = run
@@ -117,8 +118,8 @@ class _Probe:
 
     def _keep_bridge_state(self, call: Call) -> None:
         self._notice_new_run()
-        if self._bridge_state is None or self._bridge_state.cfg is None:
-            self._bridge_state = call.arguments["self"]
+        if (state := self._bridge_state()) is None or state.cfg is None:
+            self._bridge_state = weakref.ref(call.arguments["self"])
         call()
 
     def _log(self, call: Call) -> Any:

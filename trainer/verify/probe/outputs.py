@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 import sys
+import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -46,17 +48,25 @@ class Outputs:
         self._originals: dict[str, Any] = {}
         self._is_training = False
         self._watchers: set[object] = set()
-        self.settings: dict[int, Any] = {}
-        """Megatron's `args`, config containers and their sections, by `id`."""
+        self._references: dict[int, Callable[[], Any]] = {}
+
+    @property
+    def settings(self) -> list[Any]:
+        """Megatron's `args`, config containers and their sections, as far as they still exist."""
+        return [it for find in [*self._references.values()] if (it := find()) is not None]
 
     def begin_run(self) -> None:
         """Forget the settings of the script's previous run, whose directories stay protected."""
-        self.settings.clear()
+        self._references.clear()
         self._is_training = False
 
     def redirect(self, settings: Any) -> None:
         """Redirect Megatron's `args` or a config container, now and after later assignments."""
-        self.settings[id(settings)] = settings
+        try:
+            # A config refers to the optimizer, which a recovery in place must be able to free.
+            self._references[id(settings)] = weakref.ref(settings)
+        except TypeError:
+            self._references[id(settings)] = lambda: settings
         self._watch(type(settings))
         values, orders = vars(settings), self._orders
         for name in filter(values.get, _MOVED):
@@ -98,16 +108,16 @@ class Outputs:
         """End the job before torch saves to what may be a real checkpoint."""
         if isinstance(path, str | os.PathLike):
             # Before it trains, a Megatron script may cache data.
-            may_be_state = self._is_training or not self.settings
+            may_be_state = self._is_training or not self._references
             if (may_be_state and not self._is_ours(_real(path))) or self._is_protected(path):
                 self._refuse_write(path)
 
     def check_training(self, *, updates: bool = False) -> None:
         """End the job if it is about to train, and its checkpoints are not redirected."""
         self._is_training |= updates
-        for settings in [*self.settings.values()]:
+        for settings in self.settings:
             self.redirect(settings)
-        if not self.settings and not self._orders.has_placeholder:
+        if not self._references and not self._orders.has_placeholder:
             self.give_up(
                 "The script does not use Megatron's --save, so everstep cannot tell in which "
                 f"directory it saves. {_REMEDY}"
@@ -132,7 +142,7 @@ class Outputs:
 
         def assign_and_redirect(settings: object, name: str, value: object) -> None:
             assign(settings, name, value)
-            if name in _WATCHED and id(settings) in self.settings:
+            if name in _WATCHED and any(it is settings for it in self.settings):
                 self.redirect(settings)
 
         # A subclass would end up in checkpoints. A built-in class relies on `check_training`.

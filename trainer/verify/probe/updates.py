@@ -137,7 +137,7 @@ class Updates:
                 f"This job began after iteration {iteration}, and the first one after iteration "
                 f"{self._first}. If another job is saving to --load, add --ckpt-step."
             )
-        settings = [getattr(it, "model", it) for it in self._outputs.settings.values()]
+        settings = [getattr(it, "model", it) for it in self._outputs.settings]
         rates = ("hidden_dropout", "attention_dropout", "moe_input_jitter_eps")
         core = sys.modules.get("megatron.core")
         started = records.Started(

@@ -17,9 +17,7 @@ from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.events import DeviceId
 
-SHAPE = shape_of(
-    tensor=3, batch=24, why_new_processes="", guests=GuestRules(degrees=(1, 2, 3), always=True)
-)
+SHAPE = shape_of(tensor=3, batch=24, guests=GuestRules(degrees=(1, 2, 3), always=True))
 LOST, NORM = DeviceId(0, 0), 2.0
 
 
@@ -195,6 +193,11 @@ def test_snapshots_are_kept_if_the_checkpoint_gives_the_same_new_result(stage):
     assert stage.plan.snapshots.restore.step == 11
 
 
+@pytest.fixture(params=[False, True], ids=["one leader", "new leaders"])
+def staying(request):
+    return MegatronStage(SHAPE.with_megatron(why_new_processes=""), successors=request.param)
+
+
 def fail_in_place(stage, committed, fail=kill_process, origin=Origin.KEPT):
     """Train and fail, with survivors that keep their processes. Returns the next plan's check."""
     train(stage, committed)
@@ -203,25 +206,25 @@ def fail_in_place(stage, committed, fail=kill_process, origin=Origin.KEPT):
     return stage.plan.snapshots.check
 
 
-def test_in_place_is_checked_again_with_a_warm_spare_and_with_another_layout(stage):
-    fail_in_place(stage, 4)
-    repeat(stage)
-    assert fail_in_place(stage, 10) is None
-    stage.run()
-    assert fail_in_place(stage, 20, origin=Origin.WARM_SPARE).kind == "in_place"
-    repeat(stage)
-    fail_in_place(stage, 30, lose_gpu)
-    repeat(stage)
+def test_in_place_is_checked_again_with_a_warm_spare_and_with_another_layout(staying):
+    fail_in_place(staying, 4)
+    repeat(staying)
+    assert fail_in_place(staying, 10) is None
+    staying.run()
+    assert fail_in_place(staying, 20, origin=Origin.WARM_SPARE).kind == "in_place"
+    repeat(staying)
+    fail_in_place(staying, 30, lose_gpu)
+    repeat(staying)
     kinds = "same_layout", "in_place", "in_place", "reduced_tp", "in_place"
-    assert outcomes(stage) == [f"{kind} verified" for kind in kinds]
+    assert outcomes(staying) == [f"{kind} verified" for kind in kinds]
 
 
-def test_after_a_mismatch_in_place_new_processes_repeat_the_same_step(stage):
-    fail_in_place(stage, 4, lose_gpu)
-    repeat(stage, 2 * NORM)
-    assert (stage.plan.is_in_place, stage.plan.snapshots.restore.step) == (False, 5)
-    repeat(stage)
-    assert outcomes(stage) == ["in_place retried", "reduced_tp verified", "in_place mismatch"]
-    fail_in_place(stage, 10)
-    assert stage.plan.guests and not stage.plan.is_in_place
-    assert not any(plan["lost_steps"] for plan in stage.entries("plan"))
+def test_after_a_mismatch_in_place_new_processes_repeat_the_same_step(staying):
+    fail_in_place(staying, 4, lose_gpu)
+    repeat(staying, 2 * NORM)
+    assert (staying.plan.is_in_place, staying.plan.snapshots.restore.step) == (False, 5)
+    repeat(staying)
+    assert outcomes(staying) == ["in_place retried", "reduced_tp verified", "in_place mismatch"]
+    fail_in_place(staying, 10)
+    assert staying.plan.guests and not staying.plan.is_in_place
+    assert not any(plan["lost_steps"] for plan in staying.entries("plan"))
