@@ -150,6 +150,8 @@ class Rank:
 
         self._inbox.wait_for(partial(_ends_plan, assignment))
         setproctitle(f"everstep {assignment.config.job} {assignment.spec.member} resting")
+        # A script that raised while a pause was pending may still have collectives to abort.
+        self._interrupt()
         try:
             communicators.settle()
             self._inbox.close()
@@ -183,9 +185,7 @@ class Rank:
         from everstep.trainer.megatron_loop import communicators
 
         def stop(quiesce: Quiesce) -> None:
-            # The rank must stop trusting its results before an abort can spoil them.
-            if self._watch is not None:
-                self._watch.interruption.set()
+            self._interrupt()
             communicators.stop(quiesce)
 
         with self._runs.lasting() if self._watch is None else nullcontext():
@@ -258,6 +258,11 @@ class Rank:
         self._generation.activate()
         self._inbox.deliver_to(self._generation.receive)
         return self._generation
+
+    def _interrupt(self) -> None:
+        """Stop trusting the plan's results. This must precede any abort, which can spoil them."""
+        if self._watch is not None:
+            self._watch.interruption.set()
 
     def _on_interruption(self, assignment: Assignment, act: Callable[[Quiesce], None]) -> None:
         def receive(message: Received) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.jobs import check_in_place, check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_failing_saves import NO_EARLY_RETRY, check_saves, fail_writes
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import run_stock
@@ -73,3 +73,17 @@ def test_asynchronous_saves_fail_in_planning_writing_and_finalizing(stock, tmp_p
     load = f"--load {tmp_path / 'saved'} --ckpt-step 6"
     rest = run_stock(tmp_path / "torchrun", *FLAGS, load, ranks=2, transformer_engine=True)
     assert not bit_differences(rest, whole, from_step=7)
+
+
+@pytest.mark.chaos
+def test_a_rank_that_stays_drops_its_pending_save(stock, tmp_path):
+    job = run_job(
+        tmp_path,
+        *FLAGS,
+        "--save saved --save-interval 3 --async-save --use-persistent-ckpt-worker",
+        "--async-ckpt-use-cpu-shm --ckpt-assume-constant-structure",
+        faults=[kill(3, "backward", 1, heal_at_step=0)],
+        transformer_engine=True,
+    )
+    check_in_place(job, stock(*FLAGS, ranks=2, transformer_engine=True), kept=[1])
+    assert {each["step"] + 1 for each in job.entries("checkpoint")} == {3, 6, 8}

@@ -29,8 +29,19 @@ FILES = {
         REGISTRY["layers"].append("lazy")
     """,
     "site-packages/patch_library.py": """
+        HOOKS = []
+        def apply():
+            import modelopt
+            modelopt.loss = lambda plain=modelopt.loss: plain() + 1
+    """,
+    "site-packages/add_on.py": """
         import modelopt
-        def apply(plain=modelopt.loss): modelopt.loss = lambda: plain() + 1
+        is_applied = False
+        class Tracker: pass
+        def apply():
+            global is_applied
+            if not is_applied:
+                is_applied, modelopt.Tracker = True, Tracker
     """,
     "site-packages/patches_on_import.py": "import patch_library; patch_library.apply()",
     "site-packages/knows_rank.py": "import os; RANK = os.getenv('RANK')",
@@ -90,7 +101,10 @@ def test_globals_are_reset_and_what_an_import_registered_stays(tmp_path):
 
 def test_each_patch_is_applied_once(tmp_path):
     script = """
-        import functools, patches_on_import, helper
+        import functools, patches_on_import, patch_library, add_on, helper
+        add_on.apply()
+        patch_library.HOOKS.append(lambda: None)
+        assert modelopt.Tracker is add_on.Tracker and len(patch_library.HOOKS) == 1
         assert modelopt.loss() == 4 and helper.RANK == os.environ["RANK"]
         torch.add = functools.partial(torch.add, torch.ones(()))
         torch.nn.modules.module.register_module_forward_hook(lambda _, __, output: output * 3)
@@ -132,7 +146,7 @@ def test_a_compiled_function_is_not_compiled_again(tmp_path):
         ("import helper, modelopt.lazy", "the script's code into modelopt.lazy.loss"),
         ("import knows_rank", "knows_rank reads RANK"),
         (
-            "from threading import *; Thread(None, lambda: Event().wait(), 'monitor').start()",
+            "from threading import *; Thread(None, Event().wait, 'monitor').start()",
             "thread 'monitor' is still running",
         ),
     ],

@@ -15,7 +15,7 @@ from typing import Any, Final
 import psutil
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
-from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, homes_of
+from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners
 from everstep.trainer.megatron_loop.errors import CannotStay
 
 THREAD_SECONDS: Final = 1.0
@@ -40,11 +40,15 @@ def end_processes(objects: Sequence[Any], programs: Collection[Popen[Any]]) -> N
             program.wait()
 
 
-def check_threads(earlier: Collection[threading.Thread], owners: Owners) -> None:
-    """Raise CannotStay if a new thread runs the script's code or Megatron's. None can be killed."""
+def check_threads(
+    earlier: Collection[threading.Thread], started: Collection[threading.Thread], owners: Owners
+) -> None:
+    """Raise CannotStay if a thread that the run has `started`, or that runs its code, goes on."""
     deadline = time.monotonic() + THREAD_SECONDS
 
     def belongs_to_run(thread: threading.Thread) -> bool:
+        if thread in started:
+            return thread.is_alive()
         return any(map(owners.belongs_to_run, _code_of(thread)))
 
     for thread in {*threading.enumerate()} - {*earlier}:
@@ -60,8 +64,6 @@ def check_threads(earlier: Collection[threading.Thread], owners: Owners) -> None
 def _code_of(thread: threading.Thread) -> Iterator[Any]:
     if frame := sys._current_frames().get(thread.ident or 0):
         yield from (each.f_globals for each, _ in traceback.walk_stack(frame))
-        if isinstance(thread, threading.Timer):
-            yield from homes_of(thread.function)
 
 
 def _stop_loader(loader: Any) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from everstep.trainer.megatron_loop.adapter.in_place.records import Names
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
@@ -32,13 +33,15 @@ class KeptData:
 
     def build_indexes(self, call: Call) -> Any:
         dataset = call.arguments["self"]
+        if not _is_megatrons(dataset):  # A subclass might change the indexes in place.
+            return call()
         # Megatron's cache on disk has the same key.
         key = dataset.config.path_to_cache, dataset.unique_description_hash
         if key in self._indexes:
             return self._indexes[key]
-        names, indexes = {*vars(dataset)}, call()
+        attributes, indexes = Names("", vars(dataset)), call()
         # With --dataloader-defer-npy-index-mmap, the data set gets their paths instead.
-        if names == vars(dataset).keys() and all(index is not None for index in indexes):
+        if not attributes.changes() and all(index is not None for index in indexes):
             self._indexes[key] = indexes
         return indexes
 

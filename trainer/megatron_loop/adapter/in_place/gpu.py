@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import torch
+from torch.overrides import _get_current_function_mode_stack
+from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
 from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
 from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, globals_of, homes_of
@@ -39,6 +41,13 @@ def check_can_be_freed() -> None:
     for module, (user, *names) in _SHARED_WITH_PEERS.items():
         if any(globals_of(sys.modules.get(module)).get(name) is not None for name in names):
             raise CannotStay(f"{user} shares GPU memory with other ranks")
+
+
+def check_modes(owners: Owners) -> None:
+    """Raise CannotStay if the run has left a mode that intercepts torch's operators."""
+    for mode in *_get_current_function_mode_stack(), *_get_current_dispatch_mode_stack():
+        if any(map(owners.belongs_to_run, homes_of(mode))):
+            raise CannotStay(f"{type(mode).__name__} is still active; enter it in a `with` block")
 
 
 def take_apart(objects: Sequence[Any], owners: Owners) -> None:

@@ -9,16 +9,21 @@ from __future__ import annotations
 
 import re
 import sys
+from argparse import Namespace
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import Enum
 from functools import cache
-from types import FunctionType, ModuleType
+from itertools import count
+from random import Random
+from types import CellType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
 from everstep.trainer.megatron_loop.adapter import origins
+from everstep.trainer.megatron_loop.adapter.imports import is_library
 from everstep.trainer.megatron_loop.adapter.in_place.owners import (
+    OF_KERNELS,
     Owners,
     globals_of,
     homes_of,
@@ -45,12 +50,16 @@ class Modules:
         self._reset: list[Names] = []
         self._patchable: list[Names] = []
         self._containers: list[Items] = []
+        self._registries: list[Items] = []
+        self._flags: list[tuple[CellType, bool]] = []
+        self._opaque: list[tuple[str, object, object]] = []
+        """The path, value and version of each global whose changes can be seen, but not undone."""
         self._caches: list[Any] = []
         self._seen: dict[int, object] = {}
 
     def record(self, names: Iterable[str], *, follows_script: bool = False) -> None:
         """Record modules that were just imported, perhaps after the script had begun."""
-        self._owners.kept.update(names := [*names])
+        self._owners.keep(names := [*names])
         for name in names:
             contents = globals_of(sys.modules.get(name))
             if package_of(name) in ("everstep", "__main__") or not self._is_new(contents):
@@ -62,6 +71,8 @@ class Modules:
                         self._check_imported_names(name, contents)
                 else:
                     self._record_functions(name, contents)
+                    if follows_script and not is_library(name):
+                        self._record_registries(name, contents)
             # An odd object in some library must not stop a job in which nothing has failed.
             except Exception as error:
                 self.obstacle = f"recording the globals of {name} raised {error!r}"
@@ -94,14 +105,26 @@ class Modules:
     def undo(self) -> None:
         """Reset the globals, remove the script's patches, and forget the script's modules."""
         assigned = self._owners.assigned_names()
+        self._remove_patches(assigned)
+        self._reset_globals(assigned)
+        for name in self._owners.scripts_modules():
+            del sys.modules[name]
+            parent, _, child = name.rpartition(".")
+            globals_of(sys.modules.get(parent)).pop(child, None)
+
+    def _remove_patches(self, assigned: set[str]) -> None:
         for names in self._patchable:
             for name, value in names.changes().items():
                 if self._is_scripts_patch(names, name, value, assigned):
                     names.undo(name)
                 elif callable(value) or type(value) is ModuleType:
-                    if package_of(names.path) == "torch":
+                    if is_library(names.path):
                         self._check_patcher(names, name, value, is_undone=False)
                     names.accept(name, value)
+        for items in self._registries:
+            items.remove(self._owners.is_scripts)
+
+    def _reset_globals(self, assigned: set[str]) -> None:
         for names in self._reset:
             for name, value in names.changes().items():
                 if self._is_added_by_python(names, name, value):
@@ -114,10 +137,11 @@ class Modules:
             items.undo()
         for function in self._caches:
             function.cache_clear()
-        for name in self._owners.scripts_modules():
-            del sys.modules[name]
-            parent, _, child = name.rpartition(".")
-            globals_of(sys.modules.get(parent)).pop(child, None)
+        for cell, flag in self._flags:
+            cell.cell_contents = flag
+        for path, value, version in self._opaque:
+            if _version_of(value) != version:
+                self.obstacle = f"{path} has changed in place; create it when training starts"
 
     def _is_new(self, value: object) -> bool:
         is_new = id(value) not in self._seen
@@ -137,6 +161,15 @@ class Modules:
             elif type(value) is OrderedDict and name.startswith("_global_") and self._is_new(value):
                 self._reset.append(Names(f"{module}.{name}", value))
 
+    def _record_registries(self, module: str, contents: dict[str, Any]) -> None:
+        """Record the containers in which the script may register its functions with a library."""
+        for name, value in contents.copy().items():
+            if type(value) in (dict, list) and not name.startswith("__") and self._is_new(value):
+                if type(value) is dict:
+                    self._patchable.append(Names(f"{module}.{name}", value))
+                else:
+                    self._registries.append(Items(value))
+
     def _record_state(self, path: str, owner: type | dict[Any, Any], depth: int) -> None:
         self._reset.append(names := Names(path, owner))
         for name, value in names.saved.items() if depth else ():
@@ -148,7 +181,7 @@ class Modules:
     def _record_value(self, path: str, value: Any, depth: int) -> None:
         if (kind := type(value)) is staticmethod or kind is classmethod:
             value, kind = value.__func__, type(value.__func__)
-        is_method = kind is FunctionType and "." in value.__qualname__
+        is_method = kind is FunctionType and "." in value.__qualname__.rpartition("<locals>.")[2]
         if is_method or id(value) in self._seen or issubclass(kind, (str, int, Enum, ModuleType)):
             return
         if issubclass(kind, (list, set, deque)):
@@ -156,8 +189,12 @@ class Modules:
             self._containers.append(Items(value))
             for item in [*value] if depth else ():
                 self._record_value(path, item, depth - 1)
-        elif issubclass(kind, dict) or self._has_state(value):
+        elif (version := _version_of(value)) is not None:
+            self._opaque.append((path, value, version))
+        elif issubclass(kind, (dict, Namespace, SimpleNamespace)) or self._has_state(value):
             self._seen[id(value)] = value
+            if kind is FunctionType:
+                self._record_hidden_state(path, value)
             if kind is _CACHED_FUNCTION:
                 self._caches.append(value)
             elif issubclass(kind, type):
@@ -166,6 +203,18 @@ class Modules:
                 self._record_state(
                     path, value if issubclass(kind, dict) else globals_of(value), depth
                 )
+
+    def _record_hidden_state(self, path: str, function: FunctionType) -> None:
+        """Record a function's mutable defaults, and the flag by which a decorator runs it once."""
+        hidden = [*(function.__defaults__ or ())]
+        for cell in function.__closure__ or ():
+            with suppress(ValueError):  # The variable has no value yet.
+                hidden.append(value := cell.cell_contents)
+                if type(value) is bool:
+                    self._flags.append((cell, value))
+        for value in hidden:
+            if type(value) in (dict, list, set):
+                self._record_value(path, value, 0)
 
     def _has_state(self, value: object) -> bool:
         return any(self._owners.is_reset(str(it.get("__name__"))) for it in homes_of(value))
@@ -187,12 +236,17 @@ class Modules:
 
     def _check_patcher(self, names: Names, name: object, value: object, *, is_undone: bool) -> None:
         """Object to a library's patch, which it may or may not apply again in the next run."""
-        is_function = type(value) is FunctionType and not origins.is_observer(value)
-        if not (is_function and callable(names.saved.get(name))):
+        if not (callable(value) and callable(names.saved.get(name))):
             return
-        home = next(homes_of(value))
-        package = package_of(home.get("__name__"))
-        is_known = package == "torch" or self._owners.is_of_interpreter(package)
+        home = next(homes_of(value), {})
+        module = str(home.get("__name__"))
+        is_observer = type(value) is FunctionType and origins.is_observer(value)
+        if is_observer or "__file__" not in home or module.startswith(OF_KERNELS):
+            return
+        package = package_of(module)
+        is_known = package in ("torch", package_of(names.path)) or self._owners.is_of_interpreter(
+            package
+        )
         if not is_known and not (is_undone and self._owners.belongs_to_run(home)):
             self.obstacle = f"{package} patches {names.path}.{name} after its own import"
 
@@ -206,3 +260,12 @@ class Modules:
             f"an import has built the script's code into {path}; import Megatron's modules "
             "before you patch them"
         )
+
+
+def _version_of(value: Any) -> object:
+    """Return what changes along with a counter, a random generator or a tensor, or else None."""
+    if (kind := type(value)) is count:
+        return repr(value)
+    if kind is Random:
+        return value.getstate()
+    return value._version if (kind.__module__, kind.__name__) == ("torch", "Tensor") else None

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from functools import cache, partial
 from itertools import takewhile
+from pathlib import Path
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
@@ -19,7 +20,7 @@ from everstep.trainer.megatron_loop.adapter.imports import is_library
 from everstep.trainer.script import snapshot
 
 _RESET: Final = frozenset({"megatron", "transformer_engine", "modelopt", "nvidia_resiliency_ext"})
-_OF_KERNELS: Final = "megatron.core.tuning"
+OF_KERNELS: Final = "megatron.core.tuning"
 """This package patches Triton once, and its choices belong to the kernels that are kept."""
 _MOST_WRAPPERS: Final = 8
 
@@ -32,6 +33,7 @@ class Owners:
     def __init__(self) -> None:
         self.kept: set[str] = set()
         """The modules that stay imported."""
+        self._reset = {*_RESET}
         code = snapshot.current()
         self._files, self._entry = (code.files, code.entry) if code else ({}, "")
         self.package: str | None = None
@@ -39,6 +41,16 @@ class Owners:
         # What `sitecustomize` has loaded is part of the interpreter, wherever its files are.
         first = takewhile(lambda name: not is_library(name), [*sys.modules])
         self._of_interpreter = {"everstep", *sys.stdlib_module_names, *map(package_of, first)}
+
+    def keep(self, names: list[str]) -> None:
+        """Note the modules of an import. A new package that builds on Megatron is reset with it."""
+        packages = {name for name in names if "." not in name and not is_library(name)}
+        packages -= self._of_interpreter
+        # Those that were there before the script are Megatron's own dependencies.
+        for name in names if self.kept else ():
+            if (package := package_of(name)) in packages and _uses_megatron(name):
+                self._reset.add(package)
+        self.kept.update(names)
 
     def is_forgotten(self, name: str, file: object) -> bool:
         """Return whether the module with this name and file runs again with the script."""
@@ -48,8 +60,8 @@ class Owners:
 
     def is_reset(self, name: str) -> bool:
         """Return whether a module stays imported, and gets back the globals of its import."""
-        if (package := package_of(name)) in _RESET:
-            return not name.startswith(_OF_KERNELS)
+        if (package := package_of(name)) in self._reset:
+            return not name.startswith(OF_KERNELS)
         if name not in self.kept or is_library(name) or package in self._of_interpreter:
             return False
         # A fork may import its own helpers from beside the package `megatron`.
@@ -84,9 +96,13 @@ class Owners:
     def _is_users(self, name: str, file: object) -> bool:
         if not (isinstance(file, str) and file.endswith(".py")):
             return False
-        is_installed = "-packages/" in file
-        is_copied = not is_installed and snapshot.absolute(file) in self._files
-        return is_copied or package_of(name) == self.package
+        if package_of(name) == self.package:
+            return True
+        if "-packages/" in file:
+            return False
+        # The copy of the code lacks modules whose names are computed after the job's start.
+        is_late = name not in self.kept and package_of(name) not in self._of_interpreter
+        return snapshot.absolute(file) in self._files or (is_late and not _is_installed(file))
 
 
 def package_of(module: object) -> str:
@@ -123,6 +139,19 @@ def homes_of(value: Any) -> Iterator[Globals]:
                 yield globals_of(module) or {"__name__": name}
             if (value := globals_of(value).get("__wrapped__")) is None:
                 return
+
+
+def _uses_megatron(module: str) -> bool:
+    values = [*globals_of(sys.modules.get(module)).values()]
+    return any(package_of(home.get("__name__")) in _RESET for it in values for home in homes_of(it))
+
+
+@cache
+def _is_installed(file: str) -> bool:
+    """Return whether `pip install --target` has put a file where it is."""
+    roots = {*map(snapshot.absolute, sys.path)}
+    root = next((it for it in Path(snapshot.absolute(file)).parents if str(it) in roots), None)
+    return root is not None and any(root.glob("*.dist-info"))
 
 
 @cache

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from operator import is_
 from typing import Any, Final
 
@@ -75,6 +75,12 @@ class Items:
         """Treat the present items, apart from some that were `added`, as the saved ones."""
         if self.added().keys() - but.keys():
             self._saved = [it for it in [*self._live] if id(it) not in but]
+
+    def remove(self, is_unwanted: Callable[[object], bool]) -> None:
+        """Remove some of the items that were added."""
+        for item in filter(is_unwanted, self.added().values()):
+            while item in self._live:
+                self._live.remove(item)
 
     def undo(self) -> None:
         """Put the saved items back."""

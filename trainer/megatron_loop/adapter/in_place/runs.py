@@ -18,6 +18,7 @@ from importlib.machinery import ModuleSpec
 from subprocess import Popen
 from typing import Any, Final
 from unittest.mock import patch
+from weakref import WeakSet
 
 from everstep.trainer.megatron_loop.adapter.imports import is_library
 from everstep.trainer.megatron_loop.adapter.in_place.modules import Modules
@@ -45,6 +46,7 @@ class ScriptRuns:
         self._degree: int | None = None
         self._tried: set[str] = set()
         self._threads: list[threading.Thread] = []
+        self._started: WeakSet[threading.Thread] = WeakSet()
         self._exit_handlers: list[Callable[..., object]] = []
         self._programs: list[Popen[Any]] = []
 
@@ -55,6 +57,7 @@ class ScriptRuns:
             self._follow_imports()
             self._follow_exit_handlers()
             self._follow_programs()
+            self._follow_threads()
             self._modules.record([*sys.modules])
         self._settings, self._threads = Settings(), threading.enumerate()
         self._is_running = True
@@ -89,7 +92,7 @@ class ScriptRuns:
 
     def undo(self) -> None:
         """Free the model and undo the run, once its process groups are gone. Raises CannotStay."""
-        from everstep.trainer.megatron_loop.adapter import hooks
+        from everstep.trainer.megatron_loop.adapter import hooks, library
         from everstep.trainer.megatron_loop.adapter.in_place import background, gpu
         from everstep.trainer.megatron_loop.errors import CannotStay
 
@@ -97,10 +100,11 @@ class ScriptRuns:
             return
         self._is_running = False
         gpu.check_can_be_freed()
+        gpu.check_modes(self._owners)
         # This leaves out the objects of preloaded imports, which are frozen.
         objects = gc.get_objects()
         background.end_processes(objects, self._programs)
-        background.check_threads(self._threads, self._owners)
+        background.check_threads(self._threads, self._started, self._owners)
         gpu.take_apart(objects, self._owners)
         objects.clear()
         # As when a rank is killed, they do not run. They might save a state that is spoiled.
@@ -109,6 +113,7 @@ class ScriptRuns:
         self._programs.clear()
         registered.clear()
         hooks.detach_all()
+        library.use(type(library.current())())  # Bridge's holds the state of the run.
         self._modules.undo()
         if self._modules.obstacle:
             raise CannotStay(self._modules.obstacle)
@@ -155,27 +160,25 @@ class ScriptRuns:
         if is_harmless or is_retry or spec.origin is None:
             with self._recording():
                 yield
-        elif is_library(name):
-            with self.lasting(everywhere=name.count(".") <= (package == "megatron")):
-                yield
         else:
-            with self.lasting(everywhere=name == package), self._refusing_ranks(package):
+            is_package = name.count(".") <= (package == "megatron")
+            with self.lasting(everywhere=is_package), self._refusing_ranks():
                 yield
 
     @contextmanager
-    def _refusing_ranks(self, package: str) -> Iterator[None]:
+    def _refusing_ranks(self) -> Iterator[None]:
         plain = type(os.environ).__getitem__
 
         def read(variables: Any, name: str) -> Any:
             caller = sys._getframe(1)
             while caller.f_code.co_name in ("get", "getenv") and caller.f_back:
                 caller = caller.f_back
-            if (
-                name in _OF_PLAN
-                and name in caller.f_code.co_consts
-                and not is_library(str(caller.f_globals.get("__name__")))
-            ):
-                self._modules.obstacle = f"the installed package {package} reads {name} on import"
+            if name in _OF_PLAN and name in caller.f_code.co_consts:
+                module = str(caller.f_globals.get("__name__"))
+                # Megatron's functions ask for the rank to decide who prints a warning.
+                is_global = package_of(module) == "megatron" and caller.f_code.co_name == "<module>"
+                if is_global or not is_library(module):
+                    self._modules.obstacle = f"{module} reads {name} on import, and stays imported"
             return plain(variables, name)
 
         with patch.object(type(os.environ), "__getitem__", read):
@@ -204,6 +207,16 @@ class ScriptRuns:
                 self._programs[:] = *(it for it in self._programs if it.poll() is None), program
 
         Popen.__init__ = start  # type: ignore[method-assign, assignment]
+
+    def _follow_threads(self) -> None:
+        plain = threading.Thread.start
+
+        def start(thread: threading.Thread) -> None:
+            plain(thread)
+            if self._is_called_by_run():
+                self._started.add(thread)
+
+        threading.Thread.start = start  # type: ignore[method-assign, assignment]
 
     def _is_called_by_run(self) -> bool:
         caller = sys._getframe(2).f_globals
