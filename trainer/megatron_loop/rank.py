@@ -60,6 +60,8 @@ class Rank:
         self._runs, self._data = ScriptRuns(), KeptData()
         self._watch: Watch | None = None
         self._generation: Generation | None = None
+        self._error: BaseException | None = None
+        """What ended the script. Its frames hold tensors that other streams may still use."""
         self._visible_index: int | None = None
         """The index by which CUDA knows the GPU, once the hooks are installed."""
 
@@ -122,6 +124,7 @@ class Rank:
                     assignment, lambda: ending.enter_context(self._join(assignment).running())
                 )
         except BaseException as error:
+            self._error = error
             activity = self._report(error, assignment)
         sys.stdout.flush()
         if self._watch is not None:
@@ -154,6 +157,7 @@ class Rank:
         self._interrupt()
         try:
             communicators.settle()
+            self._error = None
             self._inbox.close()
             if self._generation is not None:
                 self._generation.close()
@@ -174,9 +178,11 @@ class Rank:
 
             if not isinstance(error, Interrupted):
                 raise
+            self._error = error
         import torch
 
         torch.cuda.synchronize()
+        self._error = None
         if torch.distributed.is_initialized():
             torch.distributed.destroy_process_group()
         self._runs.undo()

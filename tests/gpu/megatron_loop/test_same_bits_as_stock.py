@@ -74,8 +74,9 @@ def test_a_spare_takes_a_lost_rank(stock, tmp_path, layout):
     _, recovery = job.entries("plan")
     assert (recovery["action"], recovery["lost_steps"]) == ("SWAP_SPARE", 0)
     assert recovery["snapshot"] in (1, 2, 3)
-    (check,) = job.entries("recovery_checked")
-    assert check["outcome"] == "verified" or "--fp16" in layout.flags, check
+    checks = job.entries("recovery_checked")
+    assert [check["kind"] for check in checks] == ["same_layout", "in_place"]
+    assert {check["outcome"] for check in checks} == {"verified"} or "--fp16" in layout.flags
 
 
 def test_kills_in_every_phase(stock, tmp_path):

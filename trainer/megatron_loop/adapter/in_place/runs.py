@@ -26,7 +26,7 @@ from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, packa
 from everstep.trainer.megatron_loop.adapter.in_place.settings import Settings
 from everstep.trainer.script.registered_state import registered
 
-_OF_PLAN: Final = frozenset({"RANK", "WORLD_SIZE"})
+_OF_PLAN: Final = frozenset({"RANK", "WORLD_SIZE", "EVERSTEP_WARM_UP"})
 
 
 class _Importing(threading.local):
