@@ -1,8 +1,9 @@
 """What a rank has for as long as one plan lasts: its world, batch split, votes and snapshots.
 
 `prepare` only opens connections, so it does not disturb a generation that still trains. `activate`
-hooks into Megatron, `running` surrounds the rest of the script, `interrupt` ends that at any
-moment, and `close` takes the hooks out again. `soundness` explains why this spoils nothing.
+hooks into Megatron, `running` surrounds the rest of the script, and `close` takes the hooks out
+again. The watch's `interruption` may end any of this at any moment, and `soundness` explains why
+that spoils nothing.
 """
 
 from __future__ import annotations
@@ -92,16 +93,9 @@ class Generation(ABC):
     def receive(self, message: Received) -> None:
         """Handle a message from the node's agent. This runs in the connection's thread."""
 
-    def interrupt(self) -> None:
-        """End the rank's votes and waits. Call this from any thread, before anything is aborted.
-
-        Waits for the GPU and for the TCPStore end with `communicators.stop`.
-        """
-        self._interruption.set()
-
     def close(self) -> None:
         """Release all that belongs to the plan, once the GPU is idle. Raises CannotStay."""
-        self.interrupt()
+        self._interruption.set()
         try:
             self._resources.close()
         except CannotStay:

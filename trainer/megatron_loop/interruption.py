@@ -1,4 +1,7 @@
-"""The order to leave a plan at once, which ends every wait of everstep in a rank."""
+"""The order to leave a plan at once, which ends a rank's votes and waits.
+
+It must come before `communicators.stop`, which ends the waits for the GPU and for the TCPStore.
+"""
 
 from __future__ import annotations
 

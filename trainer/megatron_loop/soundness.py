@@ -7,7 +7,7 @@ GPU has finished some work before the interruption, none of its aborts has touch
 
 A rank casts a ballot only after it has vouched for all that it launched before. A vote that has a
 result thus proves the work of all ranks, and snapshots, saves, step reports and verdicts each wait
-for one. Guests cast no ballots, so rank 0 waits for them to vouch before it casts its own.
+for one. Guests cast no ballots, so for each of their ranks, one voter waits until it has vouched.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ class Soundness:
     ) -> None:
         self._is_needed = assignment.config.megatron.may_stay
         self._store, self._interruption, self._rank = store, interruption, assignment.rank
-        self._guests = range(assignment.world_size, len(assignment.plan.placement))
+        voters = assignment.world_size
+        self._guests = range(voters + self._rank, len(assignment.plan.placement), voters)
+        """The guests' ranks for which this rank waits."""
         self._unvouched: list[str] = []
         self._guests_steps = 0
 
@@ -51,7 +53,7 @@ class Soundness:
         )
 
     def vouch_as_guest(self) -> None:
-        """Wait until this guest's newest gradients have left, and tell rank 0."""
+        """Wait until this guest's newest gradients have left, and tell the voters."""
         if self._is_needed:
             self.of_launched_work()()
             self._guests_steps += 1
@@ -59,7 +61,7 @@ class Soundness:
 
     def rely_on_guests(self) -> None:
         """Record that the guests' next gradients are part of the launched work."""
-        if self._is_needed and self._rank == 0:
+        if self._is_needed:
             self._guests_steps += 1
             self._unvouched += [_key(self._guests_steps, rank) for rank in self._guests]
 

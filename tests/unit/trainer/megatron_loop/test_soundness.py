@@ -51,7 +51,7 @@ def test_no_ballot_is_cast_for_work_that_ends_after_the_interruption(store, gpu_
     assert store.num_keys() == 0
 
 
-def test_rank_0_does_not_vote_on_the_gradients_of_an_interrupted_guest(store, gpu_is_done):
+def test_no_ballot_is_cast_for_the_gradients_of_an_interrupted_guest(store, gpu_is_done):
     first, guest = Rank(0, store), Rank(1, store)
     gpu_is_done.set()
     first.soundness.rely_on_guests()
