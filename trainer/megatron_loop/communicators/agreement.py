@@ -14,11 +14,15 @@ from typing import Final
 import msgspec
 
 from everstep.elastic.rendezvous.client import RendezvousStore
+from everstep.trainer.megatron_loop.communicators.communicator import WHOLE, Channel
 from everstep.trainer.megatron_loop.communicators.tally import MODULUS
 from everstep.trainer.megatron_loop.signed_store import SignedStore, Tampered
 
 FAN_IN: Final = 128
 """The most inventories that one rank merges."""
+MOST_STAGES: Final = 128
+"""The largest group whose pairs connect early. Megatron may send messages in the default group,
+whose pairs are too many to tell every rank."""
 
 
 def add_share(store: RendezvousStore, key: str, share: int, members: int) -> None:
@@ -38,10 +42,16 @@ class Inventory(msgspec.Struct, frozen=True, array_like=True):
 
     shares: dict[int, int] = {}
     """The sum of their shares in each communicator. Those that are whole and in step drop out."""
-    used: frozenset[tuple[str, tuple[int, ...]]] = frozenset()
-    """The purposes of their groups, with each channel that one of them had connected."""
+    used: frozenset[tuple[str, int, Channel]] = frozenset()
+    """The purposes and sizes of their groups, with each channel that one of them had connected."""
     unused: frozenset[str] = frozenset()
     """The purposes of the groups that had not connected as a whole."""
+
+    @classmethod
+    def of_group(cls, purpose: str, size: int, channels: Collection[Channel]) -> Inventory:
+        """Return the uses of one group, which has connected `channels`."""
+        used = ((purpose, size, it) for it in channels if it == WHOLE or size <= MOST_STAGES)
+        return cls({}, frozenset(used), frozenset(() if WHOLE in channels else [purpose]))
 
     @classmethod
     def merged(cls, parts: Collection[Inventory]) -> Inventory:
@@ -55,10 +65,14 @@ class Inventory(msgspec.Struct, frozen=True, array_like=True):
             frozenset(purpose for part in parts for purpose in part.unused),
         )
 
-    def channels(self, purpose: str) -> list[tuple[int, ...]]:
+    def channels(self, purpose: str, size: int) -> set[Channel]:
         """Return what a new group should connect. Any more would cost GPU memory for nothing."""
-        channels = (channel for used, channel in self.used if used == purpose)
-        return [channel for channel in channels if channel or purpose not in self.unused]
+        return {
+            channel
+            for used, old_size, channel in self.used
+            if used == purpose
+            and (purpose not in self.unused if channel == WHOLE else size == old_size)
+        }
 
 
 def of_world(store: SignedStore, rank: int, size: int, inventory: Inventory) -> Inventory:

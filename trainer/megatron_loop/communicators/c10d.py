@@ -17,7 +17,6 @@ from typing import Any, Final, Protocol
 import torch
 import torch.distributed as dist
 
-from everstep.ntp.comm.nccl import ENVIRONMENT
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
 
 START_BATCH, END_BATCH, SHUTDOWN = "_start_coalescing", "_end_coalescing", "shutdown"
@@ -38,6 +37,14 @@ _METHODS: Final = (
 )
 _PARAMETERS: Final = ("group_size", "group_rank", "global_ranks_in_group", "backend", "store")
 _OPTIONAL_PARAMETERS: Final = ("device_id", "group_desc")
+_SWITCHED_OFF: Final = (
+    "ASYNC_ERROR_HANDLING",
+    "BLOCKING_WAIT",
+    "DESYNC_DEBUG",
+    "ENABLE_MONITORING",
+    "RETHROW_CUDA_ERRORS",
+)
+"""`ntp.comm.nccl` explains each. A script may create groups before `Watch` sets some of them."""
 _MARK: Final = "_everstep_intercepts"
 
 _torch: Any = dist.distributed_c10d
@@ -147,12 +154,27 @@ def set_environment() -> None:
 
     None of these variables reaches NCCL itself, so a step is as fast as without them.
     """
-    for name in "ASYNC_ERROR_HANDLING", "DESYNC_DEBUG", "ENABLE_MONITORING", "RETHROW_CUDA_ERRORS":
+    for name in _SWITCHED_OFF:
         # Threads of other groups read the environment, so it is written only if it must change.
-        if os.environ.get(name := f"TORCH_NCCL_{name}") != ENVIRONMENT[name]:
-            os.environ[name] = ENVIRONMENT[name]
+        if os.environ.get(name := f"TORCH_NCCL_{name}") != "0":
+            os.environ[name] = "0"
     if os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0") == "0":
         os.environ.setdefault("TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "1")
+
+
+def run_barriers_on(gpu: Callable[[], int]) -> None:
+    """Make `gpu()` the default of `barrier(device_ids=...)`. Every rank needs this, kept or not.
+
+    In a group that has not connected yet, torch guesses the process's first rank modulo the number
+    of GPUs. That is wrong for a spare, a guest, and most ranks of a job that has shrunk.
+    """
+
+    def with_gpu() -> Any:
+        options = dist.BarrierOptions()
+        options.device_ids = [gpu()]
+        return options
+
+    _torch.BarrierOptions = with_gpu
 
 
 def all_groups() -> list[Any]:

@@ -114,7 +114,7 @@ class Communicator:
             tally.common_bytes += _bytes(given[0])
         elif name in c10d.ALL_TO_ALL and len(given) > 1:
             tally.surplus_bytes += _bytes(given[1]) - _bytes(given[0])
-        if channel not in self.channels:
+        if channel not in self.channels and name != c10d.END_BATCH:
             self._meet(channel)
         if (work := run()) is not None and name not in c10d.MESSAGES:
             self._works.add(work)
@@ -162,7 +162,7 @@ class Communicator:
         Nonblocking communicators would allow that, but change how NCCL launches each operation.
         """
         ranks = sorted(set(channel))
-        expected, name = len(ranks) or self.size, f"everstep/{self.key.number}/{ranks}"
+        expected, name = len(ranks) or self.size, f"everstep/{ranks}"
         if expected > 1 and channel[::-1] not in self.connected:
             if self._store.add(name, 1) == expected:
                 self._store.set(f"{name}/met", b"1")

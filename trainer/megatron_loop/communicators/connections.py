@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -30,10 +29,11 @@ class Connections:
         before = open_sockets()
         yield
         for opened in open_sockets() - before:
-            # The sockets that Python opens in other threads are not inheritable.
-            with suppress(OSError):
-                if os.get_inheritable(opened.descriptor):
-                    self._of_gloo.add(opened)
+            for connection in connections([opened]):
+                # Other threads open sockets too, but Python and NCCL give theirs no such timeout.
+                with connection:
+                    if any(connection.getsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, 16)):
+                        self._of_gloo.add(opened)
 
     def shut_down(self) -> None:
         """Make all present waits fail. Their owners still close the sockets."""

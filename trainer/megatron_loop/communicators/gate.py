@@ -85,7 +85,9 @@ class Gate:
         self._batches.groups.remove(group)
         self._leave(communicator)
         try:
-            return run()
+            return (
+                communicator.launch(END_BATCH, (), run, is_batched=True) if communicator else run()
+            )
         except BaseException:
             self._has_batch_failed = True
             raise

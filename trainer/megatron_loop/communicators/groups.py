@@ -140,8 +140,7 @@ class Groups:
         c10d.intercept_launches(type(group))
         for communicator in made:
             if self._agreed and communicator.generation == generation and len(ranks) > 1:
-                channels = self._agreed.channels(purpose)
-                communicator.connect(group, [it for it in channels if max((0, *it)) < len(ranks)])
+                communicator.connect(group, self._agreed.channels(purpose, len(ranks)))
         return group, store
 
     @cached_property

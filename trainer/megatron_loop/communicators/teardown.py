@@ -1,6 +1,6 @@
 """Ends one run's process groups, and aborts only the communicators that cannot finish their work.
 
-The members of a communicator compare their launches at the agent of the first one. That spreads the
+The members of a communicator compare their launches at the agent of a random one. That spreads the
 load over all nodes, and if the agent is lost, so is the communicator.
 
 Kernels that were queued behind an aborted collective run on garbage. If they use it as an index,
@@ -35,8 +35,8 @@ ANSWER_SECONDS: Final = 3.0
 """How long a member waits for the others to stop."""
 DRAIN_SECONDS: Final = 12.0
 """When everything is aborted if the GPU is still busy, since a member may have died in step."""
-MOST_MEMBERS: Final = 4096
-"""The largest communicator whose members one agent can answer in time."""
+MOST_MEMBERS: Final = 512
+"""The largest communicator whose members compare, since each takes 0.5 ms of one agent's time."""
 
 OUT_OF_STEP: Final = "the members of some communicators had stopped at different operations"
 
@@ -85,7 +85,7 @@ class Teardown:
                 pool.idle[communicator.key] = communicator
         pool.why_gone = {it.key: why for it, why in self._why_aborted.items()}
         if groups.has_reached_steps:
-            pool.uses = [(it.purpose, it.connected) for it in groups.communicators.values()]
+            pool.remember_uses(groups.communicators.values())
         c10d.destroy_all_groups()
 
     def _close_gate(self) -> None:
@@ -121,7 +121,7 @@ class Teardown:
 
     def _compare(self, communicator: Communicator) -> None:
         plan, token = self._assignment.plan, self._assignment.spec.token
-        node = communicator.key.members[0].device.node
+        node = communicator.key.members[communicator.identity % communicator.size].device.node
         agent = self._assignment.snapshots.rendezvous.get(node, plan.rendezvous)
         key = f"{plan.generation}/communicator {communicator.identity}"
         try:

@@ -59,9 +59,23 @@ def test_all_ranks_learn_only_of_the_broken_communicators(monkeypatch):
 
 
 def test_a_group_that_only_some_replicas_use_does_not_connect_early():
-    first = Inventory(used=frozenset({("TP", WHOLE), ("logs", WHOLE), ("PP", (0, 1))}))
-    merged = Inventory.merged([first, Inventory(unused=frozenset({"logs", "PP"})), Inventory()])
-    assert [merged.channels(it) for it in ("TP", "logs", "PP")] == [[WHOLE], [], [(0, 1)]]
+    groups = ("TP", 4, [WHOLE]), ("logs", 4, [WHOLE]), ("logs", 4, [])
+    merged = Inventory.merged([Inventory.of_group(*it) for it in groups])
+    assert [merged.channels(it, 3) for it in ("TP", "logs")] == [{WHOLE}, set()]
+
+
+def test_pairs_connect_early_only_in_a_small_group_of_the_same_size():
+    pipeline = Inventory.of_group("PP", 4, [(0, 2)])
+    assert [pipeline.channels("PP", size) for size in (4, 6)] == [{(0, 2)}, set()]
+    assert not Inventory.of_group("world", 1024, [(0, 512)]).used
+
+
+def test_a_barrier_names_the_gpu_that_torch_would_guess(monkeypatch):
+    monkeypatch.setattr(dist.distributed_c10d, "BarrierOptions", dist.BarrierOptions)
+    c10d.run_barriers_on(lambda: 7)
+    group = SimpleNamespace(barrier=lambda opts: opts, bound_device_id=torch.device("cpu"))
+    assert dist.barrier(group, async_op=True).device_ids == [7]
+    assert dist.barrier(group, async_op=True, device_ids=[0]).device_ids == [0]
 
 
 def test_the_gate_lets_an_open_batch_end_and_refuses_the_next():
