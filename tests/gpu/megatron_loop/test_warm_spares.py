@@ -36,10 +36,6 @@ def wait_before_step_4(has_happened):
 
 
 def wait_for_warm_up():
-    from everstep.elastic.controller.megatron import warm_ups
-
-    # The test's ranks start with their imports made, which says little about a busy machine.
-    warm_ups.WARM_UP_STARTS = 100
     wait_before_step_4(lambda journal: "spare_warmed" in journal)
 
 
