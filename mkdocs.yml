@@ -70,6 +70,7 @@ nav:
       - runbook.md
   - Concepts:
       - fault-tolerance.md
+      - in-place.md
       - loops.md
       - reduced-tp.md
       - parallelism.md

@@ -9,7 +9,7 @@ from everstep.trainer.config.megatron import MegatronConfig
 
 def how_ranks_recover(megatron: MegatronConfig) -> str:
     """Say whether healthy ranks will keep their processes, for a dry run."""
-    if why := megatron.why_new_processes:
+    if why := megatron.why_new_processes or megatron.without_snapshots:
         return f"Every recovery starts all ranks as new processes, because {why}."
     neighbors = " Those that share DeepEP or Userbuffers with a lost rank get new ones."
     return (
