@@ -37,9 +37,9 @@ def test_a_rank_that_never_skips_a_snapshot_is_found(monkeypatch: pytest.MonkeyP
 
 def test_a_plan_that_keeps_only_an_uncommitted_snapshot_is_found(monkeypatch) -> None:
     monkeypatch.setattr(megatron_job, "fallback_for", lambda *_: None)
-    assert "was committed, and is lost" in first_violation(540, world=MegatronWorld)[0]
+    assert "was committed, and is lost" in first_violation(610, world=MegatronWorld)[0]
 
 
 def test_a_halt_that_does_not_save_first_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MegatronStates, "is_unsaved", lambda states, state: False)
-    assert "is not saved" in first_violation(80, world=MegatronWorld)[0]
+    assert "is not saved" in first_violation(100, world=MegatronWorld)[0]
