@@ -10,7 +10,7 @@ The module does not import torch.
 
 from __future__ import annotations
 
-import _posixshmem
+import _posixshmem  # type: ignore[import-not-found]
 import builtins
 import io
 import multiprocessing.spawn
