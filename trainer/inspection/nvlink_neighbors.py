@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from math import gcd, lcm
 from typing import Final
 
-DEEPEP_PEERS: Final = 8
-"""DeepEP's NUM_MAX_NVL_PEERS. So many ranks open each other's buffers through CUDA IPC."""
+from everstep.trainer.megatron_loop.adapter.in_place.limits import DEEPEP_PEERS
+
 _HYBRIDEP_VARIABLES: Final = "NUM_OF_HYBRID_EP_RANKS_PER_NVLINK_DOMAIN", "NVLINK_DOMAIN_SIZE"
 """The variables that give HybridEP the size of a domain. Early versions read the second."""
 

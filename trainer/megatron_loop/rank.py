@@ -151,7 +151,7 @@ class Rank:
         from everstep.trainer.megatron_loop import communicators
         from everstep.trainer.megatron_loop.errors import CannotStay, describe
 
-        self._inbox.wait_for(partial(_ends_plan, assignment))
+        self._inbox.wait_for(partial(_ends_plan, assignment=assignment))
         setproctitle(f"everstep {assignment.config.job} {assignment.spec.member} resting")
         # A script that raised while a pause was pending may still have collectives to abort.
         self._interrupt()
@@ -272,13 +272,13 @@ class Rank:
 
     def _on_interruption(self, assignment: Assignment, act: Callable[[Quiesce], None]) -> None:
         def receive(message: Received) -> None:
-            if _ends_plan(assignment, message) and message.urgent:
+            if _ends_plan(message, assignment) and message.urgent:
                 act(message)
 
         self._inbox.deliver_to(receive)
 
 
-def _ends_plan(assignment: Assignment, message: Received) -> TypeGuard[Quiesce]:
+def _ends_plan(message: Received, assignment: Assignment) -> TypeGuard[Quiesce]:
     """Return whether a message ends the plan, and lets its ranks keep their processes."""
     return (
         isinstance(message, Quiesce)
@@ -299,6 +299,9 @@ def _default_to_own_gpu() -> None:
     """Select the rank's GPU as soon as CUDA starts, since GPU 0 may be the one that has failed."""
     from torch import cuda
 
+    from everstep.trainer.megatron_loop.communicators.c10d import run_barriers_on
+
+    run_barriers_on(_local_rank)
     # `set_device` would create the context, before the script has set all of its variables.
     cuda._lazy_call(lambda: cuda._maybe_exchange_device(_local_rank()))
 

@@ -45,6 +45,15 @@ FILES = {
     """,
     "site-packages/patches_on_import.py": "import patch_library; patch_library.apply()",
     "site-packages/knows_rank.py": "import os; RANK = os.getenv('RANK')",
+    "site-packages/transformer_engine/__init__.py": "",
+    "site-packages/transformer_engine/pytorch/module/base.py": """
+        _ub_communicators = None
+        class CommOverlap: pass
+        def initialize_ub():
+            global _ub_communicators
+            assert _ub_communicators is None
+            _ub_communicators = {"qkv_fprop": CommOverlap()}
+    """,
     "helper.py": """
         import modelopt, os
         RANK, plain = os.environ["RANK"], modelopt.loss
@@ -62,7 +71,9 @@ def run_twice(folder, script):
         (folder / name).write_text(dedent(text))
 
     def main(parent):
-        for name in [name for name in sys.modules if name.startswith("modelopt")]:
+        for name in [
+            name for name in sys.modules if name.startswith(("modelopt", "transformer_engine"))
+        ]:
             del sys.modules[name]
         sys.path[:0] = str(folder), str(folder / "site-packages")
         snapshot.switch_to(user_files.of_script(path := str(folder / "script.py")))
@@ -153,3 +164,10 @@ def test_a_compiled_function_is_not_compiled_again(tmp_path):
 )
 def test_a_run_that_cannot_be_undone_says_why(tmp_path, script, reason):
     assert reason in run_twice(tmp_path, script)
+
+
+def test_userbuffers_are_destroyed_or_the_rank_gives_up(tmp_path):
+    script = "from transformer_engine.pytorch.module import base; base.initialize_ub()"
+    assert not run_twice(tmp_path, script)
+    kept_alive = f"{script}; vars(sys)['kept'] = base._ub_communicators"
+    assert "CommOverlap still shares memory" in run_twice(tmp_path, kept_alive)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Sequence
+import weakref
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
 import torch
@@ -18,16 +20,10 @@ from everstep.trainer.megatron_loop.errors import CannotStay
 MOST_LEFT: Final = 0.01
 """The share of the peak memory that may stay allocated, for the workspaces of kernels."""
 _SHARED_WITH_PEERS: Final = {
-    "megatron.core.transformer.moe.fused_a2a": (
-        "DeepEP",
-        "_buffer",
-        "_elastic_buffer",
-        "_hybrid_ep_buffer",
-    ),
-    "transformer_engine.pytorch.module.base": ("Userbuffers", "_ub_communicators"),
-    "megatron.core.nccl_allocator": ("NCCL's allocator", "_allocator"),
+    "megatron.core.transformer.moe.fused_a2a": ("_buffer", "_hybrid_ep_buffer"),
+    "transformer_engine.pytorch.module.base": ("_ub_communicators",),
 }
-"""By module, the globals whose destructors would wait for the ranks of the old plan."""
+"""By module, the globals with the buffers of DeepEP, HybridEP and Userbuffers."""
 
 
 def check_can_be_freed() -> None:
@@ -38,9 +34,27 @@ def check_can_be_freed() -> None:
         raise CannotStay(why)
     if torch.autograd._profiler_enabled():
         raise CannotStay("the script's profiler is running")
-    for module, (user, *names) in _SHARED_WITH_PEERS.items():
-        if any(globals_of(sys.modules.get(module)).get(name) is not None for name in names):
-            raise CannotStay(f"{user} shares GPU memory with other ranks")
+
+
+@contextmanager
+def destroying_shared_buffers() -> Iterator[None]:
+    """Raise CannotStay unless the `with` block destroys the buffers that neighbors share.
+
+    Resetting their globals does that, as `destroy_ub` would. torch does not count their memory, and
+    a buffer that lived on would keep the old peers.
+    """
+    buffers = [*map(weakref.ref, _shared_buffers())]
+    yield
+    for buffer in buffers:
+        if buffer() is not None:
+            raise CannotStay(f"a {type(buffer()).__name__} still shares memory with other ranks")
+
+
+def _shared_buffers() -> Iterator[object]:
+    for module, names in _SHARED_WITH_PEERS.items():
+        for held in map(globals_of(sys.modules.get(module)).get, names):
+            if held is not None:
+                yield from held.values() if isinstance(held, dict) else [held]
 
 
 def check_modes(owners: Owners) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import Final
 
+DEEPEP_PEERS: Final = 8
+"""DeepEP's NUM_MAX_NVL_PEERS. So many ranks open each other's buffers through CUDA IPC."""
 _GRAPHS: Final = "captures CUDA graphs, whose collectives cannot be aborted"
 _REGISTERS: Final = "registers GPU memory with its communicators"
 _FLAGS: Final = {
@@ -27,4 +29,15 @@ def why_not_in_place(args: Namespace) -> str:
         if (value := getattr(args, name, None)) and value != "none":
             flag = "use-nccl-ub" if name == "nccl_ub" else name.replace("_", "-")
             return f"--{flag} {effect}"
+    is_flex = getattr(args, "moe_token_dispatcher_type", None) == "flex"
+    return _why_not_dispatcher(args) if is_flex and args.num_experts else ""
+
+
+def _why_not_dispatcher(args: Namespace) -> str:
+    backend = getattr(args, "moe_flex_dispatcher_backend", None) or "deepep"
+    if backend not in ("deepep", "hybridep"):
+        return f"everstep cannot release the buffers of --moe-flex-dispatcher-backend {backend}"
+    tensor = args.expert_tensor_parallel_size or args.tensor_model_parallel_size
+    if backend == "deepep" and tensor * args.expert_model_parallel_size > DEEPEP_PEERS:
+        return "DeepEP across nodes waits for a lost rank when it frees its buffers"
     return ""

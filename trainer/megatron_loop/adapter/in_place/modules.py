@@ -240,7 +240,7 @@ class Modules:
             return
         home = next(homes_of(value), {})
         module = str(home.get("__name__"))
-        is_observer = type(value) is FunctionType and origins.is_observer(value)
+        is_observer = isinstance(value, FunctionType) and origins.is_observer(value)
         if is_observer or "__file__" not in home or module.startswith(OF_KERNELS):
             return
         package = package_of(module)

@@ -114,13 +114,14 @@ class ScriptRuns:
         registered.clear()
         hooks.detach_all()
         library.use(type(library.current())())  # Bridge's holds the state of the run.
-        self._modules.undo()
-        if self._modules.obstacle:
-            raise CannotStay(self._modules.obstacle)
-        hooks.forget_script()
-        self._settings.undo()
-        gpu.reset_torch()
-        gpu.release_memory()
+        with gpu.destroying_shared_buffers():
+            self._modules.undo()
+            if self._modules.obstacle:
+                raise CannotStay(self._modules.obstacle)
+            hooks.forget_script()
+            self._settings.undo()
+            gpu.reset_torch()
+            gpu.release_memory()
 
     @contextmanager
     def _recording(self) -> Iterator[None]:

@@ -31,7 +31,12 @@ class Settings:
         numbers = signal.valid_signals() - {signal.SIGCHLD}
         self._signals = {number: signal.getsignal(number) for number in numbers}
         self._filters = [*warnings.filters]
-        self._lists = [*map(Items, (sys.path, sys.meta_path, sys.path_hooks, gc.callbacks))]
+        self._lists = (
+            Items(sys.path),
+            Items(sys.meta_path),
+            Items(sys.path_hooks),
+            Items(gc.callbacks),
+        )
         self._logging, self._disabled_level = _logging(), logging.root.manager.disable
 
     @contextmanager
