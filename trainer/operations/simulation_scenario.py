@@ -107,7 +107,7 @@ def scenario_of(
         "node": min(8, host),
         "spares": cluster.spare_devices if spare_nodes is None else spare_nodes * host,
         "snapshots": not config.megatron.without_snapshots,
-        "in_place": config.megatron.may_stay,
+        "in_place": not (megatron and megatron.why_new_processes),
         "megatron_interval": every if isinstance(every, float) else LONGEST_SECONDS,
     }
     scenario = Scenario(shape, other=other, **(own | fields))
@@ -156,6 +156,7 @@ def on_megatron(config: RunConfig) -> RunConfig:
             "replicas_together": parallel.ep_group,
             "neighbors": _DEEP_EP_RANKS * deep_ep,
             "neighbors_share_host": deep_ep,
+            "recovery": "restart" if deep_ep else config.megatron.recovery,
             "virtual_stages": parallel.virtual_pipeline,
             "microbatch_group": parallel.pipeline * (parallel.virtual_pipeline > 1),
             "guests": {"degrees": range(1, parallel.tensor + 1), "model": sizes},
