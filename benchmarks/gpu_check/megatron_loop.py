@@ -163,6 +163,9 @@ def _verify(session: Session, name: str, flags: str, shrinks_from: int = 0) -> R
     options = [f"--run-dir={folder}", "--set=health.burn_in='off'"]
     if not shrinks_from:
         options.append(f"--set=parallel.min_replicas={gpus}")
+    if flags in RARER_STATE.values():
+        # These test the snapshots, and six more jobs would not fit into the time limit.
+        options.append("--set=megatron.recovery=restart")
     saves = f"--save {folder}/saved --load {folder}/saved --save-interval 100"
     training = f"--deterministic-mode --train-iters 1000 {saves}"
     script = launchers.script_line(gpus, folder / "records.jsonl", sizes, training, flags)
