@@ -22,6 +22,7 @@ from everstep.elastic.run_files.lines import read_journal
 STEPS_APART = 12
 MOST_GROWTH_MIB = 32
 """Less than the buffers of one communicator."""
+SHORT_WAITS = "health.quarantine_seconds=0.1", "health.heartbeat_timeout_seconds=20"
 NO_DROPOUT = "--hidden-dropout 0 --attention-dropout 0"
 
 
@@ -116,7 +117,7 @@ def _train(
         for number, fault in enumerate(faults, 1)
     ]
     (file := folder.with_suffix(".yaml")).write_text(json.dumps(schedule))
-    plain = launchers.everstep(settings=[setting, "health.quarantine_seconds=0.1"], spares=spares)
+    plain = launchers.everstep(settings=[setting, *SHORT_WAITS], spares=spares)
     launcher = replace(plain, arguments=lambda it: (*plain.arguments(it), f"--faults={file}"))
     flags = [
         launchers.TINY if session.machine.is_emulated else LARGE,
