@@ -46,6 +46,8 @@ FILES_THAT_MAY_ASK = {
     "elastic/run_files/summary.py",
     "trainer/cli/plan.py",
     "trainer/model/megatron_checkpoints.py",
+    # Only Megatron's loop has this worker, which reads that loop's field of a plan.
+    "elastic/worker/restarts.py",
     # The data types that have a field for only one of the loops.
     "elastic/planning/job_shape.py",
     "elastic/protocol/plan.py",

@@ -10,8 +10,12 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
+import msgspec
 import pytest
 from test_imports import PRODUCT
+
+from everstep.elastic.protocol.messages import AgentMessage
+from everstep.elastic.worker.link import Assigned
 
 UNPICKLERS = {
     *("pickle", "_pickle", "marshal", "shelve", "dbm", "cloudpickle", "dill", "joblib"),
@@ -31,6 +35,10 @@ EXCEPTIONS = {
     "everstep.trainer.weights.torch_dist": {"pickle"},
 }
 """They only write pickles: into such a pipe, and as `.metadata` for readers of PyTorch."""
+OF_PARENT = {
+    f"everstep.trainer.megatron_loop.{it}": {"pickle"} for it in ("supervisor", "assignment")
+}
+"""A worker pickles an assignment for its own child, and relays none from its agent."""
 INERT = {"everstep.trainer.model.torch_records": {"pickle"}}
 """It reads that of Megatron, and gives it nothing to call: tests/e2e/weights tries that."""
 
@@ -62,9 +70,14 @@ def unpickling(tree: ast.AST) -> Iterator[str]:
                     yield "torch.load"
 
 
+def test_an_agent_cannot_send_a_pickled_assignment() -> None:
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.msgpack.decode(msgspec.msgpack.encode(Assigned(b"")), type=AgentMessage)
+
+
 def test_the_product_unpickles_nothing_of_others() -> None:
     found = {name: set(unpickling(tree)) for name, tree in PRODUCT.items()}
-    assert {name: means for name, means in found.items() if means} == EXCEPTIONS | INERT
+    assert {name: means for name, means in found.items() if means} == EXCEPTIONS | INERT | OF_PARENT
     for writer in EXCEPTIONS:
         uses = {each for each in ast.unparse(PRODUCT[writer]).split() if "pickle." in each}
         assert all("pickle.dumps(" in each for each in uses), uses

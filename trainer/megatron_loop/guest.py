@@ -18,7 +18,6 @@ from everstep.elastic.protocol.messages import RecoveryPhase, StepDone
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
 from everstep.ntp.sync.guest_link import OneByOne, buffer_for
-from everstep.trainer.megatron_loop import communicators
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
@@ -28,6 +27,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers, S
 from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.errors import Dismissed, GuestUnfit, Paused
 from everstep.trainer.megatron_loop.guest_rendezvous import (
     BUFFERS,
@@ -92,8 +92,8 @@ class GuestRank:
         step."""
         self._padded.mask_logits(self._model)
         self._connect()
-        communicators.evict()
-        self._link.send(communicators.counts())
+        keeper.evict()
+        self._link.send(keeper.counts())
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
         while True:
             self._watch.show(Activity.AWAITING_STEP)

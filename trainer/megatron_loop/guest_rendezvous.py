@@ -16,9 +16,9 @@ from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.ntp.layout.guest_routes import Block, coverage_error
 from everstep.ntp.sync.guest_link import Held, Link, Route, in_planned_order, routes
-from everstep.trainer.megatron_loop import communicators
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.errors import GuestUnfit
 from everstep.trainer.megatron_loop.signed_store import SignedStore
 
@@ -143,7 +143,7 @@ class GuestRendezvous:
             found[flow] = routes(flow, held, peers, gives)
         linked = {route.peer for flow_routes in found.values() for route in flow_routes}
         self._link = Link(store.for_torch(stage), rank, len(places))
-        communicators.abort_at_end(self._link.abort)
+        keeper.abort_at_end(self._link.abort)
         self._link.connect(linked)
         return self._link, Routes(
             in_planned_order(found[FROZEN]),

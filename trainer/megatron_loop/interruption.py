@@ -1,6 +1,6 @@
 """The order to leave a plan at once, which ends a rank's votes and waits.
 
-It must come before `communicators.stop`, which ends the waits for the GPU and for the TCPStore.
+It must come before `keeper.stop`, which ends the waits for the GPU and for the TCPStore.
 """
 
 from __future__ import annotations

@@ -148,7 +148,7 @@ class Rank:
 
     def _leave(self, assignment: Assignment) -> str:
         """Wait for the end of the plan, and return why the process cannot stay, or ""."""
-        from everstep.trainer.megatron_loop import communicators
+        from everstep.trainer.megatron_loop.communicators import keeper
         from everstep.trainer.megatron_loop.errors import CannotStay, describe
 
         self._inbox.wait_for(partial(_ends_plan, assignment=assignment))
@@ -156,7 +156,7 @@ class Rank:
         # A script that raised while a pause was pending may still have collectives to abort.
         self._interrupt()
         try:
-            communicators.settle()
+            keeper.settle()
             self._error = None
             self._inbox.close()
             if self._generation is not None:
@@ -188,14 +188,14 @@ class Rank:
         self._runs.undo()
 
     def _pool_communicators(self, assignment: Assignment) -> None:
-        from everstep.trainer.megatron_loop import communicators
+        from everstep.trainer.megatron_loop.communicators import keeper
 
         def stop(quiesce: Quiesce) -> None:
             self._interrupt()
-            communicators.stop(quiesce)
+            keeper.stop(quiesce)
 
         with self._runs.lasting() if self._watch is None else nullcontext():
-            communicators.begin(assignment)
+            keeper.begin(assignment)
         self._on_interruption(assignment, stop)
 
     def _run_with_hooks(self, order: Assignment | WarmUp, join: Callable[[], object]) -> None:

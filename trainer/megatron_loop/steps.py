@@ -31,7 +31,7 @@ from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop import communicators, pinned_buffers
+from everstep.trainer.megatron_loop import pinned_buffers
 from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
 from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
@@ -45,6 +45,7 @@ from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
 from everstep.trainer.megatron_loop.adapter.steps.loop import Logged, MegatronLoop
 from everstep.trainer.megatron_loop.adapter.wrapping import around
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.errors import Paused
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck
 from everstep.trainer.megatron_loop.loading import (
@@ -248,10 +249,10 @@ class Steps:
             if assignment.snapshots.trial is None:
                 self.commit_now()
         self._guests.training_begins(self._loop.training_callback, self._own.outside_optimizer())
-        communicators.evict()
+        keeper.evict()
         self._interruption.check()
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
-        self._link.send(communicators.counts())
+        self._link.send(keeper.counts())
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
 
     def _confirm_resume(self) -> None:

@@ -13,8 +13,8 @@ import torch.distributed as dist
 from setproctitle import setproctitle
 
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.trainer.megatron_loop import communicators
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.interruption import Interruption
 from everstep.trainer.megatron_loop.signed_store import SignedStore
 from everstep.trainer.megatron_loop.variables import FOREVER, store_address, store_key
@@ -33,7 +33,7 @@ class World:
 
     def _join(self, key: str) -> SignedStore:
         assignment = self._assignment
-        communicators.disconnect_at_end(address := store_address(assignment, key))
+        keeper.disconnect_at_end(address := store_address(assignment, key))
         token, generation = assignment.spec.token, assignment.plan.generation
         return SignedStore.connect(address, token, generation, self._interruption)
 

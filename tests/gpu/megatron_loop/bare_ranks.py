@@ -11,10 +11,11 @@ import torch.distributed as dist
 
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.protocol.messages import Quiesce
-from everstep.elastic.protocol.topology import DeviceId, Member
+from everstep.elastic.protocol.topology import Member
 from everstep.elastic.rendezvous.server import RendezvousServer
+from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.megatron_loop import communicators
+from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.worlds import serve_store
 
 HOST, TOKEN = "127.0.0.1", "token"
@@ -98,7 +99,7 @@ def _train(orders):
 
 def _listen(link):
     while True:
-        link.send(communicators.stop(link.recv()))
+        link.send(keeper.stop(link.recv()))
 
 
 def _begin(generation, members, agent, port, groups):
@@ -120,7 +121,7 @@ def _begin(generation, members, agent, port, groups):
     os.environ.update(MASTER_ADDR=HOST, MASTER_PORT=str(port), GLOO_SOCKET_IFNAME="lo")
     os.environ.update(TORCHELASTIC_USE_AGENT_STORE="True")
     GROUPS.clear()
-    communicators.begin(assignment)
+    keeper.begin(assignment)
     dist.init_process_group("nccl", rank=rank, world_size=len(members))
     GROUPS["world"] = dist.group.WORLD
     for name, partition in groups.items():
@@ -130,5 +131,5 @@ def _begin(generation, members, agent, port, groups):
             )
             if rank in ranks:
                 GROUPS[name] = group
-    communicators.evict()
-    return communicators.counts()
+    keeper.evict()
+    return keeper.counts()

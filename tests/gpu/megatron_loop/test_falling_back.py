@@ -30,10 +30,10 @@ def ruin_context():
 def spoil_leaving():
     """A patch: one rank's aborts never return, and another's leave its CUDA context ruined."""
     from everstep.elastic.worker.restarts import Restarts
-    from everstep.trainer.megatron_loop import communicators
+    from everstep.trainer.megatron_loop.communicators import keeper
     from everstep.trainer.megatron_loop.communicators.aborts import Aborts
 
-    create, start, settle = Restarts.__init__, Aborts.start, communicators.settle
+    create, start, settle = Restarts.__init__, Aborts.start, keeper.settle
 
     def with_less_patience(restarts, member, *more, **named):
         create(restarts, member, *more, **named)
@@ -48,7 +48,7 @@ def spoil_leaving():
             ruin_context()
         settle()
 
-    Restarts.__init__, Aborts.start, communicators.settle = with_less_patience, starting, settling
+    Restarts.__init__, Aborts.start, keeper.settle = with_less_patience, starting, settling
 
 
 def test_ranks_with_a_stuck_abort_or_a_sticky_cuda_error_are_replaced_alone(stock, tmp_path):

@@ -1,0 +1,81 @@
+"""Keeps a process's intact NCCL communicators from one run of the script to the next.
+
+The script creates its process groups as always, and gets torch's own. If all members still have a
+backend from the run before, the new group uses that instead of connecting again.
+
+    begin -> the script creates its groups -> evict -> steps -> stop (after a failure) -> settle
+
+Outside of `begin` and `settle`, torch behaves as if this package did not exist.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from everstep.elastic.protocol.messages import CommunicatorCounts, Quiesce
+from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.communicators import c10d
+from everstep.trainer.megatron_loop.communicators.groups import Groups
+from everstep.trainer.megatron_loop.communicators.pool import Pool
+from everstep.trainer.megatron_loop.communicators.teardown import Teardown
+
+_POOL: Final = Pool()
+_groups: Groups | None = None
+_teardown: Teardown | None = None
+
+
+def begin(assignment: Assignment) -> None:
+    """Take charge of the process groups that the script is about to create. This never waits."""
+    global _groups, _teardown
+    _groups = Groups(assignment, _POOL)
+    _teardown = Teardown(assignment, _groups, _POOL)
+    if not _groups.why_cannot_stay:
+        c10d.intercept(_groups)
+
+
+def abort_at_end(abort: Callable[[], None]) -> None:
+    """Have a communicator that belongs to no process group aborted together with the others."""
+    if _groups:
+        _groups.other_aborts.append(abort)
+
+
+def disconnect_at_end(address: str) -> None:
+    """Have all waits for the store at this host:port end when the rank stops."""
+    if _groups:
+        _groups.connections.add_server(address)
+
+
+def evict() -> None:
+    """Free the kept communicators that the script has not asked for again.
+
+    All ranks must call this at the same point of the script, before a step needs the memory.
+    """
+    if _groups:
+        _groups.evict()
+
+
+def counts() -> CommunicatorCounts:
+    """Count the connected communicators of which this rank is the first of several members."""
+    return _groups.counts() if _groups else CommunicatorCounts(0, 0, "")
+
+
+def stop(quiesce: Quiesce) -> None:
+    """Refuse further collectives, and begin to end those that can never finish.
+
+    Any thread may call this, and again when more workers are lost. It returns at once.
+    """
+    if teardown := _teardown:
+        teardown.stop(quiesce)
+
+
+def settle() -> None:
+    """Wait for the aborts and the GPU, and destroy torch's process groups. Raises CannotStay.
+
+    An abort or a kernel may never end, so the worker must enforce a deadline.
+    """
+    global _groups, _teardown
+    if _teardown:
+        _teardown.settle()
+        c10d.intercept(None)
+        _groups = _teardown = None
