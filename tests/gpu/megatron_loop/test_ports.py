@@ -47,8 +47,8 @@ def list_ports_and_change_a_vote(file):
 
     launcher, plain_join = psutil.Process(), worlds.World.__init__
 
-    def join(world, assignment):
-        plain_join(world, assignment)
+    def join(world, assignment, *more):
+        plain_join(world, assignment, *more)
         store = world.store
         plain_append = store.append
 

@@ -46,6 +46,8 @@ def why_cold(script, then=lambda: None, **layout):
     """Warm up a new process with the function `script`, and call `then` in it."""
 
     def main(parent):
+        if dist.is_initialized():  # An earlier test may have built a model in pytest's process.
+            dist.destroy_process_group()
         why = warm_up(job(**layout), 0, lambda _: script())
         then()
         parent.send(why)
