@@ -8,7 +8,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.communicators.keeper import settle, teardown
+from everstep.trainer.megatron_loop.communicators import teardown
+from everstep.trainer.megatron_loop.communicators.keeper import settle
 from tests.emulator.forking import call
 from tests.gpu.megatron_loop.bare_ranks import GROUPS, Job, together
 

@@ -42,12 +42,23 @@ def job(tensor=1, pipeline=1, replicas=2, adjacent=0, modules=()):
     )
 
 
+INHERITED = []
+
+
+def forget_inherited_groups():
+    """An earlier test may have built a model. In a fork, ending its gloo group would hang."""
+    if dist.is_initialized():
+        world = dist.distributed_c10d._world
+        INHERITED.extend(world.pg_map.items())
+        world.pg_names.clear()
+        dist.destroy_process_group()
+
+
 def why_cold(script, then=lambda: None, **layout):
     """Warm up a new process with the function `script`, and call `then` in it."""
 
     def main(parent):
-        if dist.is_initialized():  # An earlier test may have built a model in pytest's process.
-            dist.destroy_process_group()
+        forget_inherited_groups()
         why = warm_up(job(**layout), 0, lambda _: script())
         then()
         parent.send(why)
