@@ -56,6 +56,7 @@ def spoil_the_data():
     """A patch: whoever has rank 1 computes NaN in step 3."""
     from everstep.trainer.megatron_loop.faults import RankFaults
 
+    RankFaults.is_idle = False
     RankFaults.output_factor = lambda self, step: float(
         "nan" if (self._assignment.rank, step) == (1, 3) else 1
     )
