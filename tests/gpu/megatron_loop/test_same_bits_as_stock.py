@@ -174,7 +174,7 @@ def test_a_job_whose_only_checkpoint_is_damaged_halts(tmp_path):
     )
     assert "does not return to its initial weights" in job.entries("halt")[0]["reason"]
     assert [each["step"] + 1 for each in job.entries("checkpoint_refused")] == [3]
-    assert [plan["resume_step"] for plan in job.entries("plan")] == [0, 3, 3]
+    assert [plan["resume_step"] for plan in job.entries("plan")] == [0, 3]
 
 
 def validation_lines(folder):
