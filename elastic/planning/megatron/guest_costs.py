@@ -14,6 +14,7 @@ from typing import NamedTuple
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron_model import MegatronModel, load_of
+from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.padding import Sizes, padded
 
 SENT_GRADIENT_BYTES = 4
@@ -34,6 +35,14 @@ class GuestSize(NamedTuple):
     def ranks(self) -> int:
         """The number of ranks that these replicas have in one pipeline stage."""
         return self.replicas * self.degree
+
+
+def guest_sizes(plan: Plan) -> list[GuestSize]:
+    """Return the size of each of a plan's guests."""
+    return [
+        GuestSize(len(guest.replicas), len(plan.rows[guest.replicas[0]]) // plan.stages)
+        for guest in plan.guests
+    ]
 
 
 def pace(shape: JobShape, size: GuestSize) -> float:

@@ -19,7 +19,11 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.guest_costs import SENT_GRADIENT_BYTES, GuestSize
+from everstep.elastic.planning.megatron.guest_costs import (
+    SENT_GRADIENT_BYTES,
+    GuestSize,
+    guest_sizes,
+)
 from everstep.elastic.planning.megatron_model import Load, load_of
 from everstep.elastic.protocol.gpu_memory import MemoryProfile, MemoryReading
 from everstep.elastic.protocol.interleaving import Interleaving
@@ -280,8 +284,7 @@ def allocations(shape: JobShape, plan: Plan) -> tuple[int, int, int]:
     outside = round(profile.outside) + _link_bytes(guests)
     of_whole = whole_peak(shape, len(plan.full_tp_replicas), guests, schedule) - outside
     of_guests = 0
-    for guest in plan.guests:
-        size = GuestSize(len(guest.replicas), len(plan.rows[guest.replicas[0]]) // shape.stages)
+    for guest, size in zip(plan.guests, guest_sizes(plan), strict=True):
         peak = guest_peak(shape, size, guest_group(shape, guest.microbatches))
         of_guests = max(of_guests, peak - round(profile.outside) - _link_bytes(1))
     return round(profile.total) - outside, of_whole, of_guests

@@ -20,7 +20,12 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.guest_costs import GuestSize, pace, transfer_time
+from everstep.elastic.planning.megatron.guest_costs import (
+    GuestSize,
+    guest_sizes,
+    pace,
+    transfer_time,
+)
 from everstep.elastic.planning.megatron.memory import largest_group, largest_guest_group
 from everstep.elastic.planning.megatron.module_choice import least_throughput
 from everstep.elastic.planning.placement import Row
@@ -136,8 +141,7 @@ def running_step(shape: JobShape, plan: Plan) -> Step:
 
     The plan's split of the microbatches is kept.
     """
-    degrees = {replica.replica: replica.degree for replica in plan.layout.replicas}
-    sizes = [GuestSize(len(guest.replicas), degrees[guest.replicas[0]]) for guest in plan.guests]
+    sizes = guest_sizes(plan)
     assert plan.snapshots is not None
     whole, counts = len(plan.full_tp_replicas), [guest.microbatches for guest in plan.guests]
     world = _world(shape, whole, plan.snapshots.microbatch_group)
