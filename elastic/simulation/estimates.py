@@ -221,11 +221,11 @@ class _MegatronChoice:
         whole = _take(domains, self._linked, blocks, shape.replicas // together)
         if shape.rules.tensor_across_nodes:
             domains = Counter([sum(gpus * count for gpus, count in domains.items())])
-        room, guests = shape.replicas // together - whole, []
-        for size in self._sizes(whole * together) if room and whole else ():
-            if count := _take(domains, size.degree, size.replicas * shape.stages, room):
+        vacant, guests = shape.replicas // together - whole, []
+        for size in self._sizes(whole * together) if vacant and whole else ():
+            if count := _take(domains, size.degree, size.replicas * shape.stages, vacant):
                 guests.append((size, count))
-                room -= count
+                vacant -= count
         return Layouts(layout := self._fastest(whole * together, tuple(guests)), layout)
 
     def _best(self, whole: int, possible: tuple[tuple[GuestSize, int], ...]) -> Layout:

@@ -44,8 +44,8 @@ class Trials:
         source, host = scenario.failures, scenario.host
         self._most = max(8, ceil(MOST_SPARES * scenario.shape.workers / host))
         if isinstance(source, Trace) and source.replayed:
-            room = source.nodes * scenario.node - (scenario.gpus - scenario.spares)
-            self._most = min(self._most, room // host)
+            extra_gpus = source.nodes * scenario.node - (scenario.gpus - scenario.spares)
+            self._most = min(self._most, extra_gpus // host)
         self.searches = searches
         self._largest = replace(scenario, spares=self._most * host) if searches else scenario
         self._draw, self._runs = cache(lambda seed: self._largest.draw(seed)), cache(self._simulate)

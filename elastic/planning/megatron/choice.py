@@ -145,7 +145,7 @@ def choose_replicas(
 
 
 def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -> bool:
-    """Return whether a new assignment of workers (`choice`) gains enough to restart all ranks."""
+    """Return whether a new assignment of workers (`choice`) gains enough to pause all ranks."""
     if rules_of(shape).modules:
         preference = partial(module_choice.preference, shape)
         return preference(choice.placement.rows) > preference(present.rows)

@@ -54,7 +54,7 @@ class Domains:
 
         Larger blocks choose first, so no GPU is wasted if each size divides the next.
         """
-        room, homes = Counter(gpus), list(map(self.home, blocks))
+        unused, homes = Counter(gpus), list(map(self.home, blocks))
         chosen = [domain for domain, _ in homes]
         for size in sorted(set(map(len, blocks)), reverse=True):
             moving, wanted = list[int](), Counter[int]()
@@ -63,21 +63,21 @@ class Domains:
                 if len(blocks[index]) < size:
                     wanted[domain] += workers
                 elif len(blocks[index]) == size:
-                    if workers and room[domain] >= size:
-                        room[domain] -= size
+                    if workers and unused[domain] >= size:
+                        unused[domain] -= size
                     else:
                         moving.append(index)
             # The best opening displaces no smaller block, and strands the fewest GPUs.
             openings = sorted(
                 (left < wanted[domain], free % size, domain)
-                for domain, free in room.items()
+                for domain, free in unused.items()
                 for left in range(free - size, -1, -size)
             )
             if len(openings) < len(moving):
                 return None
             for index, (*_, domain) in zip(sorted(moving), openings, strict=False):
                 chosen[index] = domain
-                room[domain] -= size
+                unused[domain] -= size
         return chosen
 
     def fill(

@@ -133,9 +133,9 @@ class Leftovers:
         ]
         whole, free, domains = self._whole, self._free, self._domains
         blocks = self._blocks(places, free)
-        room = domains.count(per_node(member.device for member in free))
-        if (chosen := domains.settle(blocks, room)) is None:
-            chosen, reserved = self._as_allotted(guests, room), Counter[int]()
+        unused = domains.count(per_node(member.device for member in free))
+        if (chosen := domains.settle(blocks, unused)) is None:
+            chosen, reserved = self._as_allotted(guests, unused), Counter[int]()
             for domain, block in zip(chosen, blocks, strict=True):
                 reserved[domain] += len(block)
             whole = self._regrouping.place(self._count, reserved)
@@ -156,7 +156,7 @@ class Leftovers:
 
     @cached_property
     def _whole(self) -> dict[int, Row]:
-        """The workers of the full replicas, if these need not make room for guests."""
+        """The workers of the full replicas, if these need not move for guests."""
         return self._regrouping.place(self._count)
 
     @cached_property
@@ -203,13 +203,13 @@ class Leftovers:
 
         return [list(starmap(survivor, group)) for group in places]
 
-    def _as_allotted(self, guests: Sequence[GuestSize], room: Counter[int]) -> list[int]:
+    def _as_allotted(self, guests: Sequence[GuestSize], unused: Counter[int]) -> list[int]:
         """Return a domain for each TP group of the `guests`, by repeating what `allot` counted.
 
-        Among domains with equally many GPUs, the one where full replicas leave most `room` is used.
+        Among domains with equally many GPUs, it takes the one that has most `unused` ones.
         """
         alike: defaultdict[int, list[int]] = defaultdict(list)
-        for domain in sorted(self._regrouping.gpus, key=lambda domain: (room[domain], domain)):
+        for domain in sorted(self._regrouping.gpus, key=lambda domain: (unused[domain], domain)):
             alike[self._regrouping.gpus[domain]].append(domain)
         stock, chosen = self._stock.copy(), list[int]()
         for size in guests:

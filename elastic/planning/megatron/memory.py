@@ -64,12 +64,12 @@ def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
     if profile is None:
         return ""
     if guests:
-        peak, room = whole_peak(shape, whole, guests), profile.usable
+        peak, usable = whole_peak(shape, whole, guests), profile.usable
     else:
-        peak, room = _lowest_peak(shape, whole), profile.total
-    if peak <= room:
+        peak, usable = _lowest_peak(shape, whole), profile.total
+    if peak <= usable:
         return ""
-    return f"with {what} and activations, the full replicas need {_above_gpu(peak, room)}"
+    return f"with {what} and activations, the full replicas need {_above_gpu(peak, usable)}"
 
 
 def _lowest_peak(shape: JobShape, whole: int) -> int:
@@ -99,8 +99,8 @@ def guest_memory_problem(shape: JobShape, size: GuestSize) -> str:
     if limit and state > limit:
         return f"{guest} needs {_above_setting(state, limit)}"
     if rules.memory is not None:
-        peak, room = guest_peak(shape, size), rules.memory.usable
-        return f"{guest} needs {_above_gpu(peak, room)}" if peak > room else ""
+        peak, usable = guest_peak(shape, size), rules.memory.usable
+        return f"{guest} needs {_above_gpu(peak, usable)}" if peak > usable else ""
     usual = whole_bytes(shape, shape.replicas)
     if limit or rules.keeps_every_guest or state - STAGING_BYTES <= LARGEST_UNCHECKED * usual:
         return ""
@@ -122,10 +122,10 @@ def largest_group(shape: JobShape, whole: int, guests: int = 0) -> int:
         return profile.activations * _activations(shape, load, schedule)
 
     # A larger group can even save memory, if it spares a short step its dummy microbatches.
-    room = max(profile.usable - _whole_at_rest(shape, whole, guests), activations(groups[0]))
-    if activations(groups[-1]) <= room:
+    usable = max(profile.usable - _whole_at_rest(shape, whole, guests), activations(groups[0]))
+    if activations(groups[-1]) <= usable:
         return groups[-1]
-    return groups[bisect_right(groups, room, key=activations) - 1]
+    return groups[bisect_right(groups, usable, key=activations) - 1]
 
 
 def largest_guest_group(shape: JobShape, size: GuestSize) -> int:
@@ -150,8 +150,8 @@ def _above_setting(state: int, limit: int) -> str:
     return f"{state} bytes per GPU, above cluster.device_memory_bytes ({limit})"
 
 
-def _above_gpu(peak: float, room: float) -> str:
-    return f"{peak / 2**20:,.0f} MiB per GPU, but only {room / 2**20:,.0f} MiB are usable"
+def _above_gpu(peak: float, usable: float) -> str:
+    return f"{peak / 2**20:,.0f} MiB per GPU, but only {usable / 2**20:,.0f} MiB are usable"
 
 
 # Estimates for the fullest GPU, in bytes.

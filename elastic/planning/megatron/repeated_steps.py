@@ -40,5 +40,5 @@ def has_room_to_repeat(shape: JobShape, plan: Plan, earlier: Deferral, step: int
     if profile is None or earlier.at(step) >= plan.snapshots.deferred:
         return True
     repeats = repeating(shape, replace(plan, resume_step=step), earlier, step)
-    (room, usual, _), (_, peak, _) = allocations(shape, plan), allocations(shape, repeats)
-    return peak <= max(usual, room - (profile.total - profile.usable))
+    (total, usual, _), (_, peak, _) = allocations(shape, plan), allocations(shape, repeats)
+    return peak <= max(usual, total - (profile.total - profile.usable))
