@@ -92,10 +92,11 @@ def explain_change(
         action = Action.GROW_TP
     elif swapped:
         action = Action.SWAP_SPARE
+    elif new:
+        gpus = "GPU" if len(new) == 1 else "GPUs"
+        return Action.CONTINUE, f"{counted(len(new), 'worker')} restarted on the same {gpus}"
     else:
-        return Action.CONTINUE, (
-            f"{counted(len(new), 'worker')} replaced in place" if new else "no worker was lost"
-        )
+        return Action.CONTINUE, "no worker was lost"
     came_from = {member: place for place, member in movers}
     home = {
         place.slot_ref for place, member in new.items() if member.device == preferred.get(place)

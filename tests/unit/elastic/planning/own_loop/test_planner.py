@@ -168,7 +168,7 @@ def test_a_worker_replaced_in_place_gets_all_its_state_anew() -> None:
     alive = without((0, 1)) | {Coordinate(0, 0, 1): Member(DeviceId(0, 1), 2)}
     plan = next_plan(alive, committed(3))
     assert isinstance(plan, Plan)
-    assert plan.action is Action.CONTINUE and "1 worker replaced in place" in plan.reason
+    assert plan.action is Action.CONTINUE and "1 worker restarted on the same GPU" in plan.reason
     assert {(m.target.replica, m.target.slot) for m in plan.moves_of(0).moves} == {(0, 1)}
     assert any(move.axis is None for move in plan.moves_of(0).moves)
     assert plan.kept_replicas == (1,)
