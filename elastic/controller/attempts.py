@@ -25,9 +25,17 @@ from everstep.elastic.controller.same_error import (
     kind_of,
 )
 from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.journal.failures import AttemptFailedEntry, FailureEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
-from everstep.elastic.protocol.messages import Failed
+from everstep.elastic.protocol.messages import (
+    Anomaly,
+    CheckpointRefused,
+    Failed,
+    GuestsRefused,
+    ScriptRaised,
+    SnapshotInterval,
+)
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId, FailureEvent, FaultKind
@@ -99,6 +107,16 @@ class Attempts:
     def follows_abort(self, failed: Failed) -> bool:
         """Return whether a worker may have crashed only because another rank aborted."""
         return self.has_aborted and kind_of(failed) not in (None, ErrorKind.HANG)
+
+    def may_be_garbage(self, report: object) -> bool:
+        """Return whether a rank may have made this report only because another rank aborted."""
+        if not self.has_aborted:
+            return False
+        if isinstance(report, Anomaly):
+            return report.kind is AnomalyKind.WEIGHTS
+        return isinstance(
+            report, CheckpointRefused | GuestsRefused | ScriptRaised | SnapshotInterval
+        )
 
     def is_excused(self, failed: Failed, generation: int, step: int) -> bool:
         """Return whether a failure says nothing new about its GPU, and so causes no quarantine."""

@@ -829,6 +829,8 @@ class Job(ABC):
 
         The error does not count as a failure of the worker's GPU.
         """
+        if self.attempts.may_be_garbage(refused):
+            return []
         result: list[Effect] = self.tiers.exclude(refused)
         if refused.generation != self.generation or self._announced is not None:
             # Another worker has reported this, or another generation is already announced.

@@ -65,7 +65,7 @@ from everstep.elastic.planning.megatron.planner import (
 )
 from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.elastic.protocol.journal.checkpoints import (
     NoSnapshotsEntry,
     SnapshotDamagedEntry,
@@ -77,7 +77,6 @@ from everstep.elastic.protocol.journal.recovery import PlanEntry, WaitingForDevi
 from everstep.elastic.protocol.journal.training import StepsCorruptEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
-    CheckpointRefused,
     ConnectionLost,
     DeviceNotice,
     Failed,
@@ -183,14 +182,14 @@ class MegatronJob(Job):
 
     def record_report(self, note: LoopReport, now: float) -> list[Effect]:
         """Record a report about the user's script or a snapshot. `complete_if_done` acts on it."""
+        if self.attempts.may_be_garbage(note):
+            return []
         is_current = getattr(note, "generation", None) == max(self.plans, default=0)
         match note:
             case ScriptEnded() if is_current:
                 self._end.record_script_end(note, now)
             case ScriptRaised() | GuestsRefused() if self.updates.was_reverted(note.generation):
                 # The error came from a command that has been reverted.
-                return []
-            case ScriptRaised() | GuestsRefused() | SnapshotInterval() if self.attempts.has_aborted:
                 return []
             case ScriptRaised() if self.updates.is_on_trial(note.generation):
                 self._fail_trial(f"{note.member.device} raised {note.error}", note.traceback)
@@ -235,10 +234,6 @@ class MegatronJob(Job):
         if is_suspect and self._in_place.is_attempt and failed.member in self.placed:
             self._in_place.record_trouble(f"on {failed.member.device}, {failed.failure.evidence}")
         return super().record_failure(failed)
-
-    def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
-        """Give up or retry a checkpoint, unless an abort may have disturbed its load."""
-        return [] if self.attempts.has_aborted else super().refuse_checkpoint(refused, now)
 
     def _record_check(self, checked: RecoveryChecked) -> list[Effect]:
         verdict = checked.verdicts[0]
@@ -295,7 +290,7 @@ class MegatronJob(Job):
         `complete_if_done` acts on the report. The report is accepted even if an unrelated recovery
         has begun, because a recovery restarts all ranks and none would report the result again.
         """
-        if anomaly.kind is AnomalyKind.WEIGHTS and self.attempts.has_aborted:
+        if self.attempts.may_be_garbage(anomaly):
             return []
         if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
             self._fail_trial(f"{describe(anomaly)}: {anomaly.reason}")
